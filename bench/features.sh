@@ -3,7 +3,7 @@
 # and processor time of the first build.
 #
 #   bench/features.sh [FEATURE..]    measures these, or all
-#   bench/features.sh --check        says whether the table in README.md has the right numbers of crates
+#   bench/features.sh --check        verifies the crate counts in engine/docs/embedding.md
 set -euo pipefail
 
 root=$(cd "$(dirname "$0")/.." && pwd)
@@ -31,8 +31,8 @@ END
     # The program itself is not counted.
     crates=$(($(cargo tree --quiet --edges normal --prefix none | awk '{ print $1 }' | sort -u | wc -l) - 1))
     if [ "${1:-}" = --check ]; then
-        grep -q "^| \`$feature\` | $crates |" "$root/README.md" || {
-            echo "features: README.md has another number of crates for \`$feature\` than $crates" >&2
+        grep -q "^| \`$feature\` | $crates |" "$root/engine/docs/embedding.md" || {
+            echo "features: engine/docs/embedding.md should list $crates crates for \`$feature\`" >&2
             exit 1
         }
         continue

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Plants each bug of tests/mutants/, one at a time, and says what convicts it: a unit test of the
-# replicas or the core, a seed of the simulator or one of its chosen cuts, or nothing.
+# Applies each mutant in tests/mutants/, one at a time, and reports what catches it: a unit test of replication or
+# the core, a simulator seed, one of the simulator's scripted partitions, or nothing.
 #
 #   tests/mutants.sh DIRECTORY [SEEDS] [NAME..]
 #
-# DIRECTORY gets a copy of the repository as it is committed, and what is built of it; the simulator runs
-# up to SEEDS seeds (5,000 unless told) on THREADS threads (2 unless told).
+# DIRECTORY receives a checkout of HEAD and its build output. The simulator runs up to SEEDS seeds (default: 5,000)
+# on THREADS threads (default: 2).
 set -euo pipefail
 
 here=$(cd "$(dirname "$0")" && pwd)
@@ -23,7 +23,7 @@ export CARGO_TARGET_DIR=$place/target
 [ -d "$tree" ] || git -C "$root" worktree add --detach --quiet "$tree"
 git -C "$tree" checkout --quiet --force --detach "$(git -C "$root" rev-parse HEAD)"
 
-# What failed, in a line; nothing if nothing did.
+# Prints the names of the failed tests on one line, or nothing if all pass.
 unit_tests() {
     local log=$1
     if timeout 1200 cargo test -j2 --lib -p gridkv-cluster -p gridkv-storage -p gridkv-core --no-fail-fast -- replica machine \
@@ -31,7 +31,7 @@ unit_tests() {
         return
     fi
     sed -n 's/^test \(.*\) \.\.\. FAILED$/\1/p' "$log" | sort -u | paste -sd ' '
-    grep -q '^test .*FAILED$' "$log" || echo "what does not build: $log"
+    grep -q '^test .*FAILED$' "$log" || echo "build failed: $log"
 }
 
 simulator() {
@@ -44,7 +44,7 @@ simulator() {
             || sed -n 's/^test \(.*\) \.\.\. FAILED$/\1/p' "$log"
         return
     fi
-    grep -m1 -o 'seed 0x[0-9a-f]* failed: .*' "$log" | cut -c1-160 || echo "an end without words: $log"
+    grep -m1 -o 'seed 0x[0-9a-f]* failed: .*' "$log" | cut -c1-160 || echo "failed without a message: $log"
 }
 
 survived=0
@@ -66,7 +66,7 @@ for patch in "$here"/mutants/*.patch; do
     echo "$name"
     echo "    unit tests: ${by_test:-survived}"
     echo "    simulator:  ${by_seed:-survived $seeds seeds}"
-    # The simulator does not see the cost of copying.
+    # The simulator does not measure the cost of copying.
     ! grep -q '^Breaks, as only a unit test shows' "$patch" || by_seed=$by_test
     [ -n "$by_seed" ] || survived=1
 done

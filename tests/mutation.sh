@@ -1,20 +1,21 @@
 #!/usr/bin/env bash
-# Changes the code in small ways, one at a time, and names the changes that no unit test notices.
+# Mutation testing: makes small changes to the code, one at a time, and lists those that no unit test catches.
 #
 #   tests/mutation.sh [FILE...]
 #
-# FILE is a path from the root of the repository, all of one package; without one, the files of
-# cluster/src/replication in which it is decided what a client is told. Needs cargo-mutants (cargo install
-# cargo-mutants --locked) and a few seconds for each change.
+# Each FILE is a path from the repository root, and all must be in one package. The default is the files of
+# cluster/src/replication that determine the replies to clients. Needs cargo-mutants (cargo install
+# cargo-mutants --locked), and takes a few seconds per mutant.
 #
-# - The judge are the package's unit tests whose names contain TESTS (replication), without those that take
-#   long: the fuzz tests, the one of 100,000 writes, and the one of thousands of crashes. Tests that do not end
-#   within MUTANT_SECONDS (5) have noticed it.
-# - PART=1/8 takes every eighth change.
-# - It works on a copy of the files that git knows, as they are now, without optimization.
-# - Everything lies in target/mutation: the copy, what was built, and what cargo-mutants says, out/mutants.out.
-# - Survivors that are no gaps are listed in tests/mutation.survivors, each under its reason, by the text of
-#   their line: whoever changes the line judges anew. Others are printed, and make this fail.
+# - The script runs the package's unit tests whose names contain TESTS (default: replication), except the slow ones:
+#   the fuzz tests, the test with 100,000 writes, and the test with thousands of crashes. A mutant counts as caught
+#   if the tests do not finish within MUTANT_SECONDS (default: 5).
+# - PART=1/8 selects every eighth mutant.
+# - It builds a copy of the working tree, without ignored files and without optimization.
+# - All output is in target/mutation: the copy, the build, and the report of cargo-mutants in out/mutants.out.
+# - Survivors that do not indicate a gap in the tests are listed in tests/mutation.survivors, each under its reason.
+#   They are identified by the text of their line, so a changed line must be reviewed again. Any other survivor is
+#   printed and makes the script fail.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -31,7 +32,8 @@ tree=$room/tree
 rm -rf "$tree" "$room/out"
 mkdir -p "$tree" "$room/out"
 
-# Times are kept, so that only what may have changed is built again: what was built last is a mutant.
+# Modification times are preserved to keep the build incremental. The package itself must be rebuilt, because its
+# last build was a mutant.
 git ls-files --cached --others --exclude-standard -z |
     tar --null --ignore-failed-read --files-from=- --create --file=- |
     tar --extract --file=- --directory="$tree"
@@ -47,10 +49,10 @@ CONFIG
 
 selected=()
 for file in "${files[@]}"; do
-    [ -f "$file" ] || { echo "there is no $file" >&2; exit 2; }
+    [ -f "$file" ] || { echo "no such file: $file" >&2; exit 2; }
     selected+=(--file "$file")
 done
-# It fails when something survives, which is judged below.
+# cargo-mutants fails if a mutant survives. Survivors are evaluated below.
 CARGO_TARGET_DIR=$room/build cargo mutants --dir "$tree" --in-place --output "$room/out" \
     --package "gridkv-$package" "${selected[@]}" --no-shuffle --colors never --no-times \
     ${PART:+--shard "$PART"} --timeout "${MUTANT_SECONDS:-5}" --cargo-arg=--lib -- \
@@ -58,7 +60,7 @@ CARGO_TARGET_DIR=$room/build cargo mutants --dir "$tree" --in-place --output "$r
     --skip acknowledged_writes_survive_crashes || [ $? -eq 2 ] || [ $? -eq 3 ]
 
 cd "$room/out/mutants.out"
-# A survivor as the list has it: file, change and line of code, without the number of the line.
+# Format each survivor as in the list: file, mutation and line of code, without the line number.
 while IFS=: read -r file line column change; do
     code=$(sed -n "${line}p" "$tree/$file" | sed 's/^ *//')
     printf '%s:%s @ %s\n' "$file" "$change" "$code"
@@ -67,7 +69,7 @@ grep -v '^#' "$known" | grep . | sort > known.txt || true
 sort survivors.txt | comm -12 - known.txt > listed.txt
 sort survivors.txt | comm -23 - known.txt > left.txt
 
-# How many changes of a file are in these lists.
+# Counts the mutants of a file in the given lists.
 rows() {
     local file=$1
     shift
@@ -79,7 +81,7 @@ for file in "${files[@]}"; do
         "$(rows "$file" listed.txt)" "$(rows "$file" left.txt)" "$(rows "$file" unviable.txt)"
 done
 if [ -s left.txt ]; then
-    printf '\nNo test notices:\n'
+    printf '\nNot caught by any test:\n'
     cat left.txt
     exit 1
 fi

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs a command for which io_uring is refused, as in a container with the default seccomp profile.
+"""Runs a command with io_uring denied, as in a container with the default seccomp profile.
 
     tests/without_io_uring.py COMMAND [ARGUMENT..]
 """

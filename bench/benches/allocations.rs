@@ -1,13 +1,14 @@
-//! Allocations an operation, and their bytes, for each storage backend: counted in the whole process, so also those of
-//! threads that a backend has, and of its caches while they fill.
+//! Measures allocations and allocated bytes per operation for each storage backend. The counters
+//! are process-wide, so they include a backend's background threads and the growth of its caches.
 //!
 //! ```text
 //! cargo bench -p gridkv-benches --bench allocations -- DIR      # a directory on a disk
 //! ```
 //!
-//! One core, 100,000 keys of 16 B with values of 100 B, called on the core. Writes are made durable after at most 100 ms.
+//! The workload runs on the engine's single core, with 100,000 keys of 16 B and values of 100 B.
+//! Writes become durable within 100 ms.
 
-#![expect(clippy::print_stdout, reason = "a bench prints what it measured")]
+#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
 
 use std::alloc::System;
 
@@ -18,14 +19,14 @@ use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
 
 const KEY_COUNT: usize = 100_000;
-/// Operations that share a call of the core.
+/// Operations per `run_on` call.
 const BATCH: usize = 500;
 
 type Failure = Box<dyn std::error::Error>;
 
 fn main() -> Result<(), Failure> {
     let Some(place) = std::env::args().skip(1).find(|argument| !argument.starts_with('-')) else {
-        println!("allocations: nothing is measured without a directory");
+        println!("allocations: skipped because no directory was given");
         return Ok(());
     };
     println!("| backend | set, new key | set, again | get | get, no such key |");
@@ -57,7 +58,7 @@ fn main() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Runs `work` for each key. Returns the number of allocations and of bytes for each.
+/// Runs `work` for each key and formats the mean allocation count and bytes per operation.
 fn counted(
     store: &Blocking,
     kind: [u8; 4],
@@ -66,12 +67,12 @@ fn counted(
     let region = Region::new(ALLOCATOR);
     let mut done = 0;
     while done < KEY_COUNT {
-        // All keys are those of one core, and its one shard.
+        // The engine has one core with one shard, which owns every key.
         done = store.run_on("", move |shard| {
             for number in done..(done + BATCH).min(KEY_COUNT) {
                 match work(shard, &key_of(kind, number)) {
                     Ok(()) => {}
-                    // The store takes in what it has: the rest follows.
+                    // Backpressure: return so that the store can flush, then resume at this key.
                     Err(Error::Busy) => return Ok(number),
                     Err(error) => return Err(error),
                 }
@@ -85,12 +86,12 @@ fn counted(
     Ok(format!("{count:.2}, {bytes:.0} B"))
 }
 
-/// A key, without an allocation.
+/// Builds a key without allocating.
 fn key_of(kind: [u8; 4], mut number: usize) -> [u8; 16] {
     let mut key = [b'0'; 16];
     key[..4].copy_from_slice(&kind);
     for digit in key[4..].iter_mut().rev() {
-        *digit += u8::try_from(number % 10).expect("it is a digit");
+        *digit += u8::try_from(number % 10).expect("a decimal digit fits in a u8");
         number /= 10;
     }
     key

@@ -1,11 +1,13 @@
-//! Many callers of an embedded engine, beside other stores: on a quiet machine, and with a busy loop on each processor.
+//! Compares an embedded engine with other stores under many concurrent callers, both on an idle
+//! machine and with a busy loop on each CPU.
 //!
 //! ```text
 //! cargo bench -p gridkv-benches --bench callers [-- threads | tasks | core | large]
 //! ```
 //!
-//! 100,000 keys of 16 B, drawn at random, with values of 64 B in memory. Each read returns a copy. All stores have their turn
-//! in each of [`ROUNDS`] rounds, and the results are medians. Redis takes part if `redis-server` is installed.
+//! The data set is 100,000 keys of 16 B with values of 64 B, held in memory. Keys are chosen at
+//! random, and each read returns a copy of the value. Every store runs once in each of [`ROUNDS`]
+//! rounds, and the results are medians. Redis is included if `redis-server` is installed.
 
 #![expect(clippy::print_stdout, reason = "the results are the output")]
 
@@ -27,7 +29,7 @@ const TIME: Duration = Duration::from_millis(400);
 const SHARED_BYTES: usize = 64 << 20;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
-/// One thread's way to a store: it writes the key if told so, or else reads it.
+/// A per-thread store client. Writes the key if the flag is true and reads it otherwise.
 type Caller = Box<dyn FnMut(&[u8], bool) -> Result<Option<Vec<u8>>> + Send>;
 type Store = Box<dyn Fn() -> Result<Caller> + Sync>;
 type Part = fn() -> Result<()>;
@@ -60,7 +62,7 @@ fn open_with(builder: gridkv::Builder, key_count: u64) -> Result<Engine> {
     Ok(engine)
 }
 
-/// A store whose threads each use a clone of `shared`.
+/// Builds a store in which each thread uses its own clone of `shared`.
 fn store<S: Clone + Send + Sync + 'static>(
     shared: S,
     get: impl Fn(&S, &[u8]) -> Result<Option<Vec<u8>>> + Copy + Send + Sync + 'static,
@@ -96,7 +98,7 @@ fn peers(directory: &std::path::Path) -> Result<Vec<(&'static str, Store)>> {
             Ok(())
         },
     );
-    // A transaction for each read, so that it sees the latest write as with the others.
+    // Each read opens a new transaction so that it sees the latest write, as in the other stores.
     let redb = store(
         std::sync::Arc::new(
             redb::Builder::new().create_with_backend(redb::backends::InMemoryBackend::new())?,
@@ -149,7 +151,7 @@ fn redis(socket: &std::path::Path) -> Option<Store> {
     }))
 }
 
-/// Prints the medians of some rounds, each with a figure for each column.
+/// Runs `round` once per round and prints a table row with the median of each column.
 fn row(name: &str, mut round: impl FnMut() -> Result<Vec<f64>>) -> Result<()> {
     let rounds = (0..ROUNDS).map(|_| round()).collect::<Result<Vec<_>>>()?;
     let median = |column: usize| {
@@ -173,7 +175,8 @@ fn quiet_and_busy(name: &str, mut round: impl FnMut() -> Result<Vec<f64>>) -> Re
             scope.spawn(move || {
                 let mut own = rustix::thread::CpuSet::new();
                 own.set(cpu);
-                rustix::thread::sched_setaffinity(None, &own).expect("the processor is allowed");
+                rustix::thread::sched_setaffinity(None, &own)
+                    .expect("the CPU is in the affinity mask");
                 while !black_box(is_over.load(Ordering::Relaxed)) {}
             });
         }
@@ -190,7 +193,7 @@ struct Load {
     key_count: u64,
 }
 
-/// Thousands of calls a second.
+/// Measures throughput in thousands of calls per second.
 fn rate(store: &Store, load: Load) -> Result<f64> {
     let started = Instant::now();
     let run = || -> Result<f64> {
@@ -219,7 +222,7 @@ fn threads() -> Result<()> {
         ("without `shared_reads`", gridkv(&without)),
     ];
     stores.extend(peers(directory.path())?);
-    header("1,000 calls a second", &stores.iter().map(|it| it.0).collect::<Vec<_>>());
+    header("1,000 calls/s", &stores.iter().map(|it| it.0).collect::<Vec<_>>());
     for (name, thread_count, write_percent) in
         [("1 thread reads", 1, 0), ("8 threads read", 8, 0), ("8 threads, 5 % writes", 8, 5)]
     {
@@ -229,14 +232,14 @@ fn threads() -> Result<()> {
     Ok(())
 }
 
-/// The operation that a task repeats. Peers are called without an `await`.
+/// The operation that a task repeats. The other stores are called synchronously.
 enum Call {
     Get(Handle),
     Increment(Handle),
     Peer(Caller),
 }
 
-/// Times each call, with one reading of the clock in it.
+/// Records the latency of each call. Each sample includes one clock read.
 async fn task(mut call: Call, until: Instant) -> Result<Histogram<u32>> {
     let (mut rng, mut latencies) = (Rng::new(), Histogram::new(2)?);
     loop {
@@ -259,7 +262,7 @@ async fn task(mut call: Call, until: Instant) -> Result<Histogram<u32>> {
 fn tasks() -> Result<()> {
     let (engine, runtime) =
         (open(SHARED_BYTES, KEY_COUNT)?, tokio::runtime::Builder::new_multi_thread().build()?);
-    header("tasks of tokio", &["1,000 calls a second", "p50, ns", "p99, ns"]);
+    header("tokio tasks", &["1,000 calls/s", "p50, ns", "p99, ns"]);
     let measure = |name: &str, count: usize, call: &dyn Fn() -> Result<Call>| {
         quiet_and_busy(&format!("{name} from {count}"), || {
             let calls = (0..count).map(|_| call()).collect::<Result<Vec<_>>>()?;
@@ -311,7 +314,7 @@ fn large() -> Result<()> {
     let key_count = 10_000_000;
     let (with, without) = (open(SHARED_BYTES, key_count)?, open(0, key_count)?);
     let hit_count = || with.handle().blocking().stats().map(|it| it.shared_read_count as f64);
-    header("10 M keys, 1,000 reads a second", &["with `shared_reads`", "without", "hits, %"]);
+    header("10 M keys, 1,000 reads/s", &["with `shared_reads`", "without", "hits, %"]);
     for thread_count in [1, 8] {
         let load = Load { thread_count, write_percent: 0, key_count };
         quiet_and_busy(&format!("threads: {thread_count}"), || {

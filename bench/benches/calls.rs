@@ -1,14 +1,14 @@
-//! The cost of a call for a program that embeds the engine: each way to call it, with each idle mode of the cores,
-//! beside maps and stores that work in the caller's thread.
+//! Measures the latency of each embedded API in each idle mode, compared with maps and stores that
+//! run in the caller's thread.
 //!
 //! ```text
 //! cargo bench -p gridkv-benches --bench calls
 //! ```
 //!
-//! 100,000 keys of 16 B with values of 64 B in memory, and one caller, which makes one call after the other. Each call
-//! is timed on its own, so latencies include two readings of the clock. All ways have their turn in each of [`ROUNDS`]
-//! rounds; the results are the medians of the rounds' percentiles, in nanoseconds. The engine has one core, whose
-//! processor no caller uses if there are two.
+//! One caller makes sequential calls on 100,000 in-memory keys of 16 B with values of 64 B. Each
+//! call is timed individually, so latencies include two clock reads. Every variant runs once in
+//! each of [`ROUNDS`] rounds. The results are the medians of the per-round percentiles, in
+//! nanoseconds. The engine has one core, which gets a dedicated CPU if the machine has two.
 
 use std::hint::black_box;
 use std::io::Write as _;
@@ -23,11 +23,11 @@ use redb::{ReadableDatabase as _, TableDefinition};
 const KEY_COUNT: usize = 100_000;
 const VALUE: [u8; 64] = [7; 64];
 const ROUNDS: usize = 5;
-/// Calls of one kind in a round.
+/// Calls per variant and round.
 const CALLS: usize = 20_000;
-/// Reads in a batch.
+/// Reads per batch.
 const BATCH: usize = 16;
-/// Number of calls after which a task on a core lets others run.
+/// Number of calls after which a task on a core yields.
 const YIELD_EVERY: usize = 64;
 
 type Failure = Box<dyn std::error::Error>;
@@ -76,7 +76,7 @@ fn main() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Times calls, each with another key.
+/// Measures the latency of each call, using a different key every time.
 fn timed<E>(
     keys: &[Vec<u8>],
     mut call: impl FnMut(&[u8]) -> Result<(), E>,
@@ -90,7 +90,7 @@ fn timed<E>(
     Ok(latencies)
 }
 
-/// A call that cannot fail.
+/// Adapts an infallible call to the signature that `timed` expects.
 fn sure(mut call: impl FnMut(&[u8])) -> impl FnMut(&[u8]) -> Result<(), Error> {
     move |key| {
         call(key);
@@ -98,7 +98,7 @@ fn sure(mut call: impl FnMut(&[u8])) -> impl FnMut(&[u8]) -> Result<(), Error> {
     }
 }
 
-/// Keys in an order in which neighbours are far apart.
+/// Iterates over the keys with a large stride, so that consecutive keys are far apart.
 fn order(keys: &[Vec<u8>]) -> impl Iterator<Item = &Vec<u8>> {
     (0..CALLS).map(|index| &keys[index * 7_919 % keys.len()])
 }
@@ -164,7 +164,7 @@ fn call_engine(
     if idle == Idle::Auto { call_own_core(keys, note) } else { Ok(()) }
 }
 
-/// Calls of the thread that runs the core.
+/// Measures calls made by the thread that drives the core.
 fn call_own_core(keys: &[Vec<u8>], note: &mut dyn FnMut(&str, Latencies)) -> Result<(), Failure> {
     let mut core = Engine::builder().storage("memory").cores(1).open_local()?;
     let local = core.local().clone();
@@ -177,14 +177,14 @@ fn call_own_core(keys: &[Vec<u8>], note: &mut dyn FnMut(&str, Latencies)) -> Res
     };
     note("`LocalCore`: get", timed(keys, get)?);
     note("`LocalCore`: set", timed(keys, set)?);
-    note("`LocalCore::poll`, with nothing to do", timed(keys, |_| core.poll().map(drop))?);
+    note("`LocalCore::poll`, idle", timed(keys, |_| core.poll().map(drop))?);
     drop(local);
     core.shutdown()?;
     Ok(())
 }
 
-/// Stores that work in the caller's thread: they have no core of their own, and no order between
-/// callers.
+/// Measures stores that run in the caller's thread. They have no dedicated core and do not order
+/// the calls of different threads.
 fn call_others(keys: &[Vec<u8>], note: &mut dyn FnMut(&str, Latencies)) -> Result<(), Failure> {
     let map = DashMap::new();
     keys.iter().for_each(|key| drop(map.insert(key.clone(), VALUE.to_vec())));

@@ -1,20 +1,21 @@
-//! Frames between nodes, [`gridkv_cluster::wire::frame`], and their contents: the archives of
-//! mutations, [`gridkv_cluster::mutation`].
+//! Benchmarks inter-node frames ([`gridkv_cluster::wire::frame`]) and the mutation archives that
+//! they carry ([`gridkv_cluster::mutation`]).
 //!
 //! ```text
 //! cargo bench -p gridkv-benches --bench frames -- write
 //! ```
 //!
-//! | measured | is |
+//! | benchmark | measures |
 //! |---|---|
-//! | `write/checksum`, `write/key` | a frame's header, its check and its body into a buffer |
-//! | `read/checksum`, `read/key` | the bytes of some frames pushed, each frame found and checked |
-//! | `archive/encode` | a mutation archived into a buffer that has room |
-//! | `archive/access` | an archive checked and given back as a mutation |
+//! | `write/checksum`, `write/key` | writing a frame's header, integrity check and body to a buffer |
+//! | `read/checksum`, `read/key` | buffering several frames, then parsing and verifying each |
+//! | `archive/encode` | serializing a mutation into a preallocated buffer |
+//! | `archive/access` | validating an archive and viewing it as a mutation |
 //!
-//! Compare `key` with `checksum` for the cost of frames that nobody can forge. Compare `encode` with
-//! a copy of as many bytes, which is the work of `write` besides its check. Bytes are those of
-//! bodies and values; for `access`, which reads no value, archives are counted.
+//! The difference between `key` and `checksum` is the cost of authenticating frames. Compare
+//! `encode` with a copy of the same size, which is what `write` does apart from the integrity
+//! check. Throughput counts body and value bytes, except in `access`, which does not read the value
+//! and counts archives.
 
 mod common;
 
@@ -29,7 +30,7 @@ const BODY_BYTES: [usize; 3] = [64, 1 << 10, 64 << 10];
 const SEALS: [(&str, Seal); 2] = [("checksum", Seal::Checksum), ("key", Seal::Key([7; 32]))];
 const WALL_MS: u64 = 1_700_000_000_000;
 
-/// Number of bytes in frames that arrive together.
+/// Total size of the frames in one simulated socket read, in bytes.
 const ARRIVAL_BYTES: usize = 64 << 10;
 
 fn main() {
@@ -72,7 +73,8 @@ fn read(criterion: &mut Criterion) {
             reader.admit(seal);
             group.throughput(Throughput::Bytes((bytes * count) as u64));
             group.bench_function(BenchmarkId::from_parameter(bytes), |bencher| {
-                // Counters go on from frame to frame, so each arrival is written anew.
+                // Frame counters must keep increasing, so the input is regenerated for each
+                // iteration.
                 let arrival = || {
                     let mut out = Vec::new();
                     for _ in 0..count {
@@ -91,8 +93,8 @@ fn read(criterion: &mut Criterion) {
 fn take_all(reader: &mut FrameReader, bytes: &[u8], count: usize) {
     reader.push(bytes);
     for _ in 0..count {
-        let frame = reader.next_frame().expect("the frames are sound");
-        black_box(frame.expect("the frames are whole").body);
+        let frame = reader.next_frame().expect("the frames are valid");
+        black_box(frame.expect("the frames are complete").body);
     }
 }
 

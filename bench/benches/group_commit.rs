@@ -1,21 +1,22 @@
-//! The log of the backend `file`, [`gridkv::storage::file`]: the cost of making some writes durable
-//! as one commit.
+//! Measures the cost of a group commit in the write-ahead log of the `file` backend
+//! ([`gridkv::storage::file`]).
 //!
 //! ```text
 //! GRIDKV_BENCH_DIR=DIR cargo bench -p gridkv-benches --bench group_commit
 //! ```
 //!
-//! | measured | is |
+//! | benchmark | measures |
 //! |---|---|
-//! | `simulated` | 1, 16 or 256 mutations of 100 B applied and made durable on the simulated disk |
-//! | `file` | the same on real files in a new directory in `GRIDKV_BENCH_DIR`, if that is given |
+//! | `simulated` | applying and committing 1, 16 or 256 mutations of 100 B on the simulated disk |
+//! | `file` | the same on real files, in a new directory under `GRIDKV_BENCH_DIR` if it is set |
 //!
-//! The simulated disk is a program: its figures are the work of the store, including the disk's own
-//! bookkeeping, and no time of any device. Compare them only with each other. The figures of `file`
-//! are the time that a client waits with `durability=commit` and the faster sync method of that
-//! disk. Elements are mutations: compare 256 with 1 for the cost of a commit by itself.
+//! The `simulated` results are the CPU cost of the store plus the bookkeeping of the simulated
+//! disk. They include no device time, so compare them only with each other. The `file` results are
+//! the latency that a client sees with `durability=commit` and the faster sync method for that
+//! disk. Throughput counts mutations; compare 256 with 1 to isolate the fixed cost of a commit.
 //!
-//! There are 10,000 keys, so overwritten records are compacted meanwhile, as in a node.
+//! There are only 10,000 keys, so compaction of overwritten records runs concurrently, as it does
+//! on a real node.
 
 mod common;
 
@@ -33,7 +34,7 @@ use gridkv_cluster::{Instant, Mutation, NodeId, ShardRange, Timestamp, Version, 
 
 const MUTATION_COUNTS: [u64; 3] = [1, 16, 256];
 const KEY_COUNT: u64 = 10_000;
-/// With a key of 16 bytes, this makes a mutation of 100.
+/// With a 16-byte key, this makes a 100-byte mutation.
 const VALUE: [u8; 84] = [7; 84];
 const NOW: WallTime = WallTime::from_millis(1_700_000_000_000);
 const SEGMENT_BYTES: u32 = 16 << 20;
@@ -43,8 +44,7 @@ fn main() {
     let mut criterion = common::brief();
     measure(&mut criterion, "simulated", simulated);
     if let Some(directory) = std::env::var_os("GRIDKV_BENCH_DIR") {
-        let directory =
-            tempfile::tempdir_in(directory).expect("GRIDKV_BENCH_DIR can be written to");
+        let directory = tempfile::tempdir_in(directory).expect("GRIDKV_BENCH_DIR is writable");
         measure(&mut criterion, "file", || on_disk(directory.path()));
     }
     criterion.final_summary();
@@ -66,10 +66,10 @@ fn measure(criterion: &mut Criterion, name: &str, open: impl FnOnce() -> Shard) 
     shard.store.close();
 }
 
-/// A store, and the driver of its disk.
+/// A store and the I/O driver for its disk.
 struct Shard {
     store: Box<dyn Storage>,
-    /// The kernel interface of a store on real files.
+    /// The I/O port. Present only for a store on real files.
     io: Option<IoPort>,
     opened_at: Clock,
     version: u64,
@@ -106,11 +106,11 @@ impl Shard {
         let nanos = u64::try_from(self.opened_at.elapsed().as_nanos()).expect("a short run");
         self.store.turn(Instant::from_nanos(nanos));
         while self.store.poll_ready().is_some() {}
-        assert!(!self.store.has_failed(), "the disk is sound");
+        assert!(!self.store.has_failed(), "the store has not failed");
         if let Some(io) = &self.io
             && (io.has_submissions() || io.in_flight() > 0)
         {
-            io.drive(true).expect("the kernel takes operations");
+            io.drive(true).expect("the kernel accepts the I/O operations");
         }
     }
 }
@@ -138,11 +138,11 @@ fn simulated() -> Shard {
     };
     let disk = SimulatedDisk::new(1, Faults::NONE);
     let opened = FileStorage::open(disk, setup, &options(None), NOW);
-    Shard::new(Box::new(opened.expect("the disk is sound").0), None)
+    Shard::new(Box::new(opened.expect("the simulated disk has no faults").0), None)
 }
 
 fn on_disk(directory: &Path) -> Shard {
-    let sync_method = probe(directory).expect("the directory takes durable writes").method;
+    let sync_method = probe(directory).expect("the directory supports durable writes").method;
     let io = IoPort::new();
     let disk = DiskOptions {
         directory: directory.to_owned(),

@@ -1,15 +1,16 @@
-//! The share of requests that a bounded cache answers: the backend `cache` beside moka, and beside a Redis server
-//! if its port is given.
+//! Compares the hit rate of the `cache` backend with that of moka and, if a port is given, of a
+//! Redis server.
 //!
 //! ```text
 //! cargo bench -p gridkv-benches --bench hit_rate               # the backend and moka
 //! redis-server --port 6399 --save '' & cargo bench -p gridkv-benches --bench hit_rate -- 6399
 //! ```
 //!
-//! A key that is missed is written, as services do. All caches see the same requests. moka holds as many entries
-//! as fit into the backend; Redis gets the same number of bytes (`allkeys-lfu`).
+//! A key is written after each miss (cache-aside). All caches receive the same requests. moka is
+//! limited to the number of entries that fit in the backend, and Redis to the same number of bytes
+//! (`allkeys-lfu`).
 
-#![expect(clippy::print_stdout, reason = "a bench prints what it measured")]
+#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
 
 use std::io::{BufReader, Read, Write};
 use std::net::TcpStream;
@@ -20,23 +21,24 @@ use gridkv::{Mutation, NodeId, ShardRange, Timestamp, TokenKey, Version, WallTim
 
 const KEY_COUNT: usize = 1_000_000;
 const REQUEST_COUNT: usize = 3_000_000;
-/// Requests before the first one that counts.
+/// Number of initial requests that are excluded from the hit rate.
 const WARM_UP: usize = 1_000_000;
-/// Bytes of the cache: about one key in ten fits.
+/// Cache size in bytes. About one key in ten fits.
 const CACHE_BYTES: u64 = 16 << 20;
 const VALUE: [u8; 64] = [7; 64];
 const NOW: WallTime = WallTime::from_millis(1_700_000_000_000);
-/// Requests to Redis that travel together.
+/// Pipeline depth for requests to Redis.
 const BATCH: usize = 200;
 
-/// A pattern of requests.
+/// An access pattern.
 struct Pattern {
     name: &'static str,
-    /// The key of a request, by its number.
+    /// Maps a request's sequence number to its key.
     key: Box<dyn FnMut(usize) -> u64>,
 }
 
-/// Keys by Zipf's law with this exponent, the most frequent first.
+/// Returns a generator of Zipf-distributed keys with the given exponent. Key 0 is the most
+/// frequent.
 fn zipfian(exponent: f64) -> impl FnMut() -> u64 {
     let weights = (1..=KEY_COUNT).map(|rank| (rank as f64).powf(-exponent));
     let sums: Vec<f64> = weights
@@ -85,7 +87,7 @@ fn key_of(number: u64) -> [u8; 16] {
     text.into_bytes().try_into().expect("twelve digits")
 }
 
-/// The backend, and the latest version that it was given.
+/// The `cache` backend and the version of its latest write.
 struct Cache {
     store: Box<dyn Storage>,
     tokens: TokenKey,
@@ -104,11 +106,12 @@ impl Cache {
             tombstones: Tombstones::Drop,
             seed: 1,
         };
-        let store = Registry::default().open("cache", &options).expect("it is built in");
+        let store =
+            Registry::default().open("cache", &options).expect("the cache backend is built in");
         Self { store, tokens, version: 0 }
     }
 
-    /// Whether the key was there.
+    /// Looks up `key` and writes it on a miss. Returns true on a hit.
     fn request(&mut self, key: &[u8]) -> bool {
         let token = self.tokens.token(key);
         if matches!(self.store.get(token, key, NOW), Lookup::Found(_)) {
@@ -117,12 +120,12 @@ impl Cache {
         self.version += 1;
         let version = Version { timestamp: Timestamp(self.version), node: NodeId(1) };
         let mutation = Mutation::new(key, Some(&VALUE), version);
-        self.store.apply(token, &mutation, NOW).expect("it makes room");
+        self.store.apply(token, &mutation, NOW).expect("the cache evicts entries to free space");
         false
     }
 }
 
-/// A connection to a Redis server, which becomes a cache of the same size.
+/// A connection to a Redis server that is configured as a cache of the same size.
 struct Redis(BufReader<TcpStream>);
 
 impl Redis {
@@ -131,7 +134,7 @@ impl Redis {
         let mut redis = Self(BufReader::new(stream));
         let commands = format!(
             "CONFIG SET maxmemory {}\r\nCONFIG SET maxmemory-policy allkeys-lfu\r\nFLUSHALL\r\n",
-            // What an empty server uses does not count.
+            // Exclude the memory that an empty server uses.
             CACHE_BYTES + redis.used_bytes()?
         );
         redis.0.get_mut().write_all(commands.as_bytes())?;
@@ -158,7 +161,7 @@ impl Redis {
         Ok(line.trim_end().to_owned())
     }
 
-    /// The number of these keys that were there; the others are written.
+    /// Looks up `keys`, writes the missing ones, and returns the number of hits.
     fn request(&mut self, keys: &[[u8; 16]]) -> std::io::Result<usize> {
         let mut commands = Vec::new();
         for key in keys {

@@ -1,17 +1,17 @@
-//! RESP at both ends, [`gridkv_core::resp`]: requests found by a server, replies by a client.
+//! Benchmarks parsing of RESP requests and replies ([`gridkv_core::resp`]).
 //!
 //! ```text
 //! cargo bench -p gridkv-benches --bench parser -- requests/set
 //! ```
 //!
-//! | measured | is |
+//! | benchmark | measures |
 //! |---|---|
-//! | `requests/get`, `requests/set` | all requests of what a connection has received, in place |
-//! | `replies/ok`, `replies/bulk` | all replies of what a client has received, found and skipped |
+//! | `requests/get`, `requests/set` | parsing all requests in a receive buffer, in place |
+//! | `replies/ok`, `replies/bulk` | delimiting and skipping all replies in a receive buffer |
 //!
-//! Elements are requests or replies, 1 or 64 of them received together (`count`). Values have 64 B
-//! or 1 KiB. Compare 64 with 1 for the cost of a single one besides parsing. Values are not read,
-//! so the two sizes only differ by a longer header, and by the distance of headers.
+//! Throughput counts requests or replies, of which the buffer holds 1 or 64 (`count`). Compare 64
+//! with 1 to isolate the fixed cost per buffer. Values are 64 B or 1 KiB. They are not read, so the
+//! two sizes differ only in the length of the headers and the distance between them.
 
 mod common;
 
@@ -72,8 +72,8 @@ fn replies(criterion: &mut Criterion, name: &str, reply: &[u8]) {
             bencher.iter(|| {
                 let mut rest = black_box(input.as_slice());
                 while !rest.is_empty() {
-                    let reply = scanner.scan(rest).expect("these are replies");
-                    let reply = black_box(reply.expect("they are whole"));
+                    let reply = scanner.scan(rest).expect("the replies are valid");
+                    let reply = black_box(reply.expect("the replies are complete"));
                     rest = &rest[reply.len..];
                 }
             });

@@ -1,19 +1,19 @@
-//! The cost of authentication between nodes, [`gridkv_cluster::identity`]. The later cost for each
-//! frame is in the bench `frames`: the same frames with a checksum and with a key.
+//! Measures the cost of authentication between nodes ([`gridkv_cluster::identity`]). For the
+//! per-frame cost after the handshake, compare `checksum` with `key` in the `frames` benchmark.
 //!
 //! ```text
 //! cargo bench -p gridkv-benches --bench signatures -- handshake
 //! ```
 //!
-//! | measured | is |
+//! | benchmark | measures |
 //! |---|---|
-//! | `handshake` | both ends of a handshake, from the first message to the keys |
-//! | `datagram/seal`, `datagram/open` | a datagram of 64 B or 1,200 B, at its sender and its receiver |
+//! | `handshake` | both ends of a handshake, from the first message to the derived keys |
+//! | `datagram/seal`, `datagram/open` | sending and receiving a datagram of 64 B or 1,200 B |
 //!
-//! Handshakes and datagrams are measured with each kind of security: `off`, without signatures;
-//! `listed`, where nodes have each other's keys; `certified`, where each presents a certificate of
-//! the cluster's key. Compare each with `off`. A receiver has heard the sender of a datagram before,
-//! so it verifies one signature (Ed25519) for each, and no certificate.
+//! Each benchmark runs in three security modes: `off` (no signatures, the baseline), `listed`
+//! (nodes know each other's keys) and `certified` (each node presents a certificate issued with the
+//! cluster key). The receiver of a datagram already knows the sender, so it verifies one Ed25519
+//! signature per datagram and no certificate.
 
 mod common;
 
@@ -26,8 +26,8 @@ use gridkv_cluster::identity::{
 };
 
 const WALL_MS: u64 = 1_700_000_000_000;
-/// A receiver verifies a bounded number of datagrams a second from one sender, by the time that it
-/// is given: this interval stays within the bound.
+/// Simulated time between datagrams. A receiver rate-limits signature verification per sender, and
+/// this interval stays within the limit.
 const DATAGRAM_INTERVAL_MS: u64 = 10;
 const CLUSTER: &str = "bench";
 const TARGET: u16 = 3;
@@ -43,7 +43,7 @@ fn identity(seed: u8) -> Identity {
     Identity::from_secret([seed; 32])
 }
 
-/// Pairs of nodes that trust each other.
+/// Returns a pair of mutually trusting nodes for each security mode.
 fn pairs() -> [(&'static str, [Local; 2]); 3] {
     let nodes = |security: &dyn Fn(u8) -> Security| {
         [1, 2].map(|seed| Local {
@@ -78,19 +78,19 @@ fn handshakes(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Both ends of a handshake.
+/// Runs both ends of a handshake.
 fn shake(initiator: &Local, responder: &Local) {
     let (mut asking, first) = Handshake::initiate(initiator, hello(), [11; 32], TARGET);
     let mut answering = Handshake::respond(responder, hello(), [22; 32], TARGET);
     let Ok(Step::Send(second)) = answering.on_message(responder, &first) else {
-        panic!("the responder answers")
+        panic!("the responder did not reply to the first message")
     };
     let Ok(Step::Finished { send: Some(third), peer }) = asking.on_message(initiator, &second)
     else {
-        panic!("the initiator proves")
+        panic!("the initiator did not finish the handshake")
     };
     let Ok(Step::Finished { peer: other, .. }) = answering.on_message(responder, &third) else {
-        panic!("the responder believes")
+        panic!("the responder did not finish the handshake")
     };
     black_box((peer, other));
 }
@@ -133,7 +133,7 @@ fn open(criterion: &mut Criterion, name: &str, [sender, receiver]: &[Local; 2]) 
             };
             let take = |(arrival, bytes): (Arrival, Vec<u8>)| {
                 let opened = opening.open(receiver, arrival, &bytes);
-                black_box(opened.expect("the sender is believed"));
+                black_box(opened.expect("the sender is trusted"));
             };
             bencher.iter_batched(arrival, take, BatchSize::SmallInput);
         });

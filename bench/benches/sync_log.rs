@@ -1,21 +1,21 @@
-//! The sync log, [`gridkv::storage::sync_log`]: the cost for a shard's core to keep a mutation for
-//! its replicas, and for a replica's reader to fetch it.
+//! Benchmarks the sync log ([`gridkv::storage::sync_log`]): the cost for a shard's core to append a
+//! mutation for its replicas, and for a reader to fetch it.
 //!
 //! ```text
 //! cargo bench -p gridkv-benches --bench sync_log -- append
 //! ```
 //!
-//! | measured | is |
+//! | benchmark | measures |
 //! |---|---|
-//! | `append` | the core, with nobody reading |
-//! | `append_and_read` | the same and a reader that follows, on one thread: their sum |
-//! | `append_while_read` | the core, while a reader on another thread follows as fast as it can |
+//! | `append` | appending with no reader |
+//! | `append_and_read` | appending and then reading each entry on the same thread |
+//! | `append_while_read` | appending while another thread reads as fast as it can |
 //!
-//! Compare the last with the first: a reader may slow the core down by the cache lines that they
-//! share, and by nothing else. If both threads have one CPU, the figure shows how the system
-//! divides it.
+//! Compare the last with the first: a reader should slow the writer only through shared cache
+//! lines. If both threads share one CPU, the result instead reflects how the scheduler divides that
+//! CPU.
 //!
-//! Entries are archives of mutations with values of 64 B and 1 KiB; bytes are those of the archives.
+//! Entries are mutation archives with values of 64 B and 1 KiB. Throughput counts archive bytes.
 
 mod common;
 
@@ -39,7 +39,7 @@ fn main() {
     criterion.final_summary();
 }
 
-/// An archive in the form that a shard's core has.
+/// Encodes a mutation as a shard's core would.
 fn archive(value_bytes: usize) -> impl std::ops::Deref<Target = [u8]> + Clone {
     let version = Version { timestamp: Timestamp(1), node: NodeId(1) };
     let value = vec![7; value_bytes];
@@ -97,13 +97,13 @@ fn append_while_read(criterion: &mut Criterion) {
             });
             is_over.store(true, Ordering::Relaxed);
             let read_count = following.join().expect("a reader does not panic");
-            assert!(read_count > 0, "the reader had its share");
+            assert!(read_count > 0, "the reader read no entries");
         });
     }
     group.finish();
 }
 
-/// Reads entries until `is_over` is set. Returns their number.
+/// Reads entries until `is_over` is set, and returns how many were read.
 fn follow(reader: &SyncReader, is_over: &AtomicBool) -> u64 {
     let version = Version { timestamp: Timestamp(1), node: NodeId(1) };
     let mut into = mutation::encode(&Mutation::new(b"", None, version));

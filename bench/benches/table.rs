@@ -1,18 +1,18 @@
-//! The token table beside the plain shape it has to beat, in one run: a fixed directory of
-//! `hashbrown::HashTable` segments whose items are single allocations.
+//! Compares the token table with a simple baseline in the same run. The baseline is a fixed
+//! directory of `hashbrown::HashTable` segments with one allocation per item.
 //!
 //! ```text
 //! taskset -c 0 cargo bench -p gridkv-benches --bench table
 //! ```
 //!
-//! Both hold the same keys (16 B) and values (64 B) and get the same keys in the same order. Times
-//! are per GET, including the hash, with the value's first and last byte read. Compare the ratio,
-//! since memory latency on a shared machine changes from run to run.
+//! Both tables hold the same keys (16 B) and values (64 B) and serve the same sequence of lookups.
+//! Times are per GET and include hashing and reading the first and last byte of the value. Rely on
+//! the ratio, because memory latency on a shared machine varies from run to run.
 //!
-//! Then it compares keys that share a hash tag, and so the first bits of their tokens, with keys
-//! that share none: writing and reading them should cost about the same.
+//! A second comparison sets keys that share a hash tag, and therefore the leading bits of their
+//! tokens, against untagged keys. Writes and reads should cost about the same for both.
 
-#![expect(clippy::print_stdout, reason = "a bench prints what it measured")]
+#![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
 
 use std::hint::black_box;
 use std::process::Command;
@@ -36,7 +36,7 @@ const KEY_COUNT: u64 = 1_000_000;
 const GET_COUNT: usize = 4_000_000;
 const ROUNDS: usize = 5;
 const BATCH: usize = 16;
-/// Arguments with which this program measures one or the other in a process of its own.
+/// Arguments that select the key set when the benchmark runs itself as a child process.
 const UNTAGGED: &str = "untagged";
 const TAGGED: &str = "tagged";
 const TAGGED_KEY_COUNT: u64 = 5_000_000;
@@ -50,7 +50,8 @@ fn key(index: u64) -> Key {
     format!("key:{index:012}").into_bytes().try_into().expect("sixteen bytes")
 }
 
-/// The plain shape: a directory on the top 11 bits, key and value in one boxed slice.
+/// The baseline: a directory indexed by the top 11 bits of the token, with key and value in one
+/// boxed slice.
 struct Plain {
     directory: Vec<HashTable<Box<[u8]>>>,
 }
@@ -78,12 +79,12 @@ fn see(value: &[u8]) -> usize {
     usize::from(value[0] & value[value.len() - 1])
 }
 
-/// The result of a lookup in a store in memory.
+/// Unwraps the result of a lookup in an in-memory store.
 fn found(lookup: Lookup<'_>) -> Option<Record<'_>> {
-    lookup.record().expect("a store in memory has all there")
+    lookup.record().expect("an in-memory lookup completes immediately")
 }
 
-/// Nanoseconds per GET.
+/// Times `run` and returns nanoseconds per GET.
 fn time(run: impl FnOnce() -> usize) -> f64 {
     let started = Instant::now();
     let seen = run();
@@ -105,8 +106,8 @@ fn open() -> Box<dyn Storage> {
     Registry::default().open("memory", &options).expect("the backend is built in")
 }
 
-/// A different number for each index, in no order. CRC-16 of consecutive numbers goes from slot to
-/// slot in a pattern, which a processor's cache would profit from.
+/// Maps each index to a distinct pseudo-random number. The CRC-16 of consecutive numbers visits
+/// slots in a regular pattern, which would benefit from the CPU cache.
 const fn scrambled(index: u64) -> u64 {
     index.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 20
 }
@@ -115,16 +116,16 @@ fn untagged_key(index: u64) -> Key {
     format!("key::{:011x}", scrambled(index)).into_bytes().try_into().expect("sixteen bytes")
 }
 
-/// Keys of the same length, all with one hash tag.
+/// Returns a key of the same length as an untagged key. All such keys share one hash tag.
 fn tagged_key(index: u64) -> Key {
     format!("{{one}}{:011x}", scrambled(index)).into_bytes().try_into().expect("sixteen bytes")
 }
 
-/// A store with many keys, and the keys to get.
+/// A populated store and the keys to look up.
 struct Filled {
     store: Box<dyn Storage>,
     keys: Vec<Key>,
-    /// The time of an insertion.
+    /// Mean time per insertion, in nanoseconds.
     insert_nanos: f64,
 }
 
@@ -136,7 +137,7 @@ impl Filled {
         for index in 0..TAGGED_KEY_COUNT {
             let key = key_of(index);
             let mutation = Mutation::new(&key, Some(&VALUE), version);
-            store.apply(token_of(&key), &mutation, NOW).expect("there is no bound");
+            store.apply(token_of(&key), &mutation, NOW).expect("the store has no memory limit");
         }
         let insert_nanos = started.elapsed().as_secs_f64() * 1e9 / TAGGED_KEY_COUNT as f64;
         let mut rng = fastrand::Rng::with_seed(5);
@@ -157,8 +158,8 @@ impl Filled {
     }
 }
 
-/// Fills a store, reads from it, and prints the times. It runs in its own process: earlier
-/// allocations of a process decide which memory it gets, and that changed the times by a half.
+/// Fills a store, reads from it, and prints the timings. This runs in a separate process because
+/// earlier allocations affect memory placement, which can change the timings by 50%.
 fn measure_filled(key_of: fn(u64) -> Key) {
     let mut filled = Filled::with(key_of);
     filled.get_nanos();
@@ -167,21 +168,21 @@ fn measure_filled(key_of: fn(u64) -> Key) {
 }
 
 fn measured(name: &str) -> [f64; 3] {
-    let program = std::env::current_exe().expect("the system tells where this program is");
-    let output = Command::new(program).arg(name).output().expect("this program starts");
+    let program = std::env::current_exe().expect("the path of the current executable is available");
+    let output = Command::new(program).arg(name).output().expect("the child process starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let text = String::from_utf8(output.stdout).expect("numbers are text");
+    let text = String::from_utf8(output.stdout).expect("the output is UTF-8");
     let figures: Vec<f64> =
         text.split_whitespace().map(|figure| figure.parse().expect("a number")).collect();
-    figures.try_into().expect("there are three")
+    figures.try_into().expect("the child prints three numbers")
 }
 
 fn compare_tagged_with_others() {
-    println!("{TAGGED_KEY_COUNT} keys without a tag, as many of one tag; ns an insertion or a GET");
+    println!("{TAGGED_KEY_COUNT} untagged keys vs. as many with one tag; ns per insertion or GET");
     println!("{:>12} {:>12} {:>12} {:>14}", "", "no tag", "one tag", "tag / none");
     for _ in 0..ROUNDS {
         let (none, tag) = (measured(UNTAGGED), measured(TAGGED));
-        for ((what, none), tag) in ["insert", "bytes a key", "get"].iter().zip(none).zip(tag) {
+        for ((what, none), tag) in ["insert", "bytes/key", "get"].iter().zip(none).zip(tag) {
             println!("{what:>12} {none:>12.1} {tag:>12.1} {:>14.2}", tag / none);
         }
     }
@@ -205,14 +206,14 @@ fn compare_with_the_plain_shape() {
     for index in 0..KEY_COUNT {
         let key = key(index);
         let mutation = Mutation::new(&key, Some(&VALUE), version);
-        table.apply(token_of(&key), &mutation, NOW).expect("there is no bound");
+        table.apply(token_of(&key), &mutation, NOW).expect("the store has no memory limit");
         plain.insert(&key);
     }
     let mut rng = fastrand::Rng::with_seed(5);
     let keys: Vec<Key> = (0..GET_COUNT).map(|_| key(rng.u64(0..KEY_COUNT))).collect();
 
-    println!("{KEY_COUNT} keys, {GET_COUNT} GETs a round, ns a GET");
-    println!("{:>12} {:>12} {:>12} {:>14}", "plain shape", "table", "table of 16", "plain / table");
+    println!("{KEY_COUNT} keys, {GET_COUNT} GETs per round, ns per GET");
+    println!("{:>12} {:>12} {:>12} {:>14}", "baseline", "table", "table of 16", "base / table");
     for _ in 0..ROUNDS {
         let plainly = time(|| keys.iter().filter_map(|key| plain.get(key)).map(see).sum());
         let singly = time(|| {

@@ -1,10 +1,12 @@
-//! Contenders that are measured one at a time, on one machine.
+//! Measures several benchmark subjects (contenders), one at a time, on one machine.
 //!
 //! # Invariants
 //!
-//! - While one is measured, the servers that were started for the others stand still, and their engines are closed. The CPU
-//!   time that other servers take meanwhile is reported with the measurement.
-//! - A server is started, and its keys are written, when it is first needed. It is kept for later rounds while there is room.
+//! - While one contender is measured, the servers started for the others are suspended and their
+//!   embedded engines are closed. CPU time that external servers use during the measurement is
+//!   reported with it.
+//! - A server is started and loaded with keys on first use. It is kept for later rounds as long as
+//!   the size and count limits allow.
 
 use std::time::Instant;
 
@@ -17,73 +19,77 @@ use crate::target::{self, Preparation};
 use crate::workload::Workload;
 use crate::{interrupt, live, text};
 
-/// Servers are kept while their keys and values have at most this many bytes together, and there are no more than this.
+/// Limits on the servers kept between rounds: the total size of their keys and values, and their
+/// number.
 const PAYLOAD_BYTES_MAX: f64 = (2_u64 << 30) as f64;
 const SERVER_COUNT_MAX: usize = 16;
 
-/// A server that keeps more of a CPU busy than this, while another is measured, is named.
+/// An idle contender's server is reported if it uses more than this fraction of a CPU during a
+/// measurement.
 const RIVAL_CPUS_MAX: f64 = 0.1;
 
-/// A target, and how it is loaded.
+/// A target and the load to apply to it.
 #[derive(Clone, Debug)]
 pub struct Contender {
-    /// Its name, if it has been given one.
+    /// The name given by the user, if any.
     pub name: Option<String>,
-    /// The target, and its servers.
+    /// The target and its servers.
     pub side: Side,
-    /// Contenders of one group share servers, if these have the same commands and keys.
+    /// Contenders in the same group share servers whose commands and keys are identical.
     pub group: usize,
-    /// The values of placeholders.
+    /// The values of the placeholders.
     pub knobs: Values,
-    /// The load.
+    /// The load options.
     pub measure: MeasureOptions,
 }
 
-/// What is known of a contender that has been measured.
+/// The state of a contender that has been prepared.
 #[derive(Clone, Debug, Default)]
 pub struct Entry {
-    /// Its address.
+    /// The target's address.
     pub target: String,
-    /// The results of its first preparation.
+    /// The result of the first preparation.
     pub preparation: Preparation,
-    /// Its processes, if they were not started here.
+    /// The server's processes, if they were started externally.
     process: Option<ServerProcess>,
     run_count: u32,
 }
 
-/// The servers of some contenders.
+/// A set of servers shared by one or more contenders.
 struct Servers {
     group: usize,
-    /// The knobs in their commands.
+    /// The knob values that appear in the server commands.
     values: Values,
-    /// Started servers only ever hold the keys of this workload; of others it is the latest.
+    /// The workload whose keys are loaded. It is fixed for servers that the benchmark started; for
+    /// external servers it is the most recent one.
     workload: Workload,
-    /// The targets that were given its keys: a knob may be a part of their addresses.
+    /// The targets that have been loaded. There can be several, because a knob may be part of the
+    /// address.
     loaded: Vec<TargetName>,
     is_started: bool,
     running: Running,
 }
 
-/// Measures contenders.
+/// Manages the contenders and their servers.
 pub struct Arena {
     contenders: Vec<(Contender, Workload, Option<Entry>)>,
     options: ServerOptions,
-    /// The latest to be used is the last.
+    /// Ordered from least to most recently used.
     servers: Vec<Servers>,
 }
 
 impl Arena {
-    /// An arena without contenders.
+    /// Creates an empty arena.
     #[must_use]
     pub fn new(options: &ServerOptions) -> Self {
         Self { contenders: Vec::new(), options: options.clone(), servers: Vec::new() }
     }
 
-    /// Adds a contender, without starting anything. Returns its number, and the kind of its target.
+    /// Adds a contender without starting anything. Returns its index and its target.
     ///
     /// # Errors
     ///
-    /// A sentence, when it cannot be loaded as its options say.
+    /// Returns a message if the options are invalid for the target.
     pub fn add(&mut self, mut contender: Contender) -> Result<(usize, TargetName), String> {
         let workload = contender.measure.workload.workload()?;
         let target =
@@ -94,20 +100,20 @@ impl Arena {
         Ok((self.contenders.len() - 1, target))
     }
 
-    /// A contender that was added.
+    /// Returns the contender at `index`.
     #[must_use]
     pub fn contender(&self, index: usize) -> &Contender {
         &self.contenders[index].0
     }
 
-    /// What is known of a contender; `None` until it has been prepared.
+    /// Returns the state of a contender, or `None` if it has not been prepared yet.
     #[must_use]
     pub fn entry(&self, index: usize) -> Option<&Entry> {
         self.contenders[index].2.as_ref()
     }
 
-    /// What a contender is called: as it was named, as its server says, or by its program. Those that would have the same
-    /// name get a number.
+    /// Returns a contender's display name: the user-supplied name, else the name that the server
+    /// reports, else the executable's name. Duplicate names get a numeric suffix.
     #[must_use]
     pub fn name(&self, index: usize) -> String {
         let plain = |(contender, _, entry): &(Contender, Workload, Option<Entry>)| {
@@ -125,14 +131,16 @@ impl Arena {
         }
     }
 
-    /// Measures a contender once; with `rate` in an open loop, otherwise as its options say.
+    /// Measures a contender once. `rate` forces an open loop at that rate; otherwise the
+    /// contender's options apply.
     ///
     /// # Errors
     ///
-    /// A sentence, when it cannot be started or reached. If it fails later, the figures are partial.
+    /// Returns a message if the target cannot be started or reached. A later failure yields a
+    /// partial result instead.
     pub fn measure(&mut self, index: usize, rate: Option<f64>) -> Result<Figures, String> {
         let measured = interrupt::reason().map_or_else(|| self.try_measure(index, rate), Err);
-        // A signal also ends a call that waits, with an error of its own.
+        // A signal also interrupts blocking calls. Report the signal instead of their error.
         let measured = measured.map_err(|why| interrupt::reason().unwrap_or(why));
         let mut explain = |why: String| {
             let obituary = self.servers.last_mut().and_then(|it| it.running.await_obituary());
@@ -150,10 +158,10 @@ impl Arena {
         let (contender, workload, entry) = &self.contenders[index];
         let run_number = entry.as_ref().map_or(0, |it| it.run_count);
         let workload = &Workload { run_number, ..workload.clone() };
-        let servers = self.servers.last_mut().expect("they were woken");
+        let servers = self.servers.last_mut().expect("the contender's servers were just resumed");
         let mut measure = contender.measure.clone();
         (measure.rate, measure.workload.run_number) = (rate.or(measure.rate), run_number);
-        // An engine in this process is opened anew each time.
+        // An embedded engine is reopened, and therefore reloaded, for every run.
         measure.load &= workload.key_count > 0 && !servers.loaded.contains(&name);
         let mut target = target::open(&name, workload, &measure).map_err(text)?;
         let preparation = target.prepare().map_err(text)?;
@@ -187,14 +195,15 @@ impl Arena {
         Ok(figures)
     }
 
-    /// CPU time so far of each contender's server, if it was not started here and can be seen.
+    /// Returns the cumulative CPU time of each contender's server, if it is external and
+    /// observable.
     fn cpu_seconds(&self) -> Vec<Option<f64>> {
         let seconds =
             |index| Some(self.entry(index)?.process.as_ref()?.cpu_time()?.total.as_secs_f64());
         (0..self.contenders.len()).map(seconds).collect()
     }
 
-    /// Lets only the servers of a contender run, and returns its target.
+    /// Starts or resumes a contender's servers, suspends all others, and returns its target.
     fn wake(&mut self, index: usize) -> Result<TargetName, String> {
         let (Contender { side, group, knobs, .. }, workload, _) = &self.contenders[index];
         let in_commands = side.command_placeholders();
@@ -214,7 +223,7 @@ impl Arena {
             let bytes = started().map(|it| it.workload.payload_bytes()).sum::<f64>()
                 + workload.payload_bytes();
             if is_started && (bytes > PAYLOAD_BYTES_MAX || started().count() >= SERVER_COUNT_MAX) {
-                // In rounds, the one that was used last is needed last.
+                // Evict the most recently used server: in round-robin order it is needed last.
                 self.servers
                     .iter()
                     .rposition(|it| it.is_started)

@@ -1,4 +1,5 @@
-//! One target in some rounds, two targets in turn, and two saved reports.
+//! The `run` and `compare` commands: repeated runs of one target, interleaved runs of two, and
+//! comparison of two saved reports.
 
 use std::path::Path;
 
@@ -14,11 +15,12 @@ use crate::statistics::Ratio;
 use crate::summary::{Figure, Summary};
 use crate::text;
 
-/// The fields of a saved report that have to be the same for a fair comparison.
+/// The fields that must match for two saved reports to be comparable.
 const CONDITIONS: [&str; 6] =
     ["/workload", "/load", "/bound", "/machine/cpu_model", "/machine/cpu_count", "/machine/kernel"];
 
-/// An arena with a contender for each side, all with the same load. Also returns the kinds of their targets.
+/// Creates an arena with one contender per side, all with the same load. Also returns their
+/// targets.
 pub(crate) fn arena_of(
     sides: Vec<(Side, Option<String>)>,
     server: &crate::options::ServerOptions,
@@ -41,7 +43,8 @@ pub(crate) fn arena_of(
     Ok((arena, targets))
 }
 
-/// Runs all contenders in their order, again and again. Also returns why that ended early.
+/// Runs the contenders in order for `round_count` rounds. Also returns the reason if the rounds
+/// stopped early.
 fn alternate<const N: usize>(
     arena: &mut Arena,
     round_count: u32,
@@ -59,7 +62,7 @@ fn alternate<const N: usize>(
     }
 }
 
-/// Carries out `run`.
+/// Executes the `run` command.
 pub(crate) fn run(options: &RunOptions, command: String) -> Result<RunReport, String> {
     let side = Side::new(&options.target, &options.commands, "", "--cmd").map_err(text)?;
     let (mut arena, targets) = arena_of(vec![(side, None)], &options.server, &options.measure)?;
@@ -68,7 +71,7 @@ pub(crate) fn run(options: &RunOptions, command: String) -> Result<RunReport, St
     Ok(RunReport::new(setting, row, partial))
 }
 
-/// Both sides of `compare`, with their names.
+/// Returns both sides of `compare`, with their names.
 pub(crate) fn sides(options: &CompareOptions) -> Result<Vec<(Side, Option<String>)>, String> {
     let a =
         Side::new(&options.a.target()?, &options.a_commands, " as A", "--a-cmd").map_err(text)?;
@@ -77,7 +80,7 @@ pub(crate) fn sides(options: &CompareOptions) -> Result<Vec<(Side, Option<String
     Ok(vec![(a, options.a_name.clone()), (b, options.b_name.clone())])
 }
 
-/// Carries out `compare` for two targets.
+/// Executes `compare` for two targets.
 pub(crate) fn targets(options: &CompareOptions, command: String) -> Result<CompareReport, String> {
     let (mut arena, targets) = arena_of(sides(options)?, &options.server, &options.measure)?;
     let setting = Setting::of(command, &options.measure, &targets)?;
@@ -85,7 +88,7 @@ pub(crate) fn targets(options: &CompareOptions, command: String) -> Result<Compa
     Ok(CompareReport { setting, comparison: Comparison::new(a, b, partial) })
 }
 
-/// Carries out `compare` for the saved reports of `run` or `capacity`: the new one is divided by the old one.
+/// Executes `compare` for two saved reports of `run` or `capacity`. Ratios are new divided by old.
 pub(crate) fn files(old: &Path, new: &Path, command: String) -> Result<BaselineReport, String> {
     let ((old_report, old_rounds), (new_report, new_rounds)) = (read(old)?, read(new)?);
     let has_changed = |field: &&str| old_report.pointer(field) != new_report.pointer(field);
@@ -113,20 +116,21 @@ fn read(path: &Path) -> Result<(Value, Vec<Summary>), String> {
     let report: Value =
         serde_json::from_reader(std::io::BufReader::new(file)).map_err(|error| refuse(&error))?;
     if report["schema"] != SCHEMA {
-        return Err(refuse(&format!("this is no report with the schema {SCHEMA}")));
+        return Err(refuse(&format!("not a report with schema {SCHEMA}")));
     }
     let mut notes = report["notes"].as_array().into_iter().flatten();
     if let Some(note) = notes.find(|it| it["kind"] == "partial" || it["kind"] == "failure") {
-        return Err(refuse(&format!("its figures are not sound: {}", note["text"])));
+        return Err(refuse(&format!("its results are not valid: {}", note["text"])));
     }
     let only_row = report["rows"].as_array().filter(|it| it.len() == 1).map(|it| &it[0]);
     let rounds = Vec::<Summary>::deserialize(&only_row.unwrap_or(&report)["rounds"]);
     let mut rounds = rounds
-        .map_err(|_| refuse(&"a report of `run`, or of `capacity` with one target, is needed"))?;
+        .map_err(|_| refuse(&"expected a report of `run`, or of `capacity` with one target"))?;
     if rounds.iter().any(|it| it.rate.is_none()) {
-        return Err(refuse(&"a round has no rate"));
+        return Err(refuse(&"a round has no throughput result"));
     }
-    // The other figures of two knees are those at two different rates.
+    // Compare only throughput: the other metrics of two saturation points were measured at
+    // different rates.
     if only_row.is_some_and(|it| !it["searches"][0].is_null()) {
         rounds.iter_mut().for_each(|it| *it = Summary { rate: it.rate, ..Summary::default() });
     }

@@ -1,8 +1,8 @@
-//! Lets the user end the program early.
+//! Graceful interruption by signals.
 //!
-//! A signal only sets a flag. Code that waits checks it, ends early and keeps the measurements so
-//! far. So servers that this program has started are stopped, and a report is printed. A second
-//! signal has no further effect: ending at once would leave those servers behind.
+//! A signal only sets a flag. Waiting code polls the flag, stops early and keeps the measurements
+//! taken so far, so that started servers are stopped and a report is still printed. A second signal
+//! has no further effect, because exiting immediately would orphan those servers.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,16 +10,16 @@ use std::sync::{Arc, OnceLock};
 
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 
-/// Why a report is partial when the user ended it.
+/// The reason given in a report that is partial because of a signal.
 pub const REASON: &str = "interrupted by a signal";
 
 static FLAG: OnceLock<Arc<AtomicBool>> = OnceLock::new();
 
-/// Begins to listen for signals.
+/// Installs the signal handlers.
 ///
 /// # Errors
 ///
-/// When the system refuses.
+/// Fails if a handler cannot be registered.
 pub fn listen() -> io::Result<()> {
     for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTERM] {
         signal_hook::flag::register(signal, Arc::clone(shared()))?;
@@ -27,18 +27,18 @@ pub fn listen() -> io::Result<()> {
     Ok(())
 }
 
-/// The flag that a signal sets.
+/// Returns the flag that a signal sets.
 pub fn flag() -> &'static AtomicBool {
     shared()
 }
 
-/// Whether a signal has asked to end.
+/// Returns true if a termination signal has been received.
 #[must_use]
 pub fn is_set() -> bool {
     flag().load(Ordering::Relaxed)
 }
 
-/// [`REASON`], if a signal has asked to end.
+/// Returns [`REASON`] if a termination signal has been received.
 #[must_use]
 pub fn reason() -> Option<String> {
     is_set().then(|| REASON.to_owned())

@@ -1,61 +1,63 @@
-//! Chooses the key of each request.
+//! Key distributions: selects the key of each request.
 //!
-//! Keys are numbers below `key_count`, written as text by [`KeyBuffer`].
+//! Keys are integers below `key_count`, formatted as text by [`KeyBuffer`].
 //!
 //! # Zipfian
 //!
-//! The formula of Gray et al., *Quickly generating billion-record synthetic databases* (1994), which
-//! YCSB uses too: rank `r` (from 0) is drawn with probability `1 / (r + 1)^theta / zeta(n, theta)`,
-//! exactly for the two lowest ranks and closely for the others.
+//! Uses the method of Gray et al., *Quickly generating billion-record synthetic databases* (1994),
+//! as YCSB does. Rank `r` (0-based) is drawn with probability `1 / (r + 1)^theta / zeta(n, theta)`,
+//! exactly for the two lowest ranks and approximately for the others.
 //!
-//! # Why ranks are scattered by a multiplication
+//! # Mapping ranks to keys
 //!
-//! YCSB scatters ranks with a hash modulo the key count. Two hot ranks may then share one key, and a
-//! third of the keys is never used. A multiplication by a factor coprime with the key count is a
-//! permutation: every key keeps the share of its rank.
+//! YCSB scatters ranks with a hash modulo the key count, so two hot ranks can collide and a third
+//! of the keys is never used. This module multiplies by a factor that is coprime with the key count
+//! instead. That is a permutation, so every key keeps the probability of its rank.
 
 use fastrand::Rng;
 
 use crate::workload::{Sizes, stream_rng};
 
-/// Written before the digits of a key.
+/// The prefix of every key.
 const KEY_PREFIX: &[u8] = b"key:";
 
-/// Terms of the zeta sum that are added one by one; the rest is an integral with corrections.
+/// Number of terms of the zeta sum that are added exactly. The remainder is approximated by an
+/// integral with correction terms.
 const ZETA_TERMS_EXACT: u64 = 100_000;
 
-/// Close to 2^64 divided by the golden ratio, and prime: spreads neighbours over the whole range.
+/// A prime close to 2^64 divided by the golden ratio. Spreads adjacent ranks over the whole key
+/// range.
 const SCATTER_FACTOR: u64 = 11_400_714_819_323_198_549;
 
-/// How requests are distributed over keys.
+/// The distribution of requests over keys.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Distribution {
-    /// All keys with the same frequency.
+    /// All keys are equally likely.
     Uniform,
-    /// A few keys often, most of them seldom. The frequent ones are scattered over the range.
+    /// A few keys are hot and most are cold. The hot keys are scattered over the key range.
     Zipfian {
-        /// The exponent, above 0 and below 1.
+        /// The exponent, strictly between 0 and 1.
         theta: f64,
     },
-    /// The newest keys often: the age of a key has the rank of [`Distribution::Zipfian`].
+    /// Favors the newest keys: a key's age is distributed like the rank in
+    /// [`Distribution::Zipfian`].
     Latest {
-        /// The exponent, above 0 and below 1.
+        /// The exponent, strictly between 0 and 1.
         theta: f64,
     },
-    /// One share of the requests goes to one share of the keys, evenly; the others to the other
-    /// keys.
+    /// A fixed fraction of the requests is spread uniformly over the hot keys, and the rest over
+    /// the other keys.
     Hotspot {
-        /// The share of the keys that are hot, above 0 and at most 1.
+        /// The fraction of keys that are hot, above 0 and at most 1.
         keys: f64,
-        /// The share of the requests that go to them, from 0 to 1.
+        /// The fraction of requests that go to hot keys, from 0 to 1.
         requests: f64,
     },
-    /// The newest keys often: the age of a key is exponentially distributed, and most of the
-    /// requests go to the newest part of the keys.
+    /// Favors the newest keys: a key's age is exponentially distributed.
     Exponential {
-        /// The share of the keys that are young, above 0.
+        /// The fraction of keys that count as recent, above 0.
         keys: f64,
-        /// The share of the requests that go to them, above 0 and below 1.
+        /// The fraction of requests that go to recent keys, strictly between 0 and 1.
         requests: f64,
     },
 }
@@ -82,10 +84,10 @@ impl std::fmt::Display for Distribution {
     }
 }
 
-/// Number of attempts to draw an age that belongs to a key.
+/// Maximum number of attempts to draw an age below the key count.
 const AGE_DRAWS_MAX: u32 = 64;
 
-/// Draws keys.
+/// Samples keys from a distribution.
 #[derive(Clone, Debug)]
 pub struct KeyChooser {
     key_count: u64,
@@ -106,18 +108,18 @@ enum Shape {
         hot_count: u64,
         requests: f64,
     },
-    /// The mean age.
+    /// An exponential distribution with the given mean age.
     Exponential {
         mean: f64,
     },
 }
 
 impl KeyChooser {
-    /// A chooser among `key_count` keys.
+    /// Creates a chooser over `key_count` keys.
     ///
     /// # Panics
     ///
-    /// When there are no keys, or `theta` is outside of its range.
+    /// Panics if `key_count` is zero or a parameter of the distribution is out of range.
     #[must_use]
     pub fn new(key_count: u64, distribution: Distribution) -> Self {
         assert!(key_count > 0);
@@ -143,14 +145,14 @@ impl KeyChooser {
         Self { key_count, shape }
     }
 
-    /// Whether [`Self::draw`] returns the age of a key, 0 for the newest, instead of its number.
+    /// Returns true if [`Self::draw`] yields a key's age (0 for the newest) instead of its number.
     #[inline]
     #[must_use]
     pub fn goes_by_age(&self) -> bool {
         matches!(self.shape, Shape::Latest { .. } | Shape::Exponential { .. })
     }
 
-    /// The next key, or its age, below the key count.
+    /// Draws a key number or age, which is less than the key count.
     #[inline]
     pub fn draw(&self, rng: &mut Rng) -> u64 {
         match &self.shape {
@@ -177,12 +179,12 @@ impl KeyChooser {
     }
 }
 
-/// A factor below or near [`SCATTER_FACTOR`] that shares no divisor with `key_count`.
+/// Returns the largest factor not above [`SCATTER_FACTOR`] that is coprime with `key_count`.
 fn coprime_factor(key_count: u64) -> u64 {
     (0..=SCATTER_FACTOR)
         .map(|step| SCATTER_FACTOR - step)
         .find(|&factor| greatest_common_divisor(factor, key_count) == 1)
-        .expect("1 shares no divisor with anything")
+        .expect("1 is coprime with every number")
 }
 
 fn greatest_common_divisor(mut a: u64, mut b: u64) -> u64 {
@@ -192,13 +194,13 @@ fn greatest_common_divisor(mut a: u64, mut b: u64) -> u64 {
     a
 }
 
-/// The result is below `key_count`, so the cast loses nothing.
+/// Maps a rank to a key. The result is less than `key_count`, so the cast is lossless.
 #[inline]
 fn scatter(rank: u64, factor: u64, key_count: u64) -> u64 {
     (u128::from(rank) * u128::from(factor) % u128::from(key_count)) as u64
 }
 
-/// Draws ranks: 0 is the most frequent.
+/// A sampler of Zipfian ranks. Rank 0 is the most frequent.
 #[derive(Clone, Debug)]
 struct Zipf {
     rank_count: u64,
@@ -237,8 +239,9 @@ impl Zipf {
     }
 }
 
-/// The sum of `1 / i^theta` for `i` from 1 to `count`. Terms beyond [`ZETA_TERMS_EXACT`] are added
-/// by the Euler-Maclaurin formula, whose error is far below that of the summation itself.
+/// Computes the sum of `1 / i^theta` for `i` from 1 to `count`. Terms beyond [`ZETA_TERMS_EXACT`]
+/// are approximated with the Euler-Maclaurin formula, whose error is far below the rounding error
+/// of the summation.
 fn zeta(count: u64, theta: f64) -> f64 {
     let exact = count.min(ZETA_TERMS_EXACT);
     let sum: f64 = (1..=exact).map(|term| (term as f64).powf(-theta)).sum();
@@ -252,8 +255,7 @@ fn zeta(count: u64, theta: f64) -> f64 {
     sum + integral + ends + slopes
 }
 
-/// One key as text, `key:` and digits, padded with zeros to its size; written again for each
-/// request.
+/// A reusable buffer that formats a key as `key:` followed by its zero-padded number.
 #[derive(Clone, Debug)]
 pub struct KeyBuffer {
     sizes: Sizes,
@@ -262,20 +264,20 @@ pub struct KeyBuffer {
 }
 
 impl KeyBuffer {
-    /// Keys of `sizes`. The size of each key derives from the seed.
+    /// Creates a buffer for keys with the given sizes. Each key's size is derived from `seed`.
     #[must_use]
     pub fn new(sizes: Sizes, seed: u64) -> Self {
         Self { sizes, seed, bytes: KEY_PREFIX.to_vec() }
     }
 
-    /// The number of different keys with this size.
+    /// Returns the number of distinct keys that fit in `key_bytes`.
     #[must_use]
     pub fn key_count_max(key_bytes: usize) -> u64 {
         let digits = u32::try_from(key_bytes.saturating_sub(KEY_PREFIX.len())).unwrap_or(u32::MAX);
         if digits == 0 { 0 } else { 10_u64.checked_pow(digits).unwrap_or(u64::MAX) }
     }
 
-    /// The text of `key`. It is longer than its size if its digits do not fit.
+    /// Formats `key`. The result exceeds the key's size if the digits do not fit.
     #[inline]
     pub fn write(&mut self, key: u64) -> &[u8] {
         let size = match &self.sizes {
@@ -389,7 +391,7 @@ mod tests {
         let hot = drawn.iter().filter(|it| **it < 200).count() as f64 / DRAWS as f64;
         assert!((hot - 0.8).abs() < 0.01, "{hot}");
         assert!(drawn.iter().all(|it| *it < 1000));
-        // Evenly among the hot ones.
+        // The distribution within the hot keys is uniform.
         let first = drawn.iter().filter(|it| **it < 100).count() as f64 / DRAWS as f64;
         assert!((first - 0.4).abs() < 0.01, "{first}");
     }
@@ -402,7 +404,7 @@ mod tests {
         let mut rng = Rng::with_seed(1);
         let drawn: Vec<u64> = (0..DRAWS).map(|_| chooser.draw(&mut rng)).collect();
         assert!(drawn.iter().all(|it| *it < 1000));
-        // Ages beyond the last key, exp(-5 ln 5) of all, are drawn again.
+        // Ages beyond the last key, a fraction of exp(-5 ln 5), are redrawn.
         let beyond = 0.2_f64.powi(5);
         for young in [100, 200, 400] {
             let share = drawn.iter().filter(|it| **it < young).count() as f64 / DRAWS as f64;

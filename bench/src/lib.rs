@@ -1,34 +1,34 @@
-//! Loads key-value stores and reports the measurements.
+//! A load generator and benchmark harness for key-value stores.
 //!
 //! | module | contents |
 //! |---|---|
 //! | [`options`] | the command line |
-//! | [`keys`], [`workload`] | the requests, as a pure function of the seed |
-//! | [`pace`] | the intended start of each request |
-//! | [`record`] | latencies and errors |
-//! | [`timeline`], [`progress`], [`live`] | the same over time, a progress line, and Prometheus |
-//! | [`target`] | the stores that can be loaded |
-//! | [`server`] | servers that this program starts and stops |
-//! | [`interrupt`] | ends the program early for the user |
-//! | [`proc`] | figures of `/proc` about the server and the machine |
-//! | [`arena`] | measures one of several targets, while the others rest |
-//! | [`rounds`] | their turns, their knees, and which is the best |
-//! | [`summary`], [`statistics`] | the figures that are compared, and their intervals |
-//! | [`threshold`] | conditions that fail a build |
-//! | `compare` | one or two targets, or two saved reports |
-//! | [`tune`] | the options of GridKV for a workload |
-//! | [`cluster`] | nodes on this machine, and the effects of faults |
-//! | [`report`] | tables, JSON and pages |
-//! | [`responder`] | a server that does nothing, to measure this program itself |
-//! | [`sweep`] | one target with many values of a knob; the capacity of several |
-//! | [`transport`] | the transports between nodes |
+//! | [`keys`], [`workload`] | request generation, as a pure function of the seed |
+//! | [`pace`] | the intended start time of each request |
+//! | [`record`] | latency histograms and error counts |
+//! | [`timeline`], [`progress`], [`live`] | time series, the progress line and the Prometheus exporter |
+//! | [`target`] | drivers for the supported stores |
+//! | [`server`] | starting and stopping server processes |
+//! | [`interrupt`] | graceful interruption by signals |
+//! | [`proc`] | server and machine statistics from `/proc` |
+//! | [`arena`] | measuring one of several targets while the others are suspended |
+//! | [`rounds`] | interleaved rounds, saturation point search and ranking |
+//! | [`summary`], [`statistics`] | the compared metrics and their confidence intervals |
+//! | [`threshold`] | `--fail-if` conditions |
+//! | `compare` | runs of one or two targets, and comparison of two saved reports |
+//! | [`tune`] | choosing GridKV's options for a workload |
+//! | [`cluster`] | a local cluster with fault injection |
+//! | [`report`] | text, JSON and HTML reports |
+//! | [`responder`] | a no-op server for measuring the load generator itself |
+//! | [`sweep`] | parameter sweeps and capacity measurements |
+//! | [`transport`] | benchmarks of the inter-node transports |
 //!
 //! # Invariants
 //!
-//! - Only measured figures are printed.
-//! - A latency counts from the intended start of the request, so that a stall shows in every
-//!   request that it delayed.
-//! - Errors stand beside every rate.
+//! - Reports contain only measured values.
+//! - Latency is measured from a request's intended start time, so that a stall is visible in every
+//!   request that it delayed. This avoids coordinated omission.
+//! - Every throughput result is accompanied by its error count.
 
 #![forbid(unsafe_code)]
 
@@ -65,12 +65,12 @@ use report::{ClusterReport, Figures, Report, Setting, publish};
 use responder::Responder;
 use sweep::Plan;
 
-/// Why the program does not end well, in one line.
+/// The reason for a non-zero exit status, as a one-line message.
 #[derive(Debug)]
 pub enum Stop {
-    /// There is no report, or it is partial or not reliable.
+    /// No report was produced, or the report is partial or unreliable.
     Failure(String),
-    /// A condition of `--fail-if` holds.
+    /// A `--fail-if` condition holds.
     Threshold(String),
 }
 
@@ -80,21 +80,22 @@ impl From<String> for Stop {
     }
 }
 
-/// Runs the command that was read from `words`, and prints the report.
+/// Runs `command`, which was parsed from `argv`, and prints the report.
 ///
 /// # Errors
 ///
-/// [`Stop`].
-pub fn execute(command: Command, words: &[String]) -> Result<(), Stop> {
-    let mut command = command.with_likeness(words)?;
-    interrupt::listen().map_err(|error| format!("signals cannot be handled: {error}"))?;
-    server::orphans::adopt().map_err(|error| format!("orphans cannot be adopted: {error}"))?;
+/// Returns [`Stop`] if the benchmark fails or a `--fail-if` condition holds.
+pub fn execute(command: Command, argv: &[String]) -> Result<(), Stop> {
+    let mut command = command.with_likeness(argv)?;
+    interrupt::listen().map_err(|error| format!("cannot install signal handlers: {error}"))?;
+    server::orphans::adopt()
+        .map_err(|error| format!("cannot become a child subreaper: {error}"))?;
     let is_ratio = matches!(command, Command::Compare(_));
     if let Some((_, output)) = command.options() {
         output.fail_if.iter().try_for_each(|it| it.check(is_ratio))?;
         export(output.prometheus)?;
     }
-    let line = join(&without_passwords(words));
+    let line = join(&without_passwords(argv));
     match command {
         Command::Capacity(it) => end(&it.output, &Plan::of_capacity(&it)?.run(line)?, is_ratio),
         Command::Tune(it) => {
@@ -119,7 +120,7 @@ pub fn execute(command: Command, words: &[String]) -> Result<(), Stop> {
     }
 }
 
-/// Publishes a report, and judges it.
+/// Publishes a report, then checks it for failures and `--fail-if` conditions.
 fn end(output: &OutputOptions, report: &impl Report, is_ratio: bool) -> Result<(), Stop> {
     publish(output, report).map_err(|error| format!("cannot write the report: {error}"))?;
     report.failure().map_or(Ok(()), Err)?;
@@ -132,10 +133,10 @@ fn end(output: &OutputOptions, report: &impl Report, is_ratio: bool) -> Result<(
 
 fn load_cluster(options: &ClusterOptions, command: String) -> Result<ClusterReport, String> {
     let workload = options.measure.workload.workload()?;
-    // Before any node is started.
+    // Validate the fault schedule before starting any node.
     options.faults().map_err(text)?;
     if !options.measure.agents.is_empty() {
-        return Err("the nodes of `cluster` serve this machine only: leave out --agent".to_owned());
+        return Err("the nodes of `cluster` listen on loopback only: omit --agent".to_owned());
     }
     live::set_target("cluster");
     let outcome = cluster::run(options, &workload).map_err(text)?;
@@ -165,13 +166,13 @@ fn export(address: Option<std::net::SocketAddr>) -> Result<(), String> {
 
 fn serve_as_agent(options: &AgentOptions) -> Result<(), String> {
     export(options.prometheus)?;
-    // An agent works without its output, too.
+    // The agent keeps running even if standard output is closed.
     target::agent::serve(options.listen, |address| {
         drop(report::print(&format!("listening at {address}\n")));
     })
 }
 
-/// Serves until a signal comes.
+/// Runs the no-op server until a signal arrives.
 fn respond(options: &RespondOptions) -> Result<(), String> {
     let failed = |error: std::io::Error| format!("cannot serve at {}: {error}", options.listen);
     let responder = Responder::bind(options.listen, options.stall()).map_err(failed)?;

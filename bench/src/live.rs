@@ -1,6 +1,7 @@
-//! The figures of the measurement under way, for Prometheus.
+//! Exports the metrics of the running measurement to Prometheus.
 //!
-//! They are computed from the [`Timeline`] when they are asked for, so the load pays nothing for them.
+//! Metrics are computed from the [`Timeline`] at scrape time, so the exporter adds no cost to the
+//! load threads.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -14,13 +15,14 @@ use crate::timeline::Timeline;
 const TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_BYTES_MAX: u64 = 8 << 10;
 
-/// Figures that ended longer ago than this are those of a measurement that is over.
+/// Latencies are exported only if their interval ended within this many seconds. Older ones belong
+/// to a finished measurement.
 const FRESH_SECONDS: f64 = 1.0;
 
 struct State {
     target: String,
     timeline: Option<Arc<Timeline>>,
-    /// Answered and failed requests of earlier measurements, by target.
+    /// Completed and failed request counts of earlier measurements, by target.
     totals: BTreeMap<String, (u64, u64)>,
 }
 
@@ -30,34 +32,35 @@ fn state() -> MutexGuard<'static, State> {
     STATE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Names the target of the next measurements.
+/// Sets the `target` label for subsequent measurements.
 pub fn set_target(name: &str) {
     let mut state = state();
     state.close();
     name.clone_into(&mut state.target);
 }
 
-/// The name that [`set_target`] was given.
+/// Returns the name last passed to [`set_target`].
 #[must_use]
 pub fn target() -> String {
     state().target.clone()
 }
 
-/// Shows the figures of a measurement from now on.
+/// Starts exporting the metrics of `timeline`.
 pub fn watch(timeline: &Arc<Timeline>) {
     let mut state = state();
     state.close();
     state.timeline = Some(Arc::clone(timeline));
 }
 
-/// Answers every request of HTTP at `address` with the figures, until the program ends.
+/// Starts a thread that serves the metrics for every HTTP request at `address` until the process
+/// exits.
 ///
 /// # Errors
 ///
-/// When the address is in use.
+/// Fails if the address cannot be bound.
 pub fn serve(address: SocketAddr) -> io::Result<()> {
     let listener = TcpListener::bind(address)?;
-    // A scraper that has gone asks again.
+    // Errors are ignored because the scraper will retry.
     std::thread::spawn(move || listener.incoming().flatten().for_each(|it| drop(answer(&it))));
     Ok(())
 }
@@ -94,7 +97,7 @@ impl State {
         totals
     }
 
-    /// The figures in the text format of Prometheus.
+    /// Formats the metrics in the Prometheus text exposition format.
     fn exposition(&self, now: Instant) -> String {
         let label = |name: &str| {
             format!(
@@ -104,7 +107,7 @@ impl State {
         };
         let mut text = String::new();
         let mut family = |name: &str, kind: &str, samples: Vec<(String, f64)>| {
-            // A string takes any text.
+            // Writing to a `String` cannot fail.
             let _ = writeln!(text, "# TYPE gridkv_bench_{name} {kind}");
             for (labels, value) in samples {
                 let _ = writeln!(text, "gridkv_bench_{name}{{{labels}}} {value}");

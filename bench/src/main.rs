@@ -1,4 +1,4 @@
-//! The program `gridkv-bench`.
+//! The `gridkv-bench` binary.
 
 #![forbid(unsafe_code)]
 
@@ -15,7 +15,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// The usual exit status for an invalid command line.
 const USAGE_STATUS: u8 = 2;
 
-/// The exit status when a condition of `--fail-if` holds: the measurement has worked, and its news is bad.
+/// The exit status when the measurement succeeded but a `--fail-if` condition holds.
 const THRESHOLD_STATUS: u8 = 3;
 
 fn main() -> ExitCode {
@@ -23,9 +23,9 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return refuse(&error),
     };
-    let words: Vec<String> =
+    let argv: Vec<String> =
         std::env::args_os().map(|it| it.to_string_lossy().into_owned()).collect();
-    let (why, status) = match execute(cli.command, &words) {
+    let (why, status) = match execute(cli.command, &argv) {
         Ok(()) => return ExitCode::SUCCESS,
         Err(Stop::Failure(why)) => (why, ExitCode::FAILURE),
         Err(Stop::Threshold(why)) => (why, ExitCode::from(THRESHOLD_STATUS)),
@@ -34,7 +34,7 @@ fn main() -> ExitCode {
     status
 }
 
-/// Prints help if it was requested, otherwise the error, on one line.
+/// Prints help if it was requested, and otherwise the usage error on one line.
 fn refuse(error: &clap::Error) -> ExitCode {
     let asked = [
         ErrorKind::DisplayHelp,
@@ -42,7 +42,7 @@ fn refuse(error: &clap::Error) -> ExitCode {
         ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand,
     ];
     if asked.contains(&error.kind()) {
-        // If standard output is closed, there is no place to report it.
+        // The error cannot be reported if standard output is closed.
         let _ = error.print();
         return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(USAGE_STATUS));
     }

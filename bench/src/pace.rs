@@ -1,9 +1,9 @@
-//! The intended start of each request.
+//! Request pacing: the intended start time of each request.
 //!
-//! In a *closed* loop a request starts when the one before it was answered: a slow server gets
-//! fewer requests, and its stalls are hidden. In an *open* loop requests start by a schedule, like
-//! those of independent clients, and a latency counts from the scheduled time, even if the request
-//! is sent late.
+//! In a *closed* loop, a request starts when the previous one completes. A slow server therefore
+//! receives fewer requests, which hides its stalls (coordinated omission). In an *open* loop,
+//! requests start on a schedule, like those of independent clients, and latency is measured from
+//! the scheduled time even if the request is sent late.
 
 use std::time::{Duration, Instant};
 
@@ -11,34 +11,35 @@ use fastrand::Rng;
 
 use crate::workload::stream_rng;
 
-/// Streams of random numbers for schedules, separate from those for requests.
+/// Base index of the random number streams for schedules, which are separate from those for
+/// requests.
 const SCHEDULE_STREAMS: u64 = 1 << 32;
 
-/// One of the threads that share a load.
+/// Identifies one of the threads that share a load.
 #[derive(Clone, Copy, Debug)]
 pub struct ThreadShare {
-    /// Its number, from 0.
+    /// The thread's index, from 0.
     pub thread: usize,
-    /// The number of all.
+    /// The total number of threads.
     pub thread_count: usize,
 }
 
-/// How requests follow one another.
+/// The pacing mode.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Pace {
-    /// Each starts after the reply to the one before.
+    /// Each request starts after the reply to the previous one.
     Closed,
-    /// At a fixed rate, however fast the target answers.
+    /// Requests start at a fixed rate, regardless of replies.
     Open {
-        /// Requests per second, of all load threads together.
+        /// Requests per second across all load threads.
         rate: f64,
-        /// The spacing of requests.
+        /// The arrival process.
         arrivals: Arrivals,
     },
 }
 
 impl Pace {
-    /// The schedule of `thread` of `thread_count` from `origin` on; `None` in a closed loop.
+    /// Returns the schedule of one load thread starting at `origin`, or `None` for a closed loop.
     #[must_use]
     pub fn schedule(
         self,
@@ -52,32 +53,32 @@ impl Pace {
     }
 }
 
-/// How the requests of an open loop are spaced.
+/// The arrival process of an open loop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Arrivals {
-    /// At equal distances.
+    /// Requests are evenly spaced.
     Fixed,
-    /// At random, each independent of the others.
+    /// Requests arrive independently, with exponentially distributed gaps.
     Poisson,
 }
 
-/// The intended starts of one load thread, in order.
+/// The sequence of intended start times of one load thread.
 #[derive(Clone, Debug)]
 pub struct Schedule {
     origin: Instant,
     gap_seconds: f64,
     arrivals: Arrivals,
     rng: Rng,
-    /// Seconds after the origin. Not kept as an instant, so that rounding errors do not add up.
+    /// Seconds after the origin. Not stored as an `Instant`, to avoid accumulating rounding errors.
     next_seconds: f64,
 }
 
 impl Schedule {
-    /// The part of `thread` of `thread_count` in `rate` requests per second from `origin` on.
+    /// Creates one thread's share of a schedule of `rate` requests per second starting at `origin`.
     ///
     /// # Panics
     ///
-    /// When the rate is not a positive number.
+    /// Panics if `rate` is not finite and positive, or if `thread` is not less than `thread_count`.
     #[must_use]
     pub fn new(
         origin: Instant,
@@ -98,14 +99,14 @@ impl Schedule {
         schedule
     }
 
-    /// The intended start of the next request.
+    /// Returns the intended start time of the next request.
     #[inline]
     #[must_use]
     pub fn next_at(&self) -> Instant {
         self.origin + Duration::from_secs_f64(self.next_seconds)
     }
 
-    /// Moves on to the request after the next.
+    /// Advances the schedule by one request.
     #[inline]
     pub fn advance(&mut self) {
         self.next_seconds += match self.arrivals {
@@ -145,7 +146,8 @@ mod tests {
         }
     }
 
-    /// Poisson arrivals keep the rate and vary as much as they should.
+    /// Poisson arrivals have the requested mean rate and the variance of an exponential
+    /// distribution.
     #[test]
     fn poisson_arrivals_keep_rate_and_variance() {
         let all = starts(schedule(Arrivals::Poisson, 0, 1), 100_000);
@@ -153,7 +155,7 @@ mod tests {
         let mean = gaps.iter().sum::<f64>() / gaps.len() as f64;
         let variance = gaps.iter().map(|gap| (gap - mean).powi(2)).sum::<f64>() / gaps.len() as f64;
         assert!((mean * 1000.0 - 1.0).abs() < 0.02, "{mean}");
-        // The deviation of an exponential distribution is its mean.
+        // The standard deviation of an exponential distribution equals its mean.
         assert!((variance.sqrt() / mean - 1.0).abs() < 0.03, "{variance}");
     }
 }

@@ -1,8 +1,8 @@
-//! Reads figures about the server and the machine from `/proc`.
+//! Reads server and machine statistics from `/proc`.
 //!
-//! A server on this machine is found by the port it listens on: the socket's inode in
-//! `/proc/net/tcp`, then the processes with a descriptor of that inode. Servers elsewhere, and those
-//! of other users, cannot be seen, so nothing is reported about them.
+//! A local server is identified by its listening port: `/proc/net/tcp` gives the socket's inode,
+//! and the server's processes are those that hold a descriptor for it. Remote servers and other
+//! users' processes are not visible, so nothing is reported about them.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -21,16 +21,16 @@ const STATE_LISTEN: &str = "0A";
 /// CPU time of a process, summed over its threads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CpuTime {
-    /// In its own code, in steps of a clock tick.
+    /// User time, with clock tick resolution.
     pub user: Duration,
-    /// In the kernel, in steps of a clock tick.
+    /// System time, with clock tick resolution.
     pub system: Duration,
-    /// Both kinds, by the scheduler's clock.
+    /// User plus system time, from the scheduler's high-resolution clock.
     pub total: Duration,
 }
 
 impl CpuTime {
-    /// The difference to an earlier reading.
+    /// Returns the CPU time used since an earlier reading.
     #[must_use]
     pub fn since(self, earlier: Self) -> Self {
         self.with(earlier, Duration::saturating_sub)
@@ -45,14 +45,14 @@ impl CpuTime {
     }
 }
 
-/// The processes that listen on one address: one, unless a server forks.
+/// The processes that listen on one address. There is only one unless the server forks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerProcess {
     process_ids: Vec<u32>,
 }
 
 impl ServerProcess {
-    /// The process that serves `address`, if this machine's `/proc` shows it.
+    /// Finds the processes that listen on `address`, if they are visible in `/proc`.
     #[must_use]
     pub fn find(address: SocketAddr) -> Option<Self> {
         let mut inodes = BTreeSet::new();
@@ -69,7 +69,7 @@ impl ServerProcess {
         (!process_ids.is_empty()).then_some(Self { process_ids })
     }
 
-    /// The process that serves the Unix-domain socket at `path`.
+    /// Finds the process that listens on the Unix-domain socket at `path`.
     #[must_use]
     pub fn at_path(path: &Path) -> Option<Self> {
         let connection = UnixStream::connect(path).ok()?;
@@ -77,7 +77,7 @@ impl ServerProcess {
         Some(Self { process_ids: vec![peer.pid.as_raw_nonzero().get().cast_unsigned()] })
     }
 
-    /// Adds other processes.
+    /// Returns the union of both sets of processes.
     #[must_use]
     pub fn with(mut self, others: Self) -> Self {
         self.process_ids.extend(others.process_ids);
@@ -86,25 +86,25 @@ impl ServerProcess {
         self
     }
 
-    /// The processes with these ids.
+    /// Wraps the given process IDs.
     #[must_use]
     pub const fn of(process_ids: Vec<u32>) -> Self {
         Self { process_ids }
     }
 
-    /// This process.
+    /// Returns the current process.
     #[must_use]
     pub fn this() -> Self {
         Self { process_ids: vec![std::process::id()] }
     }
 
-    /// The ids of the processes.
+    /// Returns the process IDs.
     #[must_use]
     pub fn process_ids(&self) -> &[u32] {
         &self.process_ids
     }
 
-    /// CPU time so far; `None` once a process has ended.
+    /// Returns the cumulative CPU time, or `None` if a process has exited.
     #[must_use]
     pub fn cpu_time(&self) -> Option<CpuTime> {
         let ticks_per_second = rustix::param::clock_ticks_per_second();
@@ -119,8 +119,8 @@ impl ServerProcess {
         Some(sum)
     }
 
-    /// Time that its threads have waited for a CPU while they could run; `None` once a process has
-    /// ended. If it grows, other programs disturb.
+    /// Returns the time that the threads spent runnable but waiting for a CPU, or `None` if a
+    /// process has exited. An increase indicates interference from other processes.
     #[must_use]
     pub fn cpu_wait(&self) -> Option<Duration> {
         let mut sum = Duration::ZERO;
@@ -133,7 +133,7 @@ impl ServerProcess {
         Some(sum)
     }
 
-    /// Resident memory; `None` once a process has ended.
+    /// Returns the resident memory in bytes, or `None` if a process has exited.
     #[must_use]
     pub fn resident_bytes(&self) -> Option<u64> {
         self.process_ids
@@ -142,8 +142,8 @@ impl ServerProcess {
             .sum()
     }
 
-    /// The CPUs that any of its threads is pinned to. Threads that may use the whole machine do not
-    /// count.
+    /// Returns the CPUs to which any thread is pinned. Threads that may run on every CPU are
+    /// ignored.
     #[must_use]
     pub fn pinned_cpus(&self) -> BTreeSet<usize> {
         let online = online_cpus();
@@ -162,21 +162,21 @@ impl ServerProcess {
     }
 }
 
-/// The machine that measured.
+/// The machine on which the benchmark ran.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Machine {
-    /// The kernel's name for the CPU.
+    /// The CPU model name from `/proc/cpuinfo`.
     pub cpu_model: String,
-    /// Logical CPUs.
+    /// Number of logical CPUs.
     pub cpu_count: usize,
-    /// The kernel's release.
+    /// The kernel release.
     pub kernel: String,
-    /// Runnable processes over the last minute, before the run.
+    /// The one-minute load average before the run.
     pub load_average: f64,
 }
 
 impl Machine {
-    /// This machine, at this moment.
+    /// Reads the current state of this machine.
     #[must_use]
     pub fn observe() -> Self {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
@@ -190,21 +190,21 @@ impl Machine {
     }
 }
 
-/// Time that this thread has waited for a CPU while it could run.
+/// Returns the time that this thread has spent runnable but waiting for a CPU.
 #[must_use]
 pub fn thread_cpu_wait() -> Duration {
     let text = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     parse_cpu_wait(&text).unwrap_or_default()
 }
 
-/// The CPUs that are online.
+/// Returns the online CPUs.
 #[must_use]
 pub fn online_cpus() -> BTreeSet<usize> {
     let text = fs::read_to_string("/sys/devices/system/cpu/online").unwrap_or_default();
     parse_cpu_list(text.trim()).unwrap_or_default()
 }
 
-/// Parses a list such as `0,2-3`; `None` if it is invalid.
+/// Parses a CPU list such as `0,2-3`. Returns `None` if it is invalid.
 #[must_use]
 pub fn parse_cpu_list(text: &str) -> Option<BTreeSet<usize>> {
     let mut cpus = BTreeSet::new();
@@ -232,12 +232,12 @@ fn holds_socket(process_id: u32, inodes: &BTreeSet<u64>) -> bool {
     })
 }
 
-/// `socket:[12345]`.
+/// Extracts the inode from a link target such as `socket:[12345]`.
 fn parse_socket_link(link: &str) -> Option<u64> {
     link.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
 }
 
-/// Inodes of the sockets in a text of `/proc/net/tcp` that accept connections to `address`.
+/// Returns the inodes of the sockets in the contents of `/proc/net/tcp` that listen on `address`.
 fn listening_inodes(text: &str, address: SocketAddr) -> BTreeSet<u64> {
     let inode = |line: &str| {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
@@ -250,7 +250,7 @@ fn listening_inodes(text: &str, address: SocketAddr) -> BTreeSet<u64> {
     text.lines().skip(1).filter_map(inode).collect()
 }
 
-/// `0100007F:1F90`: words of the address in the machine's order, then the port.
+/// Parses an address such as `0100007F:1F90`: 32-bit words in native byte order, then the port.
 fn parse_socket_address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
     let words = (0..ip.len() / 8)
@@ -268,7 +268,8 @@ fn parse_socket_address(text: &str) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
 }
 
-/// User and system time: fields 14 and 15 of `/proc/<pid>/stat`. The second field may hold anything, parentheses too.
+/// Parses user and system time, fields 14 and 15 of `/proc/<pid>/stat`. Field 2, the process name,
+/// may contain any character, including parentheses.
 fn parse_cpu_time(text: &str, ticks_per_second: u64) -> Option<(Duration, Duration)> {
     let (_, fields) = text.rsplit_once(')')?;
     let mut fields = fields.split_ascii_whitespace().skip(11);
@@ -279,7 +280,7 @@ fn parse_cpu_time(text: &str, ticks_per_second: u64) -> Option<(Duration, Durati
     Some((next()?, next()?))
 }
 
-/// The second field of `schedstat`, in nanoseconds.
+/// Parses the run queue wait time, the second field of `schedstat`, which is in nanoseconds.
 fn parse_cpu_wait(schedstat: &str) -> Option<Duration> {
     let nanoseconds = schedstat.split_ascii_whitespace().nth(1)?;
     Some(Duration::from_nanos(nanoseconds.parse().ok()?))
@@ -362,7 +363,7 @@ mod tests {
         }
     }
 
-    /// A short window would have none otherwise.
+    /// With only tick resolution, a short measurement window would show no CPU time.
     #[test]
     fn cpu_time_is_finer_than_a_tick() {
         let total = || ServerProcess::this().cpu_time().unwrap().total;

@@ -5,21 +5,21 @@ use std::time::{Duration, Instant};
 
 use crate::timeline::{Timeline, TimelinePoint};
 
-/// Interval at which the line is written again.
+/// Refresh interval of the progress line.
 const INTERVAL: Duration = Duration::from_millis(250);
 
 /// The condition under which a measurement is complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Goal {
-    /// This number of keys was written.
+    /// This many keys have been written.
     Loading(u64),
-    /// This number of requests was measured.
+    /// This many requests have been measured.
     Requests(u64),
-    /// The measurement has taken this long.
+    /// This much time has elapsed.
     Duration(Duration),
 }
 
-/// The line, which is removed in the end.
+/// The progress line. It is erased on drop.
 #[derive(Debug)]
 pub struct Progress {
     goal: Goal,
@@ -28,13 +28,13 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// A line on a terminal; nothing elsewhere.
+    /// Creates a progress line, which is shown only if standard error is a terminal.
     #[must_use]
     pub fn new(goal: Goal) -> Self {
         Self { goal, written_at: None, is_shown: io::stderr().is_terminal() }
     }
 
-    /// Writes the line, if it is due.
+    /// Redraws the line if the refresh interval has elapsed.
     pub fn tick(&mut self, timeline: &Timeline) {
         let now = Instant::now();
         let is_due = self.written_at.is_none_or(|at| now - at >= INTERVAL);
@@ -43,7 +43,7 @@ impl Progress {
         }
         self.written_at = Some(now);
         let text = self.line(timeline, now);
-        // If standard error is closed, there is no place to report it.
+        // The error cannot be reported if standard error is closed.
         let _ = write!(io::stderr(), "\r{}: {text}\x1b[K", crate::live::target());
     }
 

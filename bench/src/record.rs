@@ -9,23 +9,23 @@ use serde::{Deserialize, Serialize};
 use crate::timeline::Feed;
 use crate::workload::Operation;
 
-/// The largest latency that is recorded; longer ones count as this.
+/// The highest recordable latency. Longer ones are clamped to it.
 const LATENCY_MAX: Duration = Duration::from_secs(3600);
 
-/// Number of digits of a latency that are kept.
+/// Precision of recorded latencies, in significant decimal digits.
 const SIGNIFICANT_DIGITS: u8 = 3;
 
-/// Points of a percentile curve in each halving of the distance to 100 %.
+/// Points on a percentile curve per halving of the distance to 100 %.
 const CURVE_TICKS_PER_HALF: u32 = 5;
 
-/// Latencies of one kind.
+/// A latency histogram.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(from = "Counts", into = "Counts")]
 pub struct Latencies {
     nanoseconds: Histogram<u64>,
 }
 
-/// Latencies in nanoseconds, each with how often it was seen.
+/// The serialized form of a histogram: pairs of a latency in nanoseconds and its count.
 pub(crate) type Counts = Vec<(u64, u32)>;
 
 impl From<Latencies> for Counts {
@@ -53,16 +53,17 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// None yet.
+    /// Creates an empty histogram.
     #[must_use]
     pub fn new() -> Self {
-        let nanoseconds_max = u64::try_from(LATENCY_MAX.as_nanos()).expect("an hour fits");
+        let nanoseconds_max =
+            u64::try_from(LATENCY_MAX.as_nanos()).expect("an hour in nanoseconds fits in a u64");
         let nanoseconds = Histogram::new_with_bounds(1, nanoseconds_max, SIGNIFICANT_DIGITS)
-            .expect("the bounds are constants that fit each other");
+            .expect("the histogram bounds are valid");
         Self { nanoseconds }
     }
 
-    /// Adds one.
+    /// Records one latency.
     #[inline]
     pub fn record(&mut self, latency: Duration) {
         self.record_n(latency, 1);
@@ -76,38 +77,40 @@ impl Latencies {
         );
     }
 
-    /// Adds the latencies of another thread.
+    /// Merges another histogram into this one.
     pub fn add(&mut self, other: &Self) {
         self.nanoseconds.add(&other.nanoseconds).expect("all histograms have the same bounds");
     }
 
-    /// The number of latencies.
+    /// Returns the number of recorded latencies.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.nanoseconds.len()
     }
 
-    /// The number of latencies above `bound`.
+    /// Returns the number of latencies above `bound`.
     #[must_use]
     pub fn count_above(&self, bound: Duration) -> u64 {
         let bound = u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX);
         self.count() - self.nanoseconds.count_between(0, bound)
     }
 
-    /// The latency in microseconds at a percentile from 0 to 100; `None` without any latency.
+    /// Returns the latency in microseconds at `percentile` (0 to 100), or `None` if the histogram
+    /// is empty.
     #[must_use]
     pub fn percentile_us(&self, percentile: f64) -> Option<f64> {
         let nanoseconds = self.nanoseconds.value_at_percentile(percentile);
         (!self.nanoseconds.is_empty()).then(|| nanoseconds as f64 / 1000.0)
     }
 
-    /// The histogram, in nanoseconds.
+    /// Returns the underlying histogram, in nanoseconds.
     #[must_use]
     pub fn histogram(&self) -> &Histogram<u64> {
         &self.nanoseconds
     }
 
-    /// Latencies in microseconds by quantile, from 0 to below 1: denser towards the end.
+    /// Returns pairs of a quantile in `[0, 1)` and its latency in microseconds. The points are
+    /// denser in the tail.
     #[must_use]
     pub fn curve(&self) -> Vec<(f64, f64)> {
         self.nanoseconds
@@ -117,7 +120,7 @@ impl Latencies {
             .collect()
     }
 
-    /// The percentiles; `None` without any latency.
+    /// Returns the standard percentiles, or `None` if the histogram is empty.
     #[must_use]
     pub fn summary(&self) -> Option<LatencySummary> {
         if self.nanoseconds.is_empty() {
@@ -138,9 +141,9 @@ impl Latencies {
     }
 }
 
-/// Percentiles in microseconds, to three digits.
+/// Latency percentiles in microseconds, with three significant digits.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-#[expect(missing_docs, reason = "the names say it all")]
+#[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub struct LatencySummary {
     pub count: u64,
     pub mean_us: f64,
@@ -153,24 +156,24 @@ pub struct LatencySummary {
     pub max_us: f64,
 }
 
-/// Errors, which are shown beside every rate.
+/// Error counts, which are reported with every throughput result.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Errors {
-    /// Number of requests that the target refused.
+    /// Number of requests that received an error reply.
     pub error_replies: u64,
-    /// Number of connections that ended before all their requests were answered.
+    /// Number of connections that closed with requests in flight.
     pub lost_connections: u64,
-    /// Number of requests that were sent and not answered.
+    /// Number of requests that were sent but received no reply.
     pub unanswered: u64,
-    /// Number of requests of an open loop that were due and never sent, because the target was too
-    /// slow. Their waits until the end are among the latencies.
+    /// Number of open-loop requests that were due but never sent because the target was too slow.
+    /// Their waiting time until the end of the run is included in the latencies.
     pub unsent: u64,
     /// The text of the first error reply.
     pub first_error_reply: Option<String>,
 }
 
 impl Errors {
-    /// Adds an error reply.
+    /// Records an error reply.
     pub fn refuse(&mut self, text: &str) {
         self.error_replies += 1;
         if self.first_error_reply.is_none() {
@@ -178,7 +181,7 @@ impl Errors {
         }
     }
 
-    /// Adds the errors of another thread.
+    /// Merges the errors of another thread.
     pub fn add(&mut self, other: &Self) {
         self.error_replies += other.error_replies;
         self.lost_connections += other.lost_connections;
@@ -189,28 +192,28 @@ impl Errors {
         }
     }
 
-    /// The number of failed requests.
+    /// Returns the number of failed requests.
     #[must_use]
     pub fn failed_requests(&self) -> u64 {
         self.error_replies + self.unanswered + self.unsent
     }
 }
 
-/// The result of a request.
+/// The outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// Success.
     Done,
-    /// The key to read does not exist.
+    /// The key was not found.
     Missing,
     /// An error reply.
     Refused,
-    /// No reply: the connection ended, or the time was over.
+    /// No reply arrived before the connection closed or the request timed out.
     Unanswered,
 }
 
 impl Answer {
-    /// Whether the request failed.
+    /// Returns true if the request failed.
     #[inline]
     #[must_use]
     pub fn is_error(self) -> bool {
@@ -218,14 +221,14 @@ impl Answer {
     }
 }
 
-/// The times of one request.
+/// The timing of one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sample {
-    /// The time of its end.
+    /// The completion time.
     pub ended_at: Instant,
-    /// Latency from its intended start.
+    /// Response time: the latency from the intended start.
     pub response: Duration,
-    /// Latency from its actual start, if that differs.
+    /// Service time: the latency from the actual start, if that can differ from the intended one.
     pub service: Option<Duration>,
 }
 
@@ -242,10 +245,11 @@ pub struct Group {
     pub first_error: Option<String>,
 }
 
-/// The replies that arrived within the window of a measurement, whenever their requests began.
+/// Counts of the replies that arrived within the measurement window, regardless of when their
+/// requests started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Replies {
-    /// Those without an error.
+    /// Successful replies.
     pub completed: u64,
     /// Error replies.
     pub refused: u64,
@@ -253,56 +257,59 @@ pub struct Replies {
 
 /// The measurements of one load thread.
 ///
-/// Latencies and errors are those of the requests that *began* within the window, so that a stall is not left out. Rates
-/// and costs are those of the requests that *ended* within it: a target that is behind answers the others later.
+/// Latencies and errors cover the requests that *started* within the measurement window, so that
+/// stalls are not omitted. Throughput and CPU cost cover the requests that *completed* within it,
+/// because an overloaded target replies to the others after the window has closed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Recorder {
-    /// By the operation's index.
+    /// Latencies by operation index.
     operations: Vec<Option<Box<Latencies>>>,
-    /// Latencies from the actual starts of requests, in an open loop.
+    /// Service times (from the actual start) in an open loop.
     pub service: Option<Box<Latencies>>,
-    /// Waits of requests that were never sent.
+    /// Waiting times of requests that were never sent.
     pub unsent: Latencies,
-    /// Delays between the intended and the actual starts of requests, in an open loop.
+    /// Delays between intended and actual start times in an open loop.
     pub send_delays: Latencies,
-    /// Number of requests that were answered without an error.
+    /// Number of requests that completed without an error.
     pub completed: u64,
     /// Number of reads that found no key.
     pub missing: u64,
-    /// The errors.
+    /// The error counts.
     pub errors: Errors,
-    /// `None` where all requests begin and end within the window.
+    /// `None` if all requests start and complete within the window.
     replies: Option<Replies>,
-    /// The start of the window, and its end if that is known beforehand.
+    /// The start of the window, and its end if that is known in advance.
     #[serde(skip)]
     window: Option<(Instant, Option<Instant>)>,
-    /// The thread's feed of the time line.
+    /// This thread's writer for the timeline.
     #[serde(skip)]
     feed: Option<Feed>,
 }
 
 impl Recorder {
-    /// A recorder that also feeds a time line.
+    /// Creates a recorder that also writes to a timeline.
     #[must_use]
     pub fn feeding(feed: Feed) -> Self {
         Self { feed: Some(feed), ..Self::default() }
     }
 
-    /// Like [`Self::feeding`], for requests that may end outside of the window from `start` to `end`.
+    /// Like [`Self::feeding`], but for requests that may complete outside the window from `start`
+    /// to `end`.
     #[must_use]
     pub fn within(feed: Feed, start: Instant, end: Option<Instant>) -> Self {
         let (replies, window) = (Some(Replies::default()), Some((start, end)));
         Self { replies, window, ..Self::feeding(feed) }
     }
 
-    /// The replies that arrived within the window.
+    /// Returns the counts of the replies that arrived within the window.
     #[must_use]
     pub fn replies(&self) -> Replies {
         let all = Replies { completed: self.completed, refused: self.errors.error_replies };
         self.replies.unwrap_or(all)
     }
 
-    /// Adds the ends of `count` requests, without their latencies: alone, for those that began before the window.
+    /// Counts `count` completions without adding to the latency histograms. Call it directly for
+    /// requests that started before the window.
     #[inline]
     pub fn record_ends(&mut self, sample: Sample, answer: Answer, count: u32) {
         if let (Some((start, end)), Some(replies)) = (self.window, &mut self.replies) {
@@ -317,8 +324,8 @@ impl Recorder {
         }
     }
 
-    /// Adds an answered request. The latency of error replies counts, too, as a client waits for
-    /// them as well.
+    /// Records a finished request. The latency of an error reply is included, because the client
+    /// waits for it as for any other reply.
     #[inline]
     pub fn record(&mut self, operation: Operation, latency: Duration, answer: Answer) {
         self.record_n(operation, latency, answer, 1);
@@ -339,13 +346,14 @@ impl Recorder {
         }
     }
 
-    /// Like [`Self::record`], with all times of the request.
+    /// Like [`Self::record`], with the full timing of the request.
     #[inline]
     pub fn record_sample(&mut self, operation: Operation, sample: Sample, answer: Answer) {
         self.record_samples(operation, sample, answer, 1);
     }
 
-    /// Like [`Self::record_sample`], for `count` requests with the same times, such as those of a pipeline.
+    /// Like [`Self::record_sample`], for `count` requests with identical timing, such as a
+    /// pipelined batch.
     #[inline]
     pub fn record_samples(
         &mut self,
@@ -361,7 +369,7 @@ impl Recorder {
         self.record_ends(sample, answer, count);
     }
 
-    /// Adds a request with an error reply.
+    /// Records a request that received an error reply.
     pub fn refuse(&mut self, operation: Operation, sample: Sample, error: &dyn Display) {
         if self.errors.first_error_reply.is_none() {
             self.errors.first_error_reply = Some(error.to_string());
@@ -369,7 +377,7 @@ impl Recorder {
         self.record_sample(operation, sample, Answer::Refused);
     }
 
-    /// Adds a group of requests of which one was timed.
+    /// Records a group of requests, of which one was timed.
     pub fn record_group(&mut self, timed: Operation, sample: Sample, group: &Group) {
         self.latencies_of(timed).record(sample.response);
         self.completed += group.count - group.refused;
@@ -383,20 +391,20 @@ impl Recorder {
         }
     }
 
-    /// Adds a request that was due and never sent, after a wait of at least `wait`.
+    /// Records a request that was due but never sent, after waiting for at least `wait`.
     pub fn record_unsent(&mut self, wait: Duration) {
         self.errors.unsent += 1;
         self.unsent.record(wait);
     }
 
-    /// Passes the latest results to the time line.
+    /// Flushes buffered results to the timeline.
     pub fn flush(&mut self) {
         if let Some(feed) = &mut self.feed {
             feed.flush();
         }
     }
 
-    /// Adds the measurements of another thread.
+    /// Merges the measurements of another thread.
     pub fn add(&mut self, other: &Self) {
         for (index, latencies) in other.operations.iter().enumerate() {
             if let Some(latencies) = latencies {
@@ -418,7 +426,7 @@ impl Recorder {
         self.errors.add(&other.errors);
     }
 
-    /// The latencies of all operations, and the waits of requests that were never sent.
+    /// Returns the latencies of all operations, including the waiting times of unsent requests.
     #[must_use]
     pub fn all(&self) -> Latencies {
         let mut all = self.unsent.clone();
@@ -426,12 +434,12 @@ impl Recorder {
         all
     }
 
-    /// The indexes of all recorded operations, with their latencies.
+    /// Iterates over the recorded operations as pairs of index and latencies.
     pub fn by_operation(&self) -> impl Iterator<Item = (usize, &Latencies)> {
         self.operations.iter().enumerate().filter_map(|(place, it)| Some((place, it.as_deref()?)))
     }
 
-    /// The latencies of one operation; `None` if it was not recorded.
+    /// Returns the latencies of `operation`, or `None` if it was never recorded.
     #[must_use]
     pub fn of(&self, operation: Operation) -> Option<&Latencies> {
         self.operations.get(operation.index())?.as_deref()

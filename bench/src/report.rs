@@ -1,7 +1,6 @@
-//! The reports, for people and for programs.
+//! Benchmark reports, in human-readable and machine-readable formats.
 //!
-//! JSON fields have their unit in their names. A figure that could not be measured is absent
-//! (`null`), never zero.
+//! JSON field names include their unit. A value that could not be measured is `null`, never zero.
 
 mod csv;
 pub mod hgrm;
@@ -36,11 +35,11 @@ pub use kinds::{
 pub use notes::Code;
 pub use publish::{Report, print, print_failure, publish, write_json};
 
-/// The version of the JSON format, which `bench/README.md` describes. It changes when a field changes its meaning or is
-/// removed.
+/// The version of the JSON schema, which `bench/README.md` describes. It changes when a field is
+/// removed or changes its meaning.
 pub const SCHEMA: &str = "gridkv-bench/3";
 
-/// The workload, the machine and the time of a run.
+/// The experimental setup of a run: command, date, machine, workload and load.
 #[derive(Clone, Debug, Serialize)]
 pub struct Setting {
     /// [`SCHEMA`].
@@ -53,12 +52,12 @@ pub struct Setting {
     pub machine: Machine,
     /// The workload.
     pub workload: WorkloadReport,
-    /// How the target was loaded.
+    /// The load parameters.
     pub load: LoadReport,
 }
 
 impl Setting {
-    /// Like [`Setting::observe`], with the workload of the options.
+    /// Like [`Setting::observe`], with the workload built from `options`.
     pub(crate) fn of(
         command: String,
         options: &MeasureOptions,
@@ -91,43 +90,43 @@ impl Setting {
     }
 }
 
-/// A [`Workload`].
+/// The description of a [`Workload`] in a report.
 #[derive(Clone, Debug, Serialize)]
 pub struct WorkloadReport {
-    /// Its name, if it has one.
+    /// The preset's name, if any.
     pub name: Option<&'static str>,
-    /// The server or the files that it was taken from, in words.
+    /// A description of the server or files from which the workload was derived.
     pub origin: Option<String>,
-    /// Whether keys and sizes are those of files.
+    /// True if keys and sizes come from replayed files.
     pub is_replayed: bool,
     /// Number of keys.
     pub keys: u64,
-    /// The size of keys, in the form of the option.
+    /// Key sizes, in the syntax of `--key-size`.
     pub key_bytes: String,
-    /// The size of values, in the form of the option.
+    /// Value sizes, in the syntax of `--value-size`.
     pub value_bytes: String,
-    /// Whether each value has its own random bytes.
+    /// True if every value consists of freshly generated random bytes.
     pub distinct: bool,
     /// The operations; their shares add up to 1.
     pub mix: Vec<OperationShare>,
     /// The distribution of requests over keys.
     pub distribution: String,
-    /// The smallest and the largest number of rows of a scan, if there are scans.
+    /// The minimum and maximum rows per scan, if the mix includes scans.
     pub scan_rows: Option<(u32, u32)>,
-    /// The shortest and the longest lifetime of written keys.
+    /// The minimum and maximum time to live of written keys.
     pub ttl_seconds: Option<(f64, f64)>,
-    /// The seed of all random numbers.
+    /// The random seed.
     pub seed: u64,
 }
 
-/// An operation of a mix.
+/// One operation of a mix.
 #[derive(Clone, Debug, Serialize)]
 pub struct OperationShare {
-    /// Its name.
+    /// The operation's name.
     pub operation: String,
-    /// The command, if the user has defined it.
+    /// The command template, for a user-defined operation.
     pub command: Option<String>,
-    /// Its share, from 0 to 1.
+    /// The fraction of requests, from 0 to 1.
     pub share: f64,
 }
 
@@ -161,9 +160,9 @@ impl WorkloadReport {
     }
 }
 
-/// How a target was loaded. Options that do not apply to any of the targets are absent.
+/// The load parameters. Options that apply to none of the targets are `None`.
 #[derive(Clone, Debug, Serialize)]
-#[expect(missing_docs, reason = "the fields are those of the options")]
+#[expect(missing_docs, reason = "the fields mirror the command-line options")]
 pub struct LoadReport {
     pub pace: &'static str,
     pub offered_rate: Option<f64>,
@@ -180,7 +179,7 @@ pub struct LoadReport {
 }
 
 impl LoadReport {
-    /// Leaves out what a knob changes from point to point.
+    /// Clears the parameter that `knob` varies between points.
     pub(crate) fn vary(&mut self, knob: &str) {
         match knob {
             "connections" => self.connections = None,
@@ -192,7 +191,7 @@ impl LoadReport {
         }
     }
 
-    /// Notes that the loop is open, at rates that change.
+    /// Marks the load as an open loop with a varying rate.
     pub(crate) fn search(&mut self) {
         (self.pace, self.offered_rate) = ("open", None);
     }
@@ -229,114 +228,114 @@ impl LoadReport {
     }
 }
 
-/// One measurement.
+/// The results of one measurement.
 #[derive(Clone, Debug, Serialize)]
 pub struct Figures {
-    /// The reason why it ended early, if it did.
+    /// The reason why the measurement stopped early, if it did.
     pub partial: Option<String>,
-    /// Length of the measurement.
+    /// Duration of the measurement.
     pub seconds: f64,
-    /// Requests per second that were to start, in an open loop.
+    /// The offered load of an open loop, in requests per second.
     pub offered_rate: Option<f64>,
-    /// Number of requests that began within the measurement, and were answered without an error.
+    /// Number of requests that started within the measurement window and succeeded.
     pub requests: u64,
-    /// Replies without an error per second that arrived within the measurement.
+    /// Throughput: successful replies per second that arrived within the measurement window.
     pub rate: Option<f64>,
-    /// The latency at the percentile of the bound, if there is one.
+    /// The latency at the bound's percentile, if a bound was given.
     pub bounded_us: Option<f64>,
-    /// Another target that was not started here, and has used CPUs meanwhile.
+    /// Another target's external server that used CPU time during this measurement.
     pub rival: Option<Rival>,
-    /// The errors.
+    /// The error counts.
     pub errors: Errors,
     /// Number of reads that found no key.
     pub missing_keys: u64,
-    /// All latencies; in an open loop from the intended starts (response time).
+    /// Latency of all requests. In an open loop this is the response time, from the intended start.
     pub latency: Option<LatencySummary>,
-    /// Latencies from the actual starts, in an open loop (service time).
+    /// Service time in an open loop, from the actual start.
     pub latency_service: Option<LatencySummary>,
-    /// The latencies of each operation.
+    /// Latencies per operation.
     pub operations: Vec<OperationFigures>,
-    /// Delays between the intended and the actual starts, in an open loop.
+    /// Delays between intended and actual start times in an open loop.
     pub send_delay: Option<LatencySummary>,
-    /// The cost for the server.
+    /// The server's CPU usage.
     pub server: Option<ServerFigures>,
-    /// The cost for the generator, if it is separate from the target.
+    /// The load generator's CPU usage, if it is separate from the target's.
     pub generator: Option<GeneratorFigures>,
-    /// The CPUs of the engine's cores, for an engine in this process.
+    /// The CPUs of the cores of an in-process engine.
     pub engine_cpus: Vec<usize>,
-    /// The rate divided by the engine's cores.
+    /// Throughput per engine core.
     pub rate_per_core: Option<f64>,
-    /// One request in this many was timed.
+    /// The sampling interval: one in this many requests was timed.
     pub latency_stride: u64,
-    /// Latencies by quantile: the quantile from 0 to below 1, and microseconds.
+    /// The latency curve: pairs of a quantile in `[0, 1)` and its latency in microseconds.
     pub curve: Vec<(f64, f64)>,
-    /// Service times by quantile.
+    /// The same curve for service times.
     pub curve_service: Vec<(f64, f64)>,
-    /// Rate and latencies over time.
+    /// Throughput and latency over time.
     pub timeline: Vec<TimelinePoint>,
-    /// All latencies, to be written to a file or summed.
+    /// The full histogram, for merging and for `--hgrm` output.
     #[serde(skip)]
     pub latencies: Option<Latencies>,
 }
 
-/// A server that did not rest.
+/// A server that was busy while another target was measured.
 #[derive(Clone, Debug, Serialize)]
 pub struct Rival {
-    /// What it is called.
+    /// The server's display name.
     pub name: String,
-    /// Average number of CPUs that it kept busy.
+    /// Mean number of CPUs that the server used.
     pub cpus_busy: f64,
 }
 
 /// The latencies of one operation.
 #[derive(Clone, Debug, Serialize)]
 pub struct OperationFigures {
-    /// Its name.
+    /// The operation's name.
     pub operation: String,
-    /// Its latencies.
+    /// The latency percentiles.
     pub latency: LatencySummary,
-    /// The latencies by quantile, as in [`Figures::curve`].
+    /// The latency curve, as in [`Figures::curve`].
     pub curve: Vec<(f64, f64)>,
 }
 
-/// The cost of a measurement for the server, by the CPU time of its processes.
+/// The CPU usage of the server's processes during a measurement.
 #[derive(Clone, Debug, Serialize)]
 pub struct ServerFigures {
-    /// The processes that listen.
+    /// The IDs of the listening processes.
     pub process_ids: Vec<u32>,
-    /// Whether this includes the callers, as with an engine in this process.
+    /// True if the CPU time includes the callers, as it does for an in-process engine.
     pub includes_callers: bool,
-    /// The CPUs that their threads are pinned to; empty if they may run anywhere.
+    /// The CPUs to which the server's threads are pinned; empty if they are unpinned.
     pub pinned_cpus: BTreeSet<usize>,
-    /// CPU time per answered request.
+    /// CPU time per reply, including error replies.
     pub cpu_us_per_request: Option<f64>,
-    /// The part in the server's own code.
+    /// User time per reply.
     pub user_us_per_request: Option<f64>,
-    /// The part in the kernel.
+    /// System time per reply.
     pub system_us_per_request: Option<f64>,
-    /// Average number of CPUs that it kept busy.
+    /// Mean number of CPUs in use.
     pub cpus_busy: Option<f64>,
-    /// Average number of further CPUs that it would have kept busy if other programs had not used
-    /// them.
+    /// Mean number of threads that were runnable but waiting for a CPU.
     pub cpus_awaited: Option<f64>,
 }
 
-/// The cost of a measurement for the generator.
+/// The CPU usage of the load generator during a measurement.
 #[derive(Clone, Debug, Serialize)]
 pub struct GeneratorFigures {
     /// Number of load threads.
     pub threads: usize,
-    /// The CPUs that they were pinned to; empty if they may run anywhere.
+    /// The CPUs to which the load threads were pinned; empty if they were unpinned.
     pub pinned_cpus: BTreeSet<usize>,
-    /// The share of time in which they were busy. If it is near 1 in a closed loop, the measurement
-    /// shows the generator's speed.
+    /// The fraction of time that the load threads were busy. A value near 1 in a closed loop means
+    /// that the generator is the bottleneck.
     pub busy_share: f64,
-    /// The share of time in which they could have run but had no CPU: other programs disturb.
+    /// The fraction of time that the load threads were runnable but waiting for a CPU, which
+    /// indicates interference from other processes.
     pub starved_share: f64,
 }
 
 impl Figures {
-    /// The figures of a measurement.
+    /// Computes the results of `measurement`.
     #[must_use]
     pub fn new(measurement: &Measurement) -> Self {
         let Measurement { recorder, window, partial, server, generator, .. } = measurement;
@@ -391,20 +390,21 @@ impl Figures {
         }
     }
 
-    /// The share of the sent requests that failed.
+    /// Returns the fraction of sent requests that failed.
     #[must_use]
     pub fn error_share(&self) -> f64 {
         let failed = (self.errors.error_replies + self.errors.unanswered) as f64;
         if failed > 0.0 { failed / (failed + self.requests as f64) } else { 0.0 }
     }
 
-    /// The reason why the figures are not reliable, if more than this share of the requests failed.
+    /// Returns a message if more than the fraction `share` of the requests failed, which makes the
+    /// results unreliable.
     #[must_use]
     pub fn too_many_errors(&self, share: f64) -> Option<String> {
         let found = self.error_share();
         (found > share).then(|| {
             let first = self.errors.first_error_reply.as_ref();
-            let first = first.map(|it| format!("; the first: {it}")).unwrap_or_default();
+            let first = first.map(|it| format!("; first error: {it}")).unwrap_or_default();
             format!(
                 "{} of the requests failed, --errors-max is {}{first}",
                 units::percent(found),
@@ -427,7 +427,7 @@ fn operations(measurement: &Measurement) -> Vec<OperationFigures> {
     named.collect()
 }
 
-/// The latencies of several runs together.
+/// Merges the latency histograms of several runs.
 fn sum(runs: &[Figures]) -> Latencies {
     let mut sum = Latencies::new();
     runs.iter().flat_map(|it| &it.latencies).for_each(|it| sum.add(it));

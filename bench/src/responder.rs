@@ -1,8 +1,8 @@
-//! A server that does next to nothing. It measures the limits of the load generator itself, and how
-//! a stall appears in its figures.
+//! A no-op server for measuring the limits of the load generator and the effect of a stall on its
+//! results.
 //!
-//! It parses requests and answers each at once: a read with two bytes, anything else with `OK`. One
-//! thread serves all connections, so that a stall delays them all.
+//! The server parses requests and replies immediately: to a read with a two-byte value, and to
+//! anything else with `OK`. One thread serves all connections, so a stall delays all of them.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -20,23 +20,23 @@ use rustix::io::Errno;
 /// Size of the input buffer, in bytes.
 const INPUT_BYTES: usize = 256 << 10;
 
-/// Longest bulk string and longest request, in bytes.
+/// Maximum bulk string size and maximum request size, in bytes.
 const LIMITS: (usize, usize) = (64 << 10, 128 << 10);
 
 const EVENTS_MAX: usize = 256;
 
-/// Interval at which it checks whether it should end.
+/// Interval between checks of the stop flag.
 const TICK: Duration = Duration::from_millis(20);
 
-/// The event of the listening socket.
+/// The epoll token of the listening socket.
 const LISTENER: u64 = u64::MAX;
 
-/// One pause in the service of all connections.
+/// A single pause during which no connection is served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stall {
-    /// Time from the first request other than `PING` and `INFO` until it begins.
+    /// Delay from the first request other than `PING` or `INFO` to the start of the stall.
     pub after: Duration,
-    /// Its length.
+    /// Duration of the stall.
     pub length: Duration,
 }
 
@@ -63,11 +63,11 @@ struct Peer {
 }
 
 impl Responder {
-    /// Listens at `address`.
+    /// Listens on `address`.
     ///
     /// # Errors
     ///
-    /// When the address is in use.
+    /// Fails if the address cannot be bound.
     pub fn bind(address: SocketAddr, stall: Option<Stall>) -> io::Result<Self> {
         let listener = TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
@@ -76,11 +76,11 @@ impl Responder {
         Ok(Self { listener, epoll, peers: Vec::new(), stall, stall_at: None })
     }
 
-    /// The address that it listens on.
+    /// Returns the listening address.
     ///
     /// # Errors
     ///
-    /// When the system cannot tell it.
+    /// Fails if `getsockname` does.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
@@ -89,10 +89,10 @@ impl Responder {
     ///
     /// # Errors
     ///
-    /// When the system refuses to wait.
+    /// Fails if waiting for events or registering a connection fails.
     pub fn serve(mut self, stop: &AtomicBool) -> io::Result<()> {
         let mut events = Vec::with_capacity(EVENTS_MAX);
-        let tick = Timespec::try_from(TICK).expect("a tick is short");
+        let tick = Timespec::try_from(TICK).expect("the tick interval fits in a Timespec");
         while !stop.load(Ordering::Relaxed) {
             match epoll::wait(&self.epoll, spare_capacity(&mut events), Some(&tick)) {
                 Ok(_) | Err(Errno::INTR) => {}
@@ -101,7 +101,7 @@ impl Responder {
             for event in events.drain(..) {
                 match event.data.u64() {
                     LISTENER => self.accept()?,
-                    // An index of this machine.
+                    // The token was created from a `usize`, so the cast is lossless.
                     index => self.turn(index as usize),
                 }
             }
@@ -110,7 +110,7 @@ impl Responder {
     }
 
     fn accept(&mut self) -> io::Result<()> {
-        // A peer that has disconnected already is no error.
+        // Ignore a peer that has already disconnected.
         let Ok((stream, _)) = self.listener.accept() else { return Ok(()) };
         stream.set_nonblocking(true)?;
         stream.set_nodelay(true)?;
@@ -143,7 +143,7 @@ impl Responder {
                     self.stall_at = Some(Instant::now() + stall.after);
                 }
             }
-            // Closing a connection also removes it from the epoll, whatever has ended it.
+            // Closing the socket also removes it from the epoll set.
             Err(_) => self.peers[index] = None,
         }
     }
@@ -158,7 +158,8 @@ impl Responder {
 }
 
 impl Peer {
-    /// Reads, answers and writes once. Returns whether there was a request other than `PING` and `INFO`.
+    /// Performs one cycle of reading, replying and writing. Returns true if a request other than
+    /// `PING` or `INFO` arrived.
     fn turn(&mut self, epoll: &OwnedFd, index: usize) -> io::Result<bool> {
         let mut is_asked = false;
         if !self.awaits_room {
@@ -226,7 +227,7 @@ mod tests {
     use crate::options::parse_measure;
     use crate::target::{Measurement, RemoteTarget, Target};
 
-    /// The measurement of a run against a responder.
+    /// Measures one run against a responder.
     fn measure(stall: Option<Stall>, line: &str) -> Measurement {
         let responder = Responder::bind("127.0.0.1:0".parse().unwrap(), stall).unwrap();
         let url = format!("resp://{}", responder.address().unwrap());
@@ -250,8 +251,8 @@ mod tests {
         assert_eq!(measurement.recorder.errors.failed_requests(), 0);
     }
 
-    /// 100 ms without service at 2000 requests a second: 200 are late, the first by 100 ms and each
-    /// by half a millisecond less than the one before. Other load on this machine only adds to them.
+    /// A stall of 100 ms at 2000 requests per second delays 200 requests: the first by 100 ms, and
+    /// each later one by 0.5 ms less. Other load on the machine can only increase the delays.
     #[test]
     fn stall_delays_all_requests_due_within_it() {
         let (after, length) = (Duration::from_millis(500), Duration::from_millis(100));

@@ -1,32 +1,33 @@
-//! Means of repeated runs and of their ratios, with confidence intervals.
+//! Means and ratios of repeated runs, with confidence intervals.
 //!
-//! Two runs of one program differ because of other load on the machine. A ratio is taken within a
-//! round, so that disturbances that last for minutes cancel out. The rest is noise, and [`Ratio`]
-//! says whether the rounds show more than that.
+//! Two runs of the same program differ because of other load on the machine. Ratios are computed
+//! within a round, so that interference lasting minutes cancels out. What remains is noise, and
+//! [`Ratio`] reports whether a difference is significant.
 //!
-//! Disturbances multiply, so means are geometric: those of logarithms, whose confidence interval is Student's. Of two
-//! equal sides, one interval in twenty misses 1 nevertheless. Where a *family* of several is looked at, each is widened so
-//! that this holds for all of them together (Bonferroni).
+//! Interference is multiplicative, so means are geometric, and confidence intervals come from
+//! Student's t distribution on the logarithms. Even for two identical targets, one interval in
+//! twenty excludes 1. When a *family* of intervals is examined, each is widened so that this error
+//! rate applies to the family as a whole (Bonferroni correction).
 
 use serde::{Deserialize, Serialize};
 use statrs::distribution::{ContinuousCDF, StudentsT};
 
-/// The chance that any interval of a family misses the truth.
+/// The family-wise error rate: the probability that any interval of a family misses the true value.
 const ERROR_SHARE: f64 = 0.05;
 
-/// A figure over some runs.
+/// The median and range of a metric over several runs.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Spread {
     /// The median.
     pub median: f64,
-    /// The smallest.
+    /// The minimum.
     pub min: f64,
-    /// The largest.
+    /// The maximum.
     pub max: f64,
 }
 
 impl Spread {
-    /// The spread of `figures`; `None` when there are none.
+    /// Computes the spread of `figures`. Returns `None` if it is empty.
     #[must_use]
     pub fn of(figures: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut sorted: Vec<f64> = figures.into_iter().collect();
@@ -42,58 +43,59 @@ impl Spread {
     }
 }
 
-/// The result of comparing the first figure with the second.
+/// The result of comparing a first value with a second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-    /// The first is higher.
+    /// The first is significantly higher.
     Higher,
-    /// The first is lower.
+    /// The first is significantly lower.
     Lower,
-    /// The difference may be noise.
+    /// The difference is not significant.
     NoDifference,
-    /// With fewer than two pairs the noise is unknown.
+    /// The variance is unknown because fewer than two pairs were measured.
     Undecidable,
 }
 
-/// The geometric mean of a figure over some runs.
+/// The geometric mean of a metric over several runs.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Estimate {
     /// Number of runs.
     pub count: usize,
     /// The mean.
     pub mean: f64,
-    /// Lower end of its confidence interval; `None` with fewer than two runs.
+    /// Lower end of the confidence interval; `None` with fewer than two runs.
     pub interval_low: Option<f64>,
-    /// Upper end of the interval.
+    /// Upper end of the confidence interval.
     pub interval_high: Option<f64>,
 }
 
 impl Estimate {
-    /// The mean with its 95 % interval; `None` when there are no figures, or one is not positive.
+    /// Computes the mean and its 95 % confidence interval. Returns `None` if `figures` is empty or
+    /// contains a value that is not positive.
     #[must_use]
     pub fn of(figures: impl IntoIterator<Item = f64>) -> Option<Self> {
         Some(Logarithms::of(figures)?.estimate(1))
     }
 
-    /// A figure that was measured once.
+    /// Wraps a single measurement, which has no confidence interval.
     #[must_use]
     pub const fn single(figure: f64) -> Self {
         Self { count: 1, mean: figure, interval_low: None, interval_high: None }
     }
 
-    /// Both ends of the interval.
+    /// Returns both ends of the confidence interval.
     #[must_use]
     pub fn interval(&self) -> Option<(f64, f64)> {
         self.interval_low.zip(self.interval_high)
     }
 }
 
-/// The mean of some logarithms, and how certain it is.
+/// The mean of the logarithms of some samples, and its uncertainty.
 struct Logarithms {
     count: usize,
     mean: f64,
-    /// The variance of the mean, and its degrees of freedom.
+    /// The variance of the mean and its degrees of freedom.
     noise: Option<(f64, f64)>,
 }
 
@@ -121,33 +123,33 @@ impl Logarithms {
     }
 }
 
-/// The first figure divided by the second.
+/// The ratio of a first value to a second.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Ratio {
     /// The ratio.
     #[serde(flatten)]
     pub estimate: Estimate,
-    /// Where 1 lies beside its interval.
+    /// The position of the confidence interval relative to 1.
     pub verdict: Verdict,
 }
 
 impl Ratio {
-    /// The ratio within `pairs`, as one of a `family` of ratios. `None` when there are no pairs, or a figure is not
-    /// positive.
+    /// Computes the paired ratio, corrected for a `family` of that many ratios. Returns `None` if
+    /// `pairs` is empty or contains a value that is not positive.
     #[must_use]
     pub fn of(pairs: impl IntoIterator<Item = (f64, f64)>, family: usize) -> Option<Self> {
         let ratios = pairs.into_iter().map(|(a, b)| if b > 0.0 { a / b } else { f64::NAN });
         Some(Self::judged(Logarithms::of(ratios)?.estimate(family)))
     }
 
-    /// The ratio of runs that were not taken in turn, by Welch's approximation. It knows nothing of what else has changed
-    /// on the machine between them.
+    /// Computes the ratio of runs that were not interleaved, using Welch's approximation. It cannot
+    /// account for other changes on the machine between the runs.
     #[must_use]
     pub fn unpaired(a: &[f64], b: &[f64], family: usize) -> Option<Self> {
         let (a, b) = (Logarithms::of(a.iter().copied())?, Logarithms::of(b.iter().copied())?);
         let noise = a.noise.zip(b.noise).map(|((a, a_freedom), (b, b_freedom))| {
             let freedom = (a + b).powi(2) / (a * a / a_freedom + b * b / b_freedom);
-            // Without any noise that is no number.
+            // With zero variance `freedom` is NaN, which `max` replaces with 1.
             (a + b, freedom.max(1.0))
         });
         let difference = Logarithms { count: a.count.min(b.count), mean: a.mean - b.mean, noise };
@@ -180,8 +182,9 @@ mod tests {
 
     #[test]
     fn interval_is_that_of_a_worked_example() {
-        // Ratios e^0.1, e^0.2, e^0.3: mean 0.2, deviation 0.1, error 0.1 / sqrt 3. The quantiles 0.975 and 0.995 are
-        // from the NIST/SEMATECH handbook of statistical methods, 1.3.6.7.2.
+        // Ratios e^0.1, e^0.2, e^0.3: mean 0.2, standard deviation 0.1, standard error 0.1 /
+        // sqrt 3. The 0.975 and 0.995 quantiles are from the NIST/SEMATECH handbook of statistical
+        // methods, 1.3.6.7.2.
         for (family, quantile) in [(1, 4.303), (5, 9.925)] {
             let ratio = Ratio::of([0.1, 0.2, 0.3_f64].map(|it| (it.exp(), 1.0)), family).unwrap();
             let ((low, high), reach) =
@@ -213,9 +216,9 @@ mod tests {
         assert_eq!(verdict(1.9), Verdict::Lower);
     }
 
-    /// Figures around `mean`, normally spread by a hundredth of it.
+    /// Draws from a normal distribution around `mean` with a standard deviation of 1 %.
     fn noisy(rng: &mut Rng, mean: f64) -> f64 {
-        // After Box and Muller.
+        // Box-Muller transform.
         let radius = (-2.0 * (1.0 - rng.f64()).ln()).sqrt();
         let normal = radius * (rng.f64() * std::f64::consts::TAU).cos();
         mean * (1.0 + 0.01 * normal)

@@ -1,14 +1,14 @@
-//! The five figures by which runs are compared.
+//! The five metrics by which runs are compared.
 
 use serde::{Deserialize, Serialize};
 
 use crate::report::Figures;
 use crate::statistics::{Estimate, Ratio};
 
-/// One of the figures.
+/// One of the compared metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Figure {
-    /// Requests a second; the knee, where one is searched.
+    /// Throughput in requests per second. For a search, this is the saturation point.
     Rate,
     /// The median latency, in microseconds.
     P50,
@@ -16,15 +16,15 @@ pub enum Figure {
     P99,
     /// The 99.9th percentile.
     P99_9,
-    /// Microseconds of the server's CPU time for a request.
+    /// Server CPU time per request, in microseconds.
     Cpu,
 }
 
 impl Figure {
-    /// All of them, in the order of tables.
+    /// All metrics, in table order.
     pub const ALL: [Self; 5] = [Self::Rate, Self::P50, Self::P99, Self::P99_9, Self::Cpu];
 
-    /// Its name in tables, and in `--fail-if`.
+    /// Returns the name used in tables and in `--fail-if`.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -36,7 +36,7 @@ impl Figure {
         }
     }
 
-    /// Its value in a run, if it was measured.
+    /// Returns the value of this metric in `run`, if it was measured.
     #[must_use]
     pub fn of(self, run: &Figures) -> Option<f64> {
         match self {
@@ -49,9 +49,9 @@ impl Figure {
     }
 }
 
-/// Something for each [`Figure`]; absent where that was not measured.
+/// One value per [`Figure`], or `None` where it was not measured.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "those of `Figure`")]
+#[expect(missing_docs, reason = "the fields mirror the documented metrics")]
 pub struct Summary<T = f64> {
     pub rate: Option<T>,
     pub p50_us: Option<T>,
@@ -67,13 +67,13 @@ impl<T: Copy> Default for Summary<T> {
 }
 
 impl<T: Copy> Summary<T> {
-    /// What `of` returns for each figure.
+    /// Builds a summary by calling `of` for each metric.
     pub fn new(of: impl Fn(Figure) -> Option<T>) -> Self {
         let [rate, p50_us, p99_us, p99_9_us, server_cpu_us_per_request] = Figure::ALL.map(of);
         Self { rate, p50_us, p99_us, p99_9_us, server_cpu_us_per_request }
     }
 
-    /// That of one figure.
+    /// Returns the value for one metric.
     #[must_use]
     pub const fn get(&self, figure: Figure) -> Option<T> {
         match figure {
@@ -87,19 +87,19 @@ impl<T: Copy> Summary<T> {
 }
 
 impl Summary {
-    /// The figures of a run.
+    /// Extracts the metrics of a run.
     #[must_use]
     pub fn of(run: &Figures) -> Self {
         Self::new(|figure| figure.of(run))
     }
 
-    /// The means over the rounds in which a figure was measured.
+    /// Computes the mean of each metric over the rounds in which it was measured.
     #[must_use]
     pub fn means(rounds: &[Self]) -> Summary<Estimate> {
         Summary::new(|figure| Estimate::of(rounds.iter().filter_map(|it| it.get(figure))))
     }
 
-    /// `a` divided by `b` within rounds, each figure as one of a `family`.
+    /// Computes the paired ratios of `a` to `b`, each corrected for a `family` of that many ratios.
     #[must_use]
     pub fn ratios(a: &[Self], b: &[Self], family: usize) -> Summary<Ratio> {
         let pairs =

@@ -1,4 +1,4 @@
-//! Conditions that fail a build: `--fail-if`.
+//! The `--fail-if` conditions, which let a benchmark fail a build.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,13 +7,13 @@ use crate::report::units;
 use crate::statistics::Estimate;
 use crate::summary::{Figure, Summary};
 
-/// A condition such as `p99>5ms`, or for ratios `rate<0.95`.
+/// A condition such as `p99>5ms`, or `rate<0.95` for a ratio.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Threshold {
     text: String,
     figure: Figure,
     is_above: bool,
-    /// In microseconds, if it is a time.
+    /// The limit, in microseconds if it is a duration.
     limit: f64,
     is_time: bool,
 }
@@ -33,7 +33,7 @@ impl FromStr for Threshold {
         };
         text.split_once(['<', '>'])
             .and_then(parse)
-            .ok_or("expected rate, p50, p99, p99.9 or cpu, < or >, and a limit, as in 'p99>5ms'")
+            .ok_or("expected a metric (rate, p50, p99, p99.9 or cpu), < or >, and a limit, such as 'p99>5ms'")
     }
 }
 
@@ -44,28 +44,29 @@ impl fmt::Display for Threshold {
 }
 
 impl Threshold {
-    /// Checks that the limit has the unit of what it is held against.
+    /// Checks that the limit has the same unit as the value that it is compared with.
     ///
     /// # Errors
     ///
-    /// A sentence, if it has not.
+    /// Returns a message if the units differ.
     pub fn check(&self, is_ratio: bool) -> Result<(), String> {
         let why = match (self.is_time, self.figure) {
-            (true, _) if is_ratio => "a comparison has ratios: give a number, as in 'p99>1.2'",
-            (true, Figure::Rate) => "a rate is a number of requests a second",
+            (true, _) if is_ratio => "a comparison yields ratios: give a number, such as 'p99>1.2'",
+            (true, Figure::Rate) => "the limit for rate must be a number of requests per second",
             (false, figure) if !is_ratio && figure != Figure::Rate => {
-                "give a time, as in 'p99>5ms'"
+                "the limit must be a duration, such as 'p99>5ms'"
             }
             _ => return Ok(()),
         };
         Err(format!("{self}: {why}"))
     }
 
-    /// A sentence if the condition holds: for the whole interval, or for a figure that was measured once.
+    /// Returns a message if the condition holds over the whole confidence interval, or for the
+    /// value of a single run.
     ///
     /// # Errors
     ///
-    /// A sentence, if the figure was not measured, or a ratio has no interval.
+    /// Fails if the metric was not measured, or if a ratio has no confidence interval.
     pub fn judge(
         &self,
         figures: &Summary<Estimate>,
@@ -73,14 +74,15 @@ impl Threshold {
     ) -> Result<Option<String>, String> {
         let name = self.figure.name();
         let found = figures.get(self.figure).ok_or_else(|| {
-            format!(
-                "{self}: {name} was not measured, or not in each round, or only as a lower bound"
-            )
+            format!("{self}: {name} was not measured in every round, or is only a lower bound")
         })?;
         let single = (!is_ratio).then_some((found.mean, found.mean));
         let interval = found.interval().or(single);
-        let (low, high) = interval
-            .ok_or_else(|| format!("{self}: one run has no interval: save both with --rounds 5"))?;
+        let (low, high) = interval.ok_or_else(|| {
+            format!(
+                "{self}: a single run has no confidence interval: save both reports with --rounds 5"
+            )
+        })?;
         let holds = if self.is_above { low > self.limit } else { high < self.limit };
         let format = if self.is_time { units::time } else { units::digits };
         Ok(holds.then(|| format!("{self} holds: {name} is {}", units::estimate(found, format))))

@@ -1,7 +1,7 @@
-//! Rate and latency over time, for plots and for the progress line.
+//! Throughput and latency over time, for plots and the progress line.
 //!
-//! Load threads collect results on their own and pass them on every 100 ms, so that each takes a
-//! lock only ten times a second. A long run has wider points instead of more of them.
+//! Each load thread buffers its results and flushes them every 100 ms, so it takes the lock only
+//! ten times per second. A long run gets wider intervals instead of more points.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -11,16 +11,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::{Answer, Counts};
 
-/// The width of the narrowest points.
+/// The initial interval width.
 const WIDTH_MIN: Duration = Duration::from_millis(100);
 
-/// When there are this many points, neighbours are merged.
+/// When the timeline reaches this many points, adjacent points are merged.
 const POINTS_MAX: usize = 600;
 
-/// The largest latency that is recorded; longer ones count as this.
+/// The highest recordable latency. Longer ones are clamped to it.
 const NANOSECONDS_MAX: u64 = 3_600_000_000_000;
 
-/// Number of digits of a latency that are kept: enough for a plot, and small.
+/// Precision of recorded latencies. Two digits are enough for a plot and keep the histograms small.
 const SIGNIFICANT_DIGITS: u8 = 2;
 
 /// The results of one interval.
@@ -34,7 +34,7 @@ struct Bucket {
 impl Bucket {
     fn new() -> Self {
         let nanoseconds = Histogram::new_with_bounds(1, NANOSECONDS_MAX, SIGNIFICANT_DIGITS)
-            .expect("the bounds are constants that fit each other");
+            .expect("the histogram bounds are valid");
         Self { nanoseconds, completed: 0, errors: 0 }
     }
 
@@ -69,7 +69,7 @@ impl Bucket {
     }
 }
 
-/// A [`Bucket`] on its way to another machine.
+/// The serialized form of a [`Bucket`], which an agent sends to the controller.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct SentBucket {
     start: Duration,
@@ -82,21 +82,21 @@ pub(crate) struct SentBucket {
 /// The results of one interval of a measurement.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct TimelinePoint {
-    /// Its start, from the start of the measurement.
+    /// The start of the interval, relative to the start of the measurement.
     pub start_seconds: f64,
-    /// Its length.
+    /// The width of the interval.
     pub seconds: f64,
-    /// Requests per second that were answered without an error.
+    /// Throughput in successful requests per second.
     pub rate: f64,
-    /// Number of requests that were refused or given up.
+    /// Number of requests that were rejected or abandoned.
     pub errors: u64,
-    /// Median latency of the requests that ended within; absent if none did.
+    /// Median latency of the requests that completed in the interval; `None` if none did.
     pub p50_us: Option<f64>,
     /// The 99th percentile.
     pub p99_us: Option<f64>,
     /// The 99.9th percentile.
     pub p99_9_us: Option<f64>,
-    /// The longest latency.
+    /// The maximum latency.
     pub max_us: Option<f64>,
 }
 
@@ -114,7 +114,7 @@ struct Buckets {
 }
 
 impl Timeline {
-    /// One that begins at `origin`.
+    /// Creates an empty timeline that starts at `origin`.
     #[must_use]
     pub fn new(origin: Instant) -> Arc<Self> {
         Arc::new(Self {
@@ -123,13 +123,13 @@ impl Timeline {
         })
     }
 
-    /// When it begins.
+    /// Returns the start time.
     #[must_use]
     pub fn origin(&self) -> Instant {
         self.origin
     }
 
-    /// The feed for a load thread.
+    /// Creates a writer for a load thread.
     #[must_use]
     pub fn feed(self: &Arc<Self>) -> Feed {
         Feed {
@@ -140,12 +140,12 @@ impl Timeline {
         }
     }
 
-    /// The points that are complete after `window`.
+    /// Returns the points whose intervals lie completely within `window`.
     #[must_use]
     pub fn points(&self, window: Duration) -> Vec<TimelinePoint> {
         let buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
         let width = buckets.width;
-        // At most a few hundred points, so the index fits.
+        // The timeline has at most a few hundred points, so the index fits in a `u32`.
         let starts = (0..).map(|index| width * index);
         let all = buckets.all.iter().zip(starts);
         all.take_while(|(_, start)| *start + width <= window + WIDTH_MIN / 10)
@@ -153,12 +153,12 @@ impl Timeline {
             .collect()
     }
 
-    /// The results of about the last second before `now`; `None` if they are not available yet.
+    /// Aggregates roughly the last second before `now`. Returns `None` if no data is available yet.
     #[must_use]
     pub fn latest(&self, now: Instant) -> Option<TimelinePoint> {
         let buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
         let elapsed = now.checked_duration_since(self.origin)?;
-        // The load threads are still collecting the last point.
+        // Skip the last point, which the load threads are still filling.
         let end = index_of(elapsed, buckets.width).min(buckets.all.len()).checked_sub(1)?;
         let count = index_of(Duration::from_secs(1), buckets.width).clamp(1, end.max(1));
         let start = end.checked_sub(count)?;
@@ -168,15 +168,14 @@ impl Timeline {
         Some(sum.point(width(start), width(count)))
     }
 
-    /// The numbers of requests that were answered without an error and of those that were not, as
-    /// far as they were passed on.
+    /// Returns the counts of successful and failed requests that have been flushed so far.
     #[must_use]
     pub fn counts(&self) -> (u64, u64) {
         let buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
         buckets.all.iter().fold((0, 0), |sum, it| (sum.0 + it.completed, sum.1 + it.errors))
     }
 
-    /// All results, for [`Timeline::import`] on another machine.
+    /// Serializes all results for [`Timeline::import`] on another machine.
     pub(crate) fn export(&self) -> Vec<SentBucket> {
         let buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
         let sent = |(bucket, index): (&Bucket, u32)| {
@@ -194,7 +193,7 @@ impl Timeline {
         buckets.all.iter().zip(0..).map(sent).collect()
     }
 
-    /// Adds the results of a time line that began at the same moment.
+    /// Merges the results of a timeline with the same origin.
     pub(crate) fn import(&self, sent: &[SentBucket]) {
         for SentBucket { start, width, nanoseconds, completed, errors } in sent {
             let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
@@ -239,24 +238,25 @@ fn index_of(at: Duration, width: Duration) -> usize {
     usize::try_from(at.as_nanos() / width.as_nanos()).unwrap_or(usize::MAX)
 }
 
-/// One load thread's part of a time line.
+/// One load thread's buffered writer for a timeline.
 #[derive(Clone, Debug)]
 pub struct Feed {
     timeline: Arc<Timeline>,
-    /// The collected results ended before this, and less than [`WIDTH_MIN`] before.
+    /// The end of the current interval, which is [`WIDTH_MIN`] wide and contains all buffered
+    /// results.
     until: Instant,
     bucket: Bucket,
     is_empty: bool,
 }
 
 impl Feed {
-    /// Adds a request that ended at `now`.
+    /// Records a request that completed at `now`.
     #[inline]
     pub fn record(&mut self, now: Instant, latency: Duration, answer: Answer) {
         self.record_n(now, latency, answer, 1);
     }
 
-    /// Adds requests that ended at `now`, all after the same time.
+    /// Records `count` requests that completed at `now` with the same latency.
     #[inline]
     pub fn record_n(&mut self, now: Instant, latency: Duration, answer: Answer, count: u32) {
         self.add(
@@ -267,7 +267,7 @@ impl Feed {
         );
     }
 
-    /// Adds requests that ended at `now`, of which one was timed.
+    /// Records `count` requests that completed at `now`, of which one was timed.
     #[inline]
     pub fn record_group(&mut self, now: Instant, latency: Duration, count: u64, errors: u64) {
         self.add(now, (latency, 1), count, errors);
@@ -291,7 +291,7 @@ impl Feed {
         self.is_empty = false;
     }
 
-    /// Passes the collected results on, and begins to collect for `now`.
+    /// Flushes the buffered results and moves to the interval that contains `now`.
     #[cold]
     fn pass_on(&mut self, now: Instant) {
         self.flush();
@@ -300,7 +300,7 @@ impl Feed {
         self.until = self.timeline.origin + WIDTH_MIN * next;
     }
 
-    /// Passes the collected results on.
+    /// Flushes the buffered results to the timeline.
     pub fn flush(&mut self) {
         if self.is_empty {
             return;

@@ -1,21 +1,24 @@
-//! Hostile input for every decoder and every machine of this crate.
+//! Fuzzing support for every decoder and state machine in this crate.
 //!
-//! A case is a row of bytes, and each decision of a test is drawn from them by a [`Source`]: the
-//! next event, its plausible or extreme values, and the pause before it.
+//! A test case is a byte string from which a [`Source`] draws every decision: the next event, its
+//! plausible or extreme values, and the delay before it.
 //!
-//! Each room has one file of such tests, `fuzz.rs`; that of replication is in here. They check that no input
-//! from outside makes a machine panic, whatever came before and however late; that the state of a machine is
-//! bounded; that a request has at most one answer; and that the other end can read every message of a machine.
+//! Each module has its fuzz tests in a `fuzz.rs` file, except for replication, whose tests are a
+//! submodule of this one. They check that no external input causes a panic, regardless of history
+//! and timing; that state stays bounded; that a request gets at most one reply; and that every
+//! message sent can be decoded by its receiver.
 //!
-//! `cargo test` runs each of them for a few seconds: on the rows of its corpus (`__fuzz__` beside the file), and
-//! on random ones. `tests/fuzz.sh` runs them for as long as wanted, guided by the branches that a row takes,
-//! and adds to the corpus. A failure is reported as its bytes; its case becomes a test of its own before the fix.
+//! `cargo test` runs each test for a few seconds, on its corpus (`__fuzz__` next to the file) and
+//! on random inputs. `tests/fuzz.sh` runs them coverage-guided for any duration and extends the
+//! corpus. A failure is reported as its input bytes. Turn it into a regression test before fixing
+//! it.
 
 mod replication;
 
 use std::time::Duration;
 
-/// Decisions, drawn from bytes. When the bytes are used up, the first of each choice is taken.
+/// Draws decisions from a byte string. Once the bytes are exhausted, every choice takes its first
+/// option.
 #[derive(Debug)]
 pub(crate) struct Source<'a> {
     rest: &'a [u8],
@@ -40,12 +43,12 @@ impl<'a> Source<'a> {
         self.byte() & 1 == 1
     }
 
-    /// True in one of `one_in` cases.
+    /// Returns true with probability 1 in `one_in`.
     pub(crate) fn is_rare(&mut self, one_in: u8) -> bool {
         self.byte() % one_in == one_in - 1
     }
 
-    /// A number below `count`, which is at most 256.
+    /// Returns a number below `count`, which must be at most 256.
     pub(crate) fn below(&mut self, count: usize) -> usize {
         assert!((1..=256).contains(&count));
         usize::from(self.byte()) % count
@@ -55,7 +58,7 @@ impl<'a> Source<'a> {
         of[self.below(of.len().min(256))].clone()
     }
 
-    /// A small, an extreme or an arbitrary number.
+    /// Returns a small, extreme or arbitrary number.
     pub(crate) fn number(&mut self) -> u64 {
         match self.below(6) {
             0 => u64::from(self.byte()),
@@ -67,7 +70,7 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// A pause between zero and a century.
+    /// Returns a delay between zero and a century.
     pub(crate) fn pause(&mut self) -> Duration {
         let byte = u64::from(self.byte());
         match self.below(8) {
@@ -79,14 +82,14 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Up to `len_max` bytes, or as many as are left.
+    /// Returns up to `len_max` of the remaining bytes.
     pub(crate) fn bytes(&mut self, len_max: usize) -> Vec<u8> {
         let (bytes, rest) = self.rest.split_at(len_max.min(self.rest.len()));
         self.rest = rest;
         bytes.to_vec()
     }
 
-    /// Damages the bytes in one of eight cases: changes one, cuts some off, or appends some.
+    /// With probability 1 in 8, corrupts `bytes` by changing one byte, truncating or appending.
     pub(crate) fn damage(&mut self, bytes: &mut Vec<u8>) {
         if !self.is_rare(8) || bytes.is_empty() {
             return;
@@ -101,14 +104,14 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Runs a test on the rows of its corpus, and on `$cases` random ones of at most `$len_max` bytes.
+/// Runs a fuzz test on its corpus and on `$cases` random inputs of at most `$len_max` bytes.
 ///
-/// A macro, since the function that it stands in gives the corpus its name.
+/// This is a macro because the corpus is named after the enclosing function.
 macro_rules! run {
     ($cases:expr, $len_max:expr, $test:expr) => {{
         let test: &(dyn Fn(&mut crate::fuzz::Source<'_>) + std::panic::RefUnwindSafe) = &$test;
         let rows = bolero::check!().with_iterations($cases).with_max_len($len_max);
-        // One type for all tests, so that the fuzzer's engine is compiled once.
+        // All tests share one closure type, so that the fuzzing engine is compiled once.
         let row: &(dyn Fn(&[u8]) + std::panic::RefUnwindSafe) =
             &|bytes| test(&mut crate::fuzz::Source::new(bytes));
         rows.for_each(row);

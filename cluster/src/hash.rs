@@ -1,4 +1,5 @@
-//! A hash as one value: its fields in the order of their names, behind an index for a binary search.
+//! The encoding of a hash as a single value: an index for binary search, followed by the fields
+//! sorted by name.
 //!
 //! ```text
 //!  | flags | count | ends      | key's  | first  | expiries  | entries ...
@@ -7,19 +8,22 @@
 //!  entry:  | length of the name, LEB128 | name | value |
 //! ```
 //!
-//! Integers are little-endian. W is 2, or 4 with `IS_WIDE`, which is set when the entries have more than 65,535 bytes.
-//! An end counts from the first entry. A time is in milliseconds since 1970; all ones stand for none.
+//! Integers are little-endian. W is 2, or 4 with `IS_WIDE`, which is set if the entries exceed
+//! 65,535 bytes. End offsets are relative to the first entry. Times are in milliseconds since the
+//! Unix epoch, and all ones means no expiry.
 //!
 //! # Invariants
 //!
-//! - Equal fields give equal bytes, so a replica that applies a [`delta`] gets the proposer's value.
-//! - Any bytes can be read, in bounded time: what lies outside of them is empty.
+//! - The encoding is canonical, so a replica that applies a [`delta`] obtains exactly the
+//!   proposer's value.
+//! - Any bytes can be parsed in bounded time. Out-of-bounds ranges are read as empty.
 //!
 //! # Expiry
 //!
-//! Stores know one expiry a record. That of a hash is the time at which its key ends or its last field does, whichever
-//! is first: so a hash goes with its last field, in every store, and nobody has to look inside. The key's own expiry
-//! then has its place here. A field that has expired keeps its bytes until the next write of the hash.
+//! Stores support one expiry per record. For a hash, it is the earlier of the key's expiry and that
+//! of its longest-lived field. Every store therefore expires a hash with its last field, without
+//! parsing the value. The key's own expiry is then stored in the value. An expired field keeps its
+//! bytes until the hash is next written.
 
 pub mod delta;
 mod edit;
@@ -35,22 +39,22 @@ use crate::time::WallTime;
 const IS_WIDE: u8 = 1;
 const HAS_EXPIRIES: u8 = 2;
 const NEVER: u64 = u64::MAX;
-/// The key's expiry and the first of any field.
+/// Number of times before the per-field expiries: the key's expiry and the earliest field expiry.
 const LEADING_TIME_COUNT: usize = 2;
 
 /// A field of a hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Field<'a> {
-    /// Any bytes.
+    /// The field name, which may contain any bytes.
     pub name: &'a [u8],
-    /// Any bytes.
+    /// The field value, which may contain any bytes.
     pub value: &'a [u8],
-    /// The field is absent from this time on.
+    /// Time at which the field expires.
     pub expires_at: Option<WallTime>,
 }
 
 impl Field<'_> {
-    /// False once the field has expired.
+    /// Returns false once the field has expired.
     #[inline]
     #[must_use]
     pub fn is_live(&self, now: WallTime) -> bool {
@@ -58,7 +62,7 @@ impl Field<'_> {
     }
 }
 
-/// The fields in the value of a hash, read in place. The default has none.
+/// A zero-copy view of the fields in an encoded hash. The default is empty.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Fields<'a> {
     count: usize,
@@ -70,7 +74,7 @@ pub struct Fields<'a> {
 }
 
 impl<'a> Fields<'a> {
-    /// Reads the head of a value, in constant time.
+    /// Parses the header of a value in constant time.
     #[inline]
     #[must_use]
     pub fn of(value: &'a [u8]) -> Self {
@@ -89,19 +93,19 @@ impl<'a> Fields<'a> {
         Some(Self { count, is_wide, ends, times: times.as_chunks().0, entries })
     }
 
-    /// The number of fields, with those that have expired.
+    /// Returns the number of fields, including expired ones.
     #[must_use]
     pub const fn stored_count(&self) -> usize {
         self.count
     }
 
-    /// The bytes of all names and values, with the lengths of the names.
+    /// Returns the total size of all names and values, including the name length prefixes.
     #[must_use]
     pub const fn stored_bytes(&self) -> usize {
         self.entries.len()
     }
 
-    /// The number of live fields. It takes constant time until the first one has expired.
+    /// Returns the number of live fields. Takes constant time unless a field has expired.
     #[must_use]
     pub fn live_count(&self, now: WallTime) -> usize {
         if !self.has_expired(now) {
@@ -110,7 +114,7 @@ impl<'a> Fields<'a> {
         (0..self.count).filter(|index| self.millis(*index) > now.as_millis()).count()
     }
 
-    /// True when any field has an expiry.
+    /// Returns true if any field has an expiry.
     #[must_use]
     pub const fn has_expiries(&self) -> bool {
         !self.times.is_empty()
@@ -120,7 +124,7 @@ impl<'a> Fields<'a> {
         self.times.get(1).is_some_and(|first| u64::from_le_bytes(*first) <= now.as_millis())
     }
 
-    /// The first time after `now` at which a field expires.
+    /// Returns the earliest field expiry after `now`.
     #[must_use]
     pub fn next_expiry(&self, now: WallTime) -> Option<WallTime> {
         if !self.has_expired(now) {
@@ -130,14 +134,14 @@ impl<'a> Fields<'a> {
         time_of(all.filter(|at| *at > now.as_millis()).min()?)
     }
 
-    /// The expiry of the key itself, given that of its record.
+    /// Returns the key's own expiry, given the record's expiry.
     #[inline]
     #[must_use]
     pub fn key_expiry(&self, of_record: Option<WallTime>) -> Option<WallTime> {
         self.times.first().map_or(of_record, |at| time_of(u64::from_le_bytes(*at)))
     }
 
-    /// The expiry of the record, given that of the key itself.
+    /// Returns the record's expiry, given the key's own expiry.
     #[must_use]
     pub fn record_expiry(&self, of_key: Option<WallTime>) -> Option<WallTime> {
         let of_fields = self.times.iter().skip(LEADING_TIME_COUNT);
@@ -145,7 +149,7 @@ impl<'a> Fields<'a> {
         time_of(last.unwrap_or(NEVER).min(millis_of(of_key)))
     }
 
-    /// The index of a field, or the index at which it would stand.
+    /// Returns the index of a field, or the index at which it would be inserted.
     #[inline]
     fn search(&self, name: &[u8]) -> Result<usize, usize> {
         let (mut low, mut high) = (0, self.count);
@@ -160,35 +164,35 @@ impl<'a> Fields<'a> {
         Err(low)
     }
 
-    /// The field of this name, if it is live.
+    /// Returns the field with this name if it is live.
     #[inline]
     #[must_use]
     pub fn get(&self, name: &[u8], now: WallTime) -> Option<Field<'a>> {
         Some(self.at(self.search(name).ok()?)).filter(|field| field.is_live(now))
     }
 
-    /// The field at an index, live or not.
+    /// Returns the field at `index`, even if it has expired.
     ///
     /// # Panics
     ///
-    /// When the index is not below [`Fields::stored_count`].
+    /// Panics if `index` is not below [`Fields::stored_count`].
     #[inline]
     #[must_use]
     pub fn at(&self, index: usize) -> Field<'a> {
         self.field(index, self.entry(index))
     }
 
-    /// All fields in the order of their names, with those that have expired.
+    /// Iterates over all fields in name order, including expired ones.
     pub fn stored(self) -> impl Iterator<Item = Field<'a>> {
         let mut start = 0;
         (0..self.count).map(move |index| {
-            // No byte is shown twice, whatever the index says.
+            // Clamping ensures that no byte is returned twice, even if the index is corrupt.
             let end = self.start(index + 1).clamp(start, self.entries.len());
             self.field(index, &self.entries[std::mem::replace(&mut start, end)..end])
         })
     }
 
-    /// The live fields in the order of their names.
+    /// Iterates over the live fields in name order.
     pub fn live(self, now: WallTime) -> impl Iterator<Item = Field<'a>> {
         self.stored().filter(move |field| field.is_live(now))
     }
@@ -204,7 +208,8 @@ impl<'a> Fields<'a> {
         self.times.get(LEADING_TIME_COUNT + index).map_or(NEVER, |at| u64::from_le_bytes(*at))
     }
 
-    /// Where the entry of an index begins; for the count, where the last one ends.
+    /// Returns the offset of the entry at `index`, or the end of the last entry if `index` is the
+    /// count.
     #[inline]
     fn start(&self, index: usize) -> usize {
         index.checked_sub(1).map_or(0, |before| number_at(self.ends, before, self.is_wide))
@@ -243,7 +248,7 @@ fn millis_of(time: Option<WallTime>) -> u64 {
     time.map_or(NEVER, WallTime::as_millis)
 }
 
-/// The name and the value in an entry.
+/// Splits an entry into its name and value.
 #[inline]
 fn split_entry(entry: &[u8]) -> (&[u8], &[u8]) {
     let mut name_len = 0;

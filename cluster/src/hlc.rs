@@ -1,15 +1,15 @@
-//! Hybrid logical clock: versions that follow wall time, never run backwards, and order a write
-//! after every write its node has seen.
+//! Hybrid logical clock (HLC): issues versions that track wall time, never go backwards, and order
+//! a write after every write that its node has seen.
 //!
-//! Source: Kulkarni, Demirbas, Madappa, Avva, Leone, "Logical Physical Clocks" (2014). The low 16 bits
-//! of the [`Timestamp`] hold the fraction of the millisecond, where the caller knows it, and the logical
-//! counter increments the same bits. It may carry into the next millisecond, which keeps the order and
-//! costs drift.
+//! Source: Kulkarni, Demirbas, Madappa, Avva, Leone, "Logical Physical Clocks" (2014). The low 16
+//! bits of the [`Timestamp`] hold the fraction of the millisecond, if the caller provides it, and
+//! the logical counter increments the same bits. The counter may carry into the next millisecond,
+//! which preserves order but adds drift.
 //!
 //! # Invariants
 //!
-//! - Each reading is larger than every reading before it and than every timestamp observed.
-//! - A remote timestamp further ahead of the wall clock than `drift_max` changes nothing.
+//! - Each reading is greater than every earlier reading and every observed timestamp.
+//! - A remote timestamp that is more than `drift_max` ahead of the wall clock has no effect.
 
 use std::time::Duration;
 
@@ -20,9 +20,9 @@ use crate::time::WallTime;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("timestamp is {ahead:?} ahead of this node's clock, more than the {drift_max:?} allowed")]
 pub struct DriftError {
-    /// Distance of the timestamp ahead of the wall clock.
+    /// How far the timestamp is ahead of the wall clock.
     pub ahead: Duration,
-    /// Largest distance allowed.
+    /// The maximum allowed.
     pub drift_max: Duration,
 }
 
@@ -35,21 +35,22 @@ pub struct HybridClock {
 }
 
 impl HybridClock {
-    /// A clock for `node` whose readings are all larger than `resume_after`: the highest timestamp
-    /// known from an earlier run, or [`Timestamp::ZERO`].
+    /// Creates a clock for `node` whose readings all exceed `resume_after`, which is the highest
+    /// timestamp known from an earlier run, or [`Timestamp::ZERO`].
     #[must_use]
     pub const fn new(node: NodeId, resume_after: Timestamp, drift_max: Duration) -> Self {
         Self { node, latest: resume_after, drift_max }
     }
 
-    /// The next version, given the wall clock.
+    /// Issues the next version, given the wall clock.
     #[inline]
     pub fn tick(&mut self, wall: WallTime) -> Version {
         self.tick_at(Timestamp::from_wall(wall))
     }
 
-    /// As [`HybridClock::tick`], given the wall clock at [full resolution](crate::Now::timestamp). Nodes
-    /// with equal clocks then order their writes by time even within one millisecond.
+    /// Like [`HybridClock::tick`], given the wall clock at [full
+    /// resolution](crate::Now::timestamp). Nodes with synchronized clocks then order their writes
+    /// by time even within one millisecond.
     #[inline]
     pub fn tick_at(&mut self, physical: Timestamp) -> Version {
         let next = Timestamp(self.latest.0 + 1).max(physical);
@@ -58,60 +59,65 @@ impl HybridClock {
         Version { timestamp: next, node: self.node }
     }
 
-    /// The next version for a plain write, which is no [ballot](Version::is_ballot).
+    /// Issues the next version for a plain write, which is never a [ballot](Version::is_ballot).
     #[inline]
     pub(crate) fn tick_plain(&mut self, physical: Timestamp) -> Version {
         let version = self.tick_at(physical);
         if version.is_ballot() { self.tick_at(physical) } else { version }
     }
 
-    /// The next [ballot](Version::is_ballot). The `count - 1` timestamps below it are reserved for the caller.
+    /// Issues the next [ballot](Version::is_ballot). The `count - 1` timestamps below it are
+    /// reserved for the caller.
     pub(crate) fn tick_ballot(&mut self, physical: Timestamp, count: usize) -> Version {
         let first = self.tick_at(physical);
         self.latest = Timestamp((first.timestamp.0 + count as u64 - 1) | 1);
         Version { timestamp: self.latest, ..first }
     }
 
-    /// The version that [`HybridClock::tick`] would give next.
+    /// Returns the version that [`HybridClock::tick`] would issue next.
     #[must_use]
     pub fn peek(&self, wall: WallTime) -> Version {
         let next = Timestamp(self.latest.0 + 1).max(Timestamp::from_wall(wall));
         Version { timestamp: next, node: self.node }
     }
 
-    /// Advances the clock past a timestamp from another node, so that the next reading is larger.
+    /// Advances the clock past a timestamp from another node, so that the next reading is greater.
     ///
     /// # Errors
     ///
-    /// [`DriftError`] when it is further ahead of `wall` than the bound; the clock is unchanged.
+    /// Returns [`DriftError`] and leaves the clock unchanged if `remote` is more than `drift_max`
+    /// ahead of `wall`.
     pub fn observe(&mut self, remote: Timestamp, wall: WallTime) -> Result<(), DriftError> {
         self.check(remote, wall)?;
         self.latest = self.latest.max(remote);
         Ok(())
     }
 
-    /// Checks whether [`HybridClock::observe`] would take a timestamp, and changes nothing.
+    /// Checks whether [`HybridClock::observe`] would accept a timestamp, without changing the
+    /// clock.
     ///
     /// # Errors
     ///
-    /// [`DriftError`] when it is further ahead of `wall` than the bound.
+    /// Returns [`DriftError`] if `remote` is more than `drift_max` ahead of `wall`.
     pub fn check(&self, remote: Timestamp, wall: WallTime) -> Result<(), DriftError> {
         let (ahead, drift_max) = (remote.wall().saturating_since(wall), self.drift_max);
         if ahead > drift_max { Err(DriftError { ahead, drift_max }) } else { Ok(()) }
     }
 
-    /// Makes the next reading larger than `own`, a timestamp that this node made itself. No bound
-    /// applies: after the wall clock is set back, the node's own readings may be ahead by any amount.
+    /// Advances the clock past `own`, a timestamp that this node issued itself. No drift limit
+    /// applies, because after the wall clock is set back, the node's own readings may be
+    /// arbitrarily far ahead.
     pub fn pass(&mut self, own: Timestamp) {
         self.latest = self.latest.max(own);
     }
 
-    /// Sets the node in the versions from here on: a newcomer learns its number late.
+    /// Sets the node number for subsequent versions. A joining node learns its number only after
+    /// startup.
     pub const fn set_node(&mut self, node: NodeId) {
         self.node = node;
     }
 
-    /// The largest timestamp given out or observed.
+    /// Returns the highest timestamp issued or observed.
     #[must_use]
     pub const fn latest(&self) -> Timestamp {
         self.latest

@@ -1,23 +1,24 @@
-//! The nouns and the protocol that GridKV nodes share; the protocol is a set of state machines.
+//! The types and protocols that GridKV nodes share, implemented as sans-I/O state machines.
 //!
-//! Nothing in this crate does I/O, reads a clock, starts a thread or draws a random number: events
-//! come in as arguments, and actions leave as return values. `clippy.toml` beside this crate
-//! refuses the types that would break this rule.
+//! Nothing in this crate performs I/O, reads a clock, starts a thread or obtains randomness. Events
+//! are passed in as arguments, and actions are returned as values. The crate's `clippy.toml` bans
+//! the types that would break this rule.
 //!
 //! - [`model`]: [`NodeId`], [`MemberId`], [`Version`]
-//! - [`token`]: [`Slot`], [`Token`], [`ShardRange`]: where a key lies
-//! - [`mutation`]: [`Mutation`], the one form in which a write travels and is kept
-//! - [`hash`]: the bytes of a value with fields
-//! - [`time`]: [`Instant`] and [`WallTime`], time as values that are handed in
-//! - [`topology`]: the members, their agreement on the topology, and the placement of copies
-//! - [`wire`]: all bytes between nodes, and their version
-//! - [`replication`]: coordinators and replicas: writes, reads and agreed changes of one key
-//! - [`anti_entropy`]: finds copies that differ and makes them equal
+//! - [`token`]: key placement with [`Slot`], [`Token`] and [`ShardRange`]
+//! - [`mutation`]: [`Mutation`], the form in which a write is sent and stored
+//! - [`hash`]: the encoding of hash values
+//! - [`time`]: [`Instant`] and [`WallTime`], which callers pass in
+//! - [`topology`]: cluster members, replica placement, and Paxos consensus on both
+//! - [`wire`]: the inter-node wire format and its version
+//! - [`replication`]: coordinators and replicas for single-key reads, writes and read-modify-writes
+//! - [`anti_entropy`]: finds and repairs differences between replicas
 //! - [`hlc`]: [`HybridClock`], the source of versions
-//! - [`identity`]: the identity of a node, the peers that it trusts, and the proof of both
-//! - [`swim`]: [`Swim`](swim::Swim), failure detection: which members are alive
-//! - [`member`]: [`Member`](member::Member), failure detection and topology, composed
-//! - [`state`]: what that machine and the cores tell each other
+//! - [`identity`]: node identity, trust and authentication
+//! - [`swim`]: [`Swim`](swim::Swim), the failure detector
+//! - [`member`]: [`Member`](member::Member), which composes failure detection and topology
+//!   consensus
+//! - [`state`]: the state exchanged between that state machine and the cores
 
 #![forbid(unsafe_code)]
 #![cfg_attr(

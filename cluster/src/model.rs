@@ -1,4 +1,4 @@
-//! The nouns that every room shares.
+//! Basic types shared by all modules: node identities, timestamps and versions.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use crate::time::WallTime;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NodeId(pub u16);
 
-/// Identity of a node for as long as its data directory lives: xxh3-64 of its public key.
+/// Identity of a node for the lifetime of its data directory: the xxh3-64 hash of its public key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MemberId(pub u64);
 
@@ -25,35 +25,35 @@ impl fmt::Display for MemberId {
 pub struct Timestamp(pub u64);
 
 impl Timestamp {
-    /// Smaller than every reading.
+    /// Lower than every clock reading.
     pub const ZERO: Self = Self(0);
 
-    /// The first reading of a millisecond.
+    /// Returns the first timestamp of a millisecond.
     #[must_use]
     pub const fn from_wall(wall: WallTime) -> Self {
         Self(wall.as_millis() << 16)
     }
 
-    /// The last reading of a millisecond.
+    /// Returns the last timestamp of a millisecond.
     #[must_use]
     pub const fn last_of(wall: WallTime) -> Self {
         Self(Self::from_wall(wall).0 | 0xffff)
     }
 
-    /// The reading that is later by `duration`.
+    /// Returns the timestamp that is `duration` later.
     pub(crate) fn after(self, duration: Duration) -> Self {
         let units = u64::try_from((duration.as_nanos() << 16) / 1_000_000).unwrap_or(u64::MAX);
         Self(self.0.saturating_add(units))
     }
 
-    /// The wall time of the reading.
+    /// Returns the wall time of the timestamp.
     #[must_use]
     pub const fn wall(self) -> WallTime {
         WallTime::from_millis(self.0 >> 16)
     }
 }
 
-/// Orders the writes of one key on all nodes: the larger version wins.
+/// Orders the writes to a key across all nodes. The higher version wins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {
     /// Time at which the write was accepted.
@@ -65,10 +65,11 @@ pub struct Version {
 impl Version {
     /// Older than every write.
     pub const ZERO: Self = Self { timestamp: Timestamp::ZERO, node: NodeId(0) };
-    /// Larger than, or equal to, every version.
+    /// The highest possible version.
     pub const MAX: Self = Self { timestamp: Timestamp(u64::MAX), node: NodeId(u16::MAX) };
 
-    /// True when a consensus round wrote the record. Ballots have odd timestamps, and plain writes even ones.
+    /// Returns true if a consensus round wrote the record. Ballots have odd timestamps, and plain
+    /// writes have even ones.
     pub(crate) const fn is_ballot(self) -> bool {
         self.timestamp.0 & 1 == 1
     }

@@ -1,4 +1,4 @@
-//! A write, in the one form in which it travels and is kept.
+//! The serialized form of a write, used both on the wire and on disk.
 //!
 //! ```text
 //!  +-----------+-----------+-----------+----------------+------------------+
@@ -8,18 +8,19 @@
 //!                          ^ root, 20 bytes: the end of the archive
 //! ```
 //!
-//! [`Mutation`] borrows its bytes. [`encode`] archives it once, with rkyv, at the core that accepts
-//! it; the same bytes are appended to a log, held by a sync log and sent to replicas. [`access`]
-//! checks them and gives the mutation back, borrowing from the archive: nothing is copied.
+//! A [`Mutation`] borrows its bytes. [`encode`] serializes it once, as an rkyv archive, on the core
+//! that accepts the write. The same bytes are appended to the write-ahead log, held in the sync log
+//! and sent to replicas. [`access`] validates them and returns a mutation that borrows from the
+//! archive without copying.
 //!
-//! The archive carries no checksum: its container (a frame, a log record) does, and checks it
-//! first. [`access`] is still safe on arbitrary bytes at any alignment.
+//! The archive has no checksum of its own; its container (a frame or a log record) has one and
+//! verifies it first. [`access`] is nevertheless safe on arbitrary bytes at any alignment.
 //!
 //! # Why the root has no pointers
 //!
-//! A key of 16 bytes with a value of 64 is a common record. Two relative pointers with their
-//! lengths, aligned integers and optional fields took 56 bytes beside them; the length of the
-//! archive and that of the key already say where both lie.
+//! A typical record has a 16-byte key and a 64-byte value. Two relative pointers with lengths,
+//! aligned integers and optional fields would add 56 bytes. The archive length and the key length
+//! already locate both parts.
 
 use std::rc::Rc;
 
@@ -32,25 +33,26 @@ use rkyv::util::AlignedVec;
 use crate::model::{NodeId, Timestamp, Version};
 use crate::time::WallTime;
 
-/// The type of a value. Stores and replicas keep it with the bytes, which only commands look into.
+/// The type of a value. Stores and replicas treat the value as opaque bytes; only commands
+/// interpret it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ValueType {
-    /// Any bytes. Also the type of a record without a value.
+    /// Arbitrary bytes. Also the type of a record without a value.
     #[default]
     String = 0,
-    /// Fields with values: see [`Fields`](crate::hash::Fields).
+    /// A map of fields to values: see [`Fields`](crate::hash::Fields).
     Hash = 1,
-    /// A value of another type, and behind it the answers of requests that must not be done twice: see
-    /// [`receipts`](crate::receipts). Only stores and replicas meet it.
+    /// A value of another type, followed by the replies to requests that must not run twice: see
+    /// [`receipts`](crate::receipts). Visible only to stores and replicas.
     WithReceipts = 2,
 }
 
 impl ValueType {
-    /// The bits that every format has for the number of a type.
+    /// Number of bits that every format reserves for the type number.
     pub const BITS: u32 = 3;
 
-    /// The type with this number.
+    /// Returns the type with this number.
     #[inline]
     #[must_use]
     pub const fn of_number(number: u64) -> Option<Self> {
@@ -62,7 +64,7 @@ impl ValueType {
         }
     }
 
-    /// Redis' name for it.
+    /// Returns the Redis name of the type.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -73,19 +75,19 @@ impl ValueType {
     }
 }
 
-/// A key and its new value, or its deletion.
+/// A key with its new value, or its deletion.
 ///
-/// Applying a mutation is a merge: it wins only over an older [`Version`], so repeats and
+/// Applying a mutation is a merge: it replaces only an older [`Version`], so duplicates and
 /// reordering are harmless.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mutation<'a> {
-    /// The key, any bytes.
+    /// The key, which may contain any bytes.
     pub key: &'a [u8],
-    /// The new value; `None` deletes (a tombstone).
+    /// The new value; `None` for a tombstone.
     pub value: Option<&'a [u8]>,
-    /// The type of the value; it is not kept without one.
+    /// The type of the value. Not stored if the value is absent.
     pub value_type: ValueType,
-    /// Decides between this mutation and the record that a store has.
+    /// Determines whether this mutation replaces the stored record.
     pub version: Version,
     /// Time at which the value expires. An expiry without a value marks a record that has expired
     /// and whose value was freed; a tombstone has no expiry.
@@ -93,21 +95,21 @@ pub struct Mutation<'a> {
 }
 
 impl<'a> Mutation<'a> {
-    /// A string that does not expire, or a deletion.
+    /// Creates a string without an expiry, or a tombstone if `value` is `None`.
     #[inline]
     #[must_use]
     pub const fn new(key: &'a [u8], value: Option<&'a [u8]>, version: Version) -> Self {
         Self { key, value, value_type: ValueType::String, version, expires_at: None }
     }
 
-    /// The same with this expiry.
+    /// Returns the mutation with its expiry replaced.
     #[inline]
     #[must_use]
     pub const fn with_expiry(self, expires_at: Option<WallTime>) -> Self {
         Self { expires_at, ..self }
     }
 
-    /// The same as clients see it.
+    /// Returns the mutation as clients see it, with any receipts removed.
     #[must_use]
     pub fn without_receipts(self) -> Self {
         let Some(bytes) = self.value else { return self };
@@ -115,7 +117,7 @@ impl<'a> Mutation<'a> {
         Self { value: Some(value), value_type, ..self }
     }
 
-    /// The number of the value's type, for formats; 0 without a value.
+    /// Returns the type number used in serialized formats; 0 without a value.
     #[inline]
     #[must_use]
     pub const fn type_number(&self) -> u8 {
@@ -123,13 +125,13 @@ impl<'a> Mutation<'a> {
     }
 }
 
-/// The fixed part behind key and value. Integers are little-endian and need no alignment.
+/// The fixed-size trailer after the key and value. Integers are little-endian and unaligned.
 #[derive(Portable, CheckBytes)]
 #[bytecheck(crate = rkyv::bytecheck)]
 #[repr(C)]
 struct Root {
     timestamp: u64_ule,
-    /// Milliseconds in the lower 48 bits, zeros for none; the node above them.
+    /// The expiry in milliseconds (zero for none) in the low 48 bits, and the node in the high 16.
     expiry_and_node: u64_ule,
     key_len_and_flags: u32_ule,
 }
@@ -137,36 +139,36 @@ struct Root {
 const ROOT_BYTES: usize = size_of::<Root>();
 const KEY_LEN_BITS: u32 = 24;
 const EXPIRY_BITS: u32 = 48;
-/// A value is present; without it the mutation is a deletion.
+/// Set if a value is present. Otherwise the mutation is a deletion.
 const HAS_VALUE: u32 = 1 << 31;
-/// An expiry is present, which may be zero.
+/// Set if an expiry is present, even if it is zero.
 const HAS_EXPIRY: u32 = 1 << 30;
-/// The number of the value's type stands above the key's length.
+/// The type number occupies the bits above the key length.
 const TYPE_MASK: u32 = ((1 << ValueType::BITS) - 1) << KEY_LEN_BITS;
 
 const _: () = assert!(ROOT_BYTES == 20);
 const _: () = assert!(align_of::<Root>() == 1);
 const _: () = assert!(WallTime::MAX.as_millis() < 1 << EXPIRY_BITS);
 
-/// Longest key that an archive can hold, in bytes. Stores and clients have tighter bounds.
+/// Maximum key length in an archive, in bytes. Stores and clients have lower limits.
 pub const KEY_LEN_MAX: usize = (1 << KEY_LEN_BITS) - 1;
 
-/// An archived mutation with shared ownership: encoded once, and copied only into a frame or a log.
+/// A reference-counted serialized mutation. It is encoded once and copied only into a frame or a
+/// log.
 pub type Archive = Rc<AlignedVec>;
 
-/// A mutation without its final version: the coordinator that accepts it stamps one on, and another
-/// for each retry.
+/// A mutation without its final version. The coordinator stamps a version on it for each attempt.
 ///
-/// A draft is an archive already: its value lies where it will be read from.
+/// A draft is already serialized, so stamping does not re-encode the value.
 #[derive(Clone, Debug)]
 pub struct Draft(Archive);
 
 impl Draft {
-    /// Archives a key with a string, or without one for its deletion.
+    /// Serializes a key with a string value, or a deletion if `value` is `None`.
     ///
     /// # Panics
     ///
-    /// When the key is longer than [`KEY_LEN_MAX`].
+    /// Panics if the key is longer than [`KEY_LEN_MAX`].
     #[must_use]
     pub fn new(key: &[u8], value: Option<&[u8]>, expires_at: Option<WallTime>) -> Self {
         Self::from(Rc::new(encode(
@@ -174,14 +176,15 @@ impl Draft {
         )))
     }
 
-    /// The mutation, with the version of the last stamp; [`Version::ZERO`] before the first.
+    /// Returns the mutation with the most recently stamped version, or [`Version::ZERO`] before the
+    /// first stamp.
     #[must_use]
     pub fn mutation(&self) -> Mutation<'_> {
         access(&self.0).expect("a local archive is valid")
     }
 
-    /// Returns the archive with this version. An archive handed out with another version keeps it:
-    /// the bytes are copied while it is still in use.
+    /// Returns the archive stamped with `version`. Archives returned earlier keep their version:
+    /// the bytes are copied if one is still in use.
     #[must_use]
     pub fn stamp(&mut self, version: Version) -> Archive {
         if self.mutation().version == version {
@@ -190,29 +193,29 @@ impl Draft {
         let bytes = Rc::make_mut(&mut self.0);
         let root = bytes.len() - ROOT_BYTES;
         bytes[root..root + 8].copy_from_slice(&version.timestamp.0.to_le_bytes());
-        // The node stands above the expiry.
+        // The node occupies the two bytes above the expiry.
         bytes[root + 14..root + 16].copy_from_slice(&version.node.0.to_le_bytes());
         Rc::clone(&self.0)
     }
 }
 
 impl From<Archive> for Draft {
-    /// Makes a draft that can get another version.
+    /// Wraps an archive so that it can be stamped with another version.
     fn from(archive: Archive) -> Self {
         Self(archive)
     }
 }
 
-/// The bytes are not an archived mutation.
+/// The bytes are not a valid serialized mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not an archived mutation")]
+#[error("malformed mutation")]
 pub struct AccessError;
 
-/// Archives a mutation.
+/// Serializes a mutation.
 ///
 /// # Panics
 ///
-/// When the key is longer than [`KEY_LEN_MAX`].
+/// Panics if the key is longer than [`KEY_LEN_MAX`].
 #[must_use]
 pub fn encode(mutation: &Mutation<'_>) -> AlignedVec {
     let mut bytes = AlignedVec::with_capacity(encoded_bytes(payload_bytes(mutation)));
@@ -220,11 +223,11 @@ pub fn encode(mutation: &Mutation<'_>) -> AlignedVec {
     bytes
 }
 
-/// Appends the archive of a mutation to `bytes`.
+/// Appends the serialized mutation to `bytes`.
 ///
 /// # Panics
 ///
-/// As [`encode`].
+/// Panics under the same condition as [`encode`].
 pub fn encode_into<const ALIGNMENT: usize>(
     mutation: &Mutation<'_>,
     bytes: &mut AlignedVec<ALIGNMENT>,
@@ -244,7 +247,7 @@ pub fn encode_into<const ALIGNMENT: usize>(
     bytes.extend_from_slice(&(key_len | flags).to_le_bytes());
 }
 
-/// Bytes of key and value.
+/// Returns the combined size of the key and value in bytes.
 #[must_use]
 pub const fn payload_bytes(mutation: &Mutation<'_>) -> usize {
     match mutation.value {
@@ -253,17 +256,18 @@ pub const fn payload_bytes(mutation: &Mutation<'_>) -> usize {
     }
 }
 
-/// Size of the archive of a mutation with `payload_bytes` of key and value. The key comes first.
+/// Returns the serialized size of a mutation with `payload_bytes` of key and value. The archive
+/// starts with the key.
 #[must_use]
 pub const fn encoded_bytes(payload_bytes: usize) -> usize {
     payload_bytes + ROOT_BYTES
 }
 
-/// Reads an archived mutation in place.
+/// Reads a serialized mutation in place.
 ///
 /// # Errors
 ///
-/// [`AccessError`] when the bytes are anything but a mutation's archive.
+/// Returns [`AccessError`] if the bytes are not a valid archive.
 #[inline]
 pub fn access(bytes: &[u8]) -> Result<Mutation<'_>, AccessError> {
     let root = rkyv::access::<Root, rancor::Error>(bytes).map_err(|_| AccessError)?;
@@ -322,7 +326,7 @@ mod tests {
             prop_assert_eq!(access(&shifted[1..]), Ok(mutation));
         }
 
-        /// A draft differs from try to try in nothing but its version.
+        /// The attempts of a draft differ only in their version.
         #[test]
         fn retried_draft_differs_only_in_version(
             key: Vec<u8>, value: Option<Vec<u8>>, tries: Vec<(u64, u16)>,
@@ -341,7 +345,7 @@ mod tests {
             }
         }
 
-        /// Arbitrary bytes are refused or are the archive of what is read.
+        /// Arbitrary bytes are either rejected or the canonical encoding of the decoded mutation.
         #[test]
         fn arbitrary_bytes_are_refused_or_round_trip(bytes: Vec<u8>) {
             if let Ok(mutation) = access(&bytes) {

@@ -1,20 +1,22 @@
-//! Counts how often rare branches are taken: [`probe!`](crate::probe!) counts when its condition holds.
+//! Coverage probes for rare branches: [`probe!`](crate::probe!) counts how often its condition
+//! holds.
 //!
-//! A machine whose rare branches never run is not tested, however many seeds are run. The simulator takes
-//! the counts of each run and fails when a batch of runs never reached a branch that it requires. Without
-//! debug assertions or the feature `probes`, which the simulator turns on, a probe compiles to nothing.
+//! A state machine whose rare branches never run is untested, however many seeds are tried. The
+//! simulator collects the counts of each run and fails if a batch of runs never reaches a required
+//! branch. A probe compiles to nothing unless debug assertions or the `probes` feature, which the
+//! simulator enables, are on.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-/// True when probes count.
+/// True if probes are enabled.
 pub const IS_ON: bool = cfg!(any(debug_assertions, feature = "probes"));
 
 thread_local! {
     static COUNTS: RefCell<BTreeMap<&'static str, u64>> = const { RefCell::new(BTreeMap::new()) };
 }
 
-/// Counts once when a condition holds.
+/// Increments the named counter if the condition holds.
 #[macro_export]
 macro_rules! probe {
     ($condition:expr, $name:literal) => {
@@ -24,7 +26,7 @@ macro_rules! probe {
     };
 }
 
-/// Adds one to the count of `name` on this thread.
+/// Increments the counter `name` on this thread.
 pub fn count(name: &'static str) {
     COUNTS.with_borrow_mut(|counts| *counts.entry(name).or_default() += 1);
 }

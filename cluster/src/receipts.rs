@@ -1,44 +1,47 @@
-//! Receipts: the answers of requests that must take effect once, kept behind the value that they have written.
+//! Receipts: the saved replies of requests that must take effect exactly once, stored after the
+//! value that they wrote.
 //!
 //! ```text
 //!  | value | receipts ... | their length 4 | type of the value 1 |
 //!
-//!  receipt:  | id 16 | sequence 8 | request 8 | until 8 | length 2 | answer |
+//!  receipt:  | id 16 | sequence 8 | request 8 | until 8 | length 2 | reply |
 //! ```
 //!
-//! A record of [`ValueType::WithReceipts`] has these bytes. Integers are little-endian; a time is in milliseconds since
-//! 1970. Since a receipt and its write are one record, no crash, replica or backup has one without the other (Lee et
-//! al., "Implementing Linearizability at Large Scale and Low Latency", 2015).
+//! This is the layout of a [`ValueType::WithReceipts`] record. Integers are little-endian, and
+//! times are in milliseconds since the Unix epoch. Because a receipt and its write form one record,
+//! no crash, replica or backup can have one without the other (Lee et al., "Implementing
+//! Linearizability at Large Scale and Low Latency", 2015).
 //!
 //! # Invariants
 //!
-//! - Any bytes can be read, in bounded time: what is not of this form is a string without receipts.
+//! - Any bytes can be parsed in bounded time. Malformed bytes are read as a string without
+//!   receipts.
 
 use crate::mutation::ValueType;
 use crate::time::WallTime;
 
-/// Most bytes of all receipts of a record. Each write of it copies them.
+/// Maximum total size of a record's receipts, in bytes. Every write to the record copies them.
 pub const BYTES_MAX: usize = 64 << 10;
 
-/// Longest answer, in bytes.
+/// Maximum size of a saved reply, in bytes.
 pub const ANSWER_BYTES_MAX: usize = 4 << 10;
 
-/// The answer of a request, and how to know a repeat of it.
+/// The saved reply to a request, with the data needed to recognize a retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Receipt<'a> {
-    /// Hash of the id that the client has chosen.
+    /// Hash of the client-chosen ID.
     pub id: u128,
-    /// The number of the request among those with this id.
+    /// Sequence number of the request within that ID.
     pub sequence: u64,
     /// Hash of the request.
     pub request: u64,
-    /// From this time on a write may leave it out.
+    /// Time after which a write may drop the receipt.
     pub until: WallTime,
-    /// At most [`ANSWER_BYTES_MAX`] bytes.
+    /// The reply, at most [`ANSWER_BYTES_MAX`] bytes.
     pub answer: &'a [u8],
 }
 
-/// The receipts of a record, the oldest first, read in place. The default has none.
+/// An in-place iterator over a record's receipts, oldest first. The default is empty.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Receipts<'a>(&'a [u8]);
 
@@ -63,7 +66,7 @@ impl<'a> Iterator for Receipts<'a> {
     }
 }
 
-/// The type and the bytes of a record's value as commands see them, and its receipts.
+/// Splits a record into the type and value that commands see, and its receipts.
 #[must_use]
 pub fn split(value_type: ValueType, bytes: &[u8]) -> (ValueType, &[u8], Receipts<'_>) {
     if value_type != ValueType::WithReceipts {
@@ -80,11 +83,12 @@ pub fn split(value_type: ValueType, bytes: &[u8]) -> (ValueType, &[u8], Receipts
     parse().unwrap_or((ValueType::String, bytes, Receipts(&[])))
 }
 
-/// The type and the bytes of a record with this value and these receipts; `None` if they have more than [`BYTES_MAX`].
+/// Combines a value and its receipts into a record's type and bytes. Returns `None` if the receipts
+/// exceed [`BYTES_MAX`].
 ///
 /// # Panics
 ///
-/// When an answer is longer than [`ANSWER_BYTES_MAX`].
+/// Panics if a reply is longer than [`ANSWER_BYTES_MAX`].
 #[must_use]
 pub fn join<'a>(
     value_type: ValueType,

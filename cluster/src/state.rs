@@ -1,4 +1,4 @@
-//! What the membership machine and the cores of a node tell each other.
+//! State exchanged between a node's membership state machine and its cores.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,32 +11,33 @@ use crate::topology::placement::Placement;
 /// The state of the cluster as this node knows it.
 #[derive(Clone, Debug)]
 pub struct ClusterState {
-    /// The latest topology installed here, with the present addresses of its members.
+    /// The latest installed topology, with the members' current addresses.
     pub topology: Arc<Topology>,
-    /// Replicas of each slot, computed from that topology, with the same epoch.
+    /// The replica placement derived from that topology, with the same epoch.
     pub placement: Arc<Placement>,
-    /// This node's number; `None` while it is no member.
+    /// This node's number; `None` while it is not a member.
     pub own: Option<NodeId>,
-    /// Members that are believed to answer, including those not heard yet.
+    /// Members that are presumed reachable, including those not heard from yet.
     pub alive: BTreeSet<NodeId>,
-    /// Members of `alive` that did not answer their last probe.
+    /// Members of `alive` that failed their last probe.
     pub suspected: BTreeSet<NodeId>,
-    /// Members that have announced their stop. They still answer earlier requests.
+    /// Members that have announced their shutdown. They still reply to earlier requests.
     pub stopping: BTreeSet<NodeId>,
-    /// The state of this node's copies.
+    /// The state of this node's replicas.
     pub replica_state: ReplicaState,
-    /// True when an earlier process of this node was in the cluster.
+    /// True if an earlier process of this node was in the cluster.
     pub has_restarted: bool,
-    /// True when a member, or a core of this node, has finished its comparisons in the present round of
-    /// tombstone garbage collection, and waits for the others.
+    /// True if a member, or a core of this node, has completed its comparisons in the current
+    /// tombstone garbage collection round and is waiting for the others.
     pub is_collecting: bool,
 }
 
-/// The data that a node holds.
+/// A summary of the data that a node holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Survey {
-    /// True when the node has no keys and no tombstones.
+    /// True if the node has no keys and no tombstones.
     pub is_empty: bool,
-    /// The latest timestamp that a clock of the node has given out or seen; the node has taken no writes since.
+    /// The latest timestamp that any of the node's clocks has issued or observed. The node has
+    /// accepted no writes since.
     pub latest: u64,
 }

@@ -1,4 +1,4 @@
-//! Time as values: drivers read the clocks and pass the time to the machines.
+//! Time as plain values. Drivers read the clocks and pass the time to the state machines.
 
 use std::fmt;
 use std::ops::{Add, Sub};
@@ -14,19 +14,19 @@ impl Instant {
     /// The start of the process.
     pub const ZERO: Self = Self(0);
 
-    /// `nanos` nanoseconds after the start of the process.
+    /// Returns the instant `nanos` nanoseconds after the start of the process.
     #[must_use]
     pub const fn from_nanos(nanos: u64) -> Self {
         Self(nanos)
     }
 
-    /// Nanoseconds since the start of the process.
+    /// Returns the nanoseconds since the start of the process.
     #[must_use]
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
 
-    /// Time passed since `earlier`; zero when `earlier` is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later.
     #[must_use]
     pub const fn saturating_since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
@@ -44,13 +44,13 @@ impl Add<Duration> for Instant {
 
 /// Wall-clock time: milliseconds since 1970-01-01 00:00 UTC, without leap seconds.
 ///
-/// At most [`WallTime::MAX`], 48 bits, so that it fits into a [`Timestamp`].
+/// Limited to [`WallTime::MAX`] (48 bits), so that it fits into a [`Timestamp`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WallTime(u64);
 
 #[expect(clippy::disallowed_types, reason = "a conversion reads no clock")]
 impl From<std::time::SystemTime> for WallTime {
-    /// Rounds down to whole milliseconds, and into the range from 1970 to [`WallTime::MAX`].
+    /// Rounds down to whole milliseconds and clamps to the range from 1970 to [`WallTime::MAX`].
     fn from(time: std::time::SystemTime) -> Self {
         let since_epoch = time.duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
         Self::from_millis(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
@@ -65,24 +65,24 @@ impl From<WallTime> for std::time::SystemTime {
 }
 
 impl WallTime {
-    /// The beginning of 1970.
+    /// The Unix epoch.
     pub const EPOCH: Self = Self(0);
-    /// The last instant that has a representation: in the year 10889.
+    /// The latest representable time, in the year 10889.
     pub const MAX: Self = Self((1 << 48) - 1);
 
-    /// `millis` milliseconds after the beginning of 1970, at most [`WallTime::MAX`].
+    /// Returns the time `millis` milliseconds after the Unix epoch, capped at [`WallTime::MAX`].
     #[must_use]
     pub const fn from_millis(millis: u64) -> Self {
         if millis > Self::MAX.0 { Self::MAX } else { Self(millis) }
     }
 
-    /// Milliseconds since the beginning of 1970.
+    /// Returns the milliseconds since the Unix epoch.
     #[must_use]
     pub const fn as_millis(self) -> u64 {
         self.0
     }
 
-    /// Time from `earlier` to `self`; zero when `earlier` is later.
+    /// Returns the time from `earlier` to `self`, or zero if `earlier` is later.
     #[must_use]
     pub const fn saturating_since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
@@ -92,7 +92,7 @@ impl WallTime {
 impl Add<Duration> for WallTime {
     type Output = Self;
 
-    /// Whole milliseconds; saturates at [`WallTime::MAX`].
+    /// Adds whole milliseconds, saturating at [`WallTime::MAX`].
     fn add(self, duration: Duration) -> Self {
         let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         Self::from_millis(self.0.saturating_add(millis))
@@ -102,7 +102,7 @@ impl Add<Duration> for WallTime {
 impl Sub<Duration> for WallTime {
     type Output = Self;
 
-    /// Whole milliseconds; stops at 1970.
+    /// Subtracts whole milliseconds, saturating at the Unix epoch.
     fn sub(self, duration: Duration) -> Self {
         Self(self.0.saturating_sub(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)))
     }
@@ -113,25 +113,25 @@ impl fmt::Display for WallTime {
         write!(f, "{}.{:03}", self.0 / 1_000, self.0 % 1_000)
     }
 }
-/// The current time on both clocks, as a driver passes it to a machine.
+/// A reading of both clocks, as a driver passes it to a state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Now {
     /// Time on the monotonic clock.
     pub at: Instant,
-    /// Time on the wall clock, which people can set.
+    /// Time on the wall clock, which can be stepped.
     pub wall: WallTime,
-    /// The part of a millisecond by which the wall clock is past `wall`, in units of 1/65,536 ms.
+    /// The sub-millisecond part of the wall clock, in units of 1/65,536 ms.
     fraction: u16,
 }
 
 impl Now {
-    /// A reading whose wall time has a resolution of one millisecond.
+    /// Creates a reading with a wall clock resolution of one millisecond.
     #[must_use]
     pub const fn new(at: Instant, wall: WallTime) -> Self {
         Self { at, wall, fraction: 0 }
     }
 
-    /// A reading whose wall time is `since_epoch` after the beginning of 1970, at full resolution.
+    /// Creates a full-resolution reading whose wall time is `since_epoch` after the Unix epoch.
     #[must_use]
     pub fn precise(at: Instant, since_epoch: Duration) -> Self {
         let nanos = u64::from(since_epoch.subsec_nanos() % 1_000_000);
@@ -139,7 +139,8 @@ impl Now {
         Self { at, wall: WallTime::EPOCH + since_epoch, fraction }
     }
 
-    /// The wall time as the physical part of a version, with a resolution of about 15 ns.
+    /// Returns the wall time as the physical component of a version, with a resolution of about 15
+    /// ns.
     #[must_use]
     pub const fn timestamp(self) -> Timestamp {
         Timestamp(Timestamp::from_wall(self.wall).0 | self.fraction as u64)

@@ -1,4 +1,4 @@
-# Rules for Prometheus. alerts.test.yaml has their tests: promtool test rules alerts.test.yaml
+# Prometheus alerting rules. Test them with: promtool test rules alerts.test.yaml
 groups:
   - name: gridkv
     rules:

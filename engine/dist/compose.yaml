@@ -1,7 +1,7 @@
-# Three nodes: engine/dist/image.sh makes the image, then `podman-compose up` or `docker compose up` here.
+# A three-node cluster. Build the image with engine/dist/image.sh, then run `podman-compose up` or `docker compose up` here.
 x-secrets: &secrets
   GRIDKV_PASSWORD: "${GRIDKV_PASSWORD:?}"
-  # By which the nodes know each other: `openssl rand -hex 32`.
+  # The secret with which nodes authenticate each other. Generate it with `openssl rand -hex 32`.
   GRIDKV_CLUSTER_SECRET: "${GRIDKV_CLUSTER_SECRET:?}"
 
 x-node: &node

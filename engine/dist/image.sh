@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# Makes an image for containers of a program that was built:
+# Builds a container image from a compiled binary:
 #
 #   cargo build --release && engine/dist/image.sh target/release/gridkv
 #   podman run --security-opt seccomp=engine/dist/seccomp.json --env GRIDKV_PASSWORD=secret -p 7379:7379 gridkv
 #
-# Runtimes refuse io_uring by default: seccomp.json allows what the service's unit does. BUILDER is podman, buildah or docker.
+# Container runtimes block io_uring by default. seccomp.json allows the same system calls as the systemd unit.
+# Set BUILDER to podman, buildah or docker.
 set -euo pipefail
 program=$(realpath "${1:?the program gridkv}")
 dist=$(cd "$(dirname "$0")" && pwd)

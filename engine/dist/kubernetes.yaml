@@ -1,22 +1,22 @@
-# Three nodes on Kubernetes, one a machine: kubectl apply -f kubernetes.yaml
+# A three-node cluster on Kubernetes, with one node per machine: kubectl apply -f kubernetes.yaml
 #
-# Before that: push the image that engine/dist/image.sh makes to where the cluster finds it; put seccomp.json as
-# gridkv.json into /var/lib/kubelet/seccomp of each machine (most runtimes forbid io_uring otherwise); and
+# First push the image built by engine/dist/image.sh to a registry that the cluster can reach. Install seccomp.json as
+# /var/lib/kubelet/seccomp/gridkv.json on each machine, because most runtimes block io_uring otherwise. Then run:
 #   kubectl create secret generic gridkv --from-literal=password=... --from-literal=cluster-secret=$(openssl rand -hex 32)
 #
-# More nodes: `replicas` of the StatefulSet, and a line for each in the ConfigMap. Fewer: `gridkv leave` in the last
-# pod first, which hands over what it keeps. An upgrade is another `image`: Kubernetes goes from pod to pod, and waits
-# until each is ready.
+# To scale up, raise `replicas` in the StatefulSet and add a line to the ConfigMap for each new pod. To scale down, first
+# run `gridkv leave` in the last pod, which transfers its data to the others. To upgrade, change `image`. Kubernetes
+# then replaces the pods one at a time, and waits until each is ready.
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: gridkv}
 data:
-  # The first forms the cluster, unless one of the others is in one.
+  # The first pod forms the cluster, unless one of the other pods already belongs to one.
   gridkv-0.toml: "bootstrap = true"
   gridkv-1.toml: ""
   gridkv-2.toml: ""
 ---
-# What nodes and clients call each pod by. They find together before they are ready.
+# Gives each pod a DNS name for nodes and clients. Nodes must be able to find each other before they are ready.
 apiVersion: v1
 kind: Service
 metadata: {name: gridkv}
@@ -29,7 +29,7 @@ spec:
     - {name: cluster, port: 7383}
     - {name: gossip, port: 7383, protocol: UDP}
 ---
-# Any node that wants clients.
+# Routes clients to any ready node.
 apiVersion: v1
 kind: Service
 metadata: {name: gridkv-clients}
@@ -37,7 +37,7 @@ spec:
   selector: {app: gridkv}
   ports: [{name: resp, port: 7379}]
 ---
-# Machines are emptied one after another: one node may be away.
+# Machines are drained one at a time, because only one node may be unavailable.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {name: gridkv}
@@ -51,16 +51,16 @@ metadata: {name: gridkv}
 spec:
   serviceName: gridkv
   replicas: 3
-  # After all have died, none is ready before others are there.
+  # After a full outage, no pod becomes ready until other pods are running, so they must start in parallel.
   podManagementPolicy: Parallel
   selector: {matchLabels: {app: gridkv}}
   template:
     metadata:
       labels: {app: gridkv}
-      # The scraper needs `basic_auth`, with the user `default` and the password.
+      # Prometheus needs `basic_auth` with the user `default` and the password.
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "7381"}
     spec:
-      # Clients have 20 s to go, then the log is closed.
+      # Clients get 20 s to disconnect, and then the node closes its write-ahead logs.
       terminationGracePeriodSeconds: 90
       securityContext:
         fsGroup: 999
@@ -81,7 +81,7 @@ spec:
             - {name: GRIDKV_NODE_ID, value: $(POD_NAME)}
             - {name: GRIDKV_ANNOUNCE, value: "$(POD_NAME).gridkv:7379"}
             - {name: GRIDKV_CLUSTER, value: "0.0.0.0:7383"}
-            # Just after a restart, the pod's name may still lead to its address before that. For IPv6: "[$(POD_IP)]:7383".
+            # Just after a restart, the pod's name may still resolve to its old address. For IPv6, use "[$(POD_IP)]:7383".
             - {name: GRIDKV_CLUSTER_ANNOUNCE, value: "$(POD_IP):7383"}
             - {name: GRIDKV_JOIN, value: "gridkv-0.gridkv:7383,gridkv-1.gridkv:7383,gridkv-2.gridkv:7383"}
           ports:
@@ -89,7 +89,7 @@ spec:
             - {name: admin, containerPort: 7381}
             - {name: cluster, containerPort: 7383}
             - {name: gossip, containerPort: 7383, protocol: UDP}
-          # A node takes whole processors: as many as it is given, each for a core of its own.
+          # Request whole CPUs. The node runs one core on each CPU that it is given.
           resources:
             requests: {cpu: "2", memory: 4Gi}
             limits: {cpu: "2", memory: 4Gi}

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Makes a Debian package of a program that was built:
+# Builds a Debian package from a compiled binary:
 #
 #   cargo build --release && engine/dist/package.sh target/release/gridkv DIR
 #
-# Prints the path of the package in DIR. Needs dpkg-deb, which every Debian has.
+# Writes the package to DIR and prints its path. Requires dpkg-deb, which every Debian system has.
 set -euo pipefail
 program=$(realpath "${1:?the program gridkv}")
 out=$(realpath "${2:?where the package goes}")
@@ -65,7 +65,7 @@ if command -v systemd-sysusers >/dev/null; then
 elif ! getent passwd gridkv >/dev/null; then
     useradd --system --user-group --home-dir /var/lib/gridkv --shell /usr/sbin/nologin gridkv
 fi
-# It may have a password.
+# The file may contain a password.
 chown root:gridkv /etc/gridkv/gridkv.toml
 install -d -m 700 -o gridkv -g gridkv /var/lib/gridkv
 if [ -d /run/systemd/system ]; then

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Checks the present commit as a release, and makes its files. It publishes nothing: see engine/docs/releases.md.
+# Checks the current commit for release and builds the artifacts. It publishes nothing; see engine/docs/releases.md.
 #
 #   engine/dist/release.sh DIR [STEP..]      steps: deny features oldest packages files
 #
-# Needs cargo-deny, cargo-hack, cargo-cyclonedx, jq, dpkg-deb, buildah, and the oldest supported Rust: from rustup, or with its
-# programs in the directory OLDEST_RUST. DENY has further options for `cargo deny check`, such as --disable-fetch.
+# Requires cargo-deny, cargo-hack, cargo-cyclonedx, jq, dpkg-deb, buildah, and the minimum supported Rust version, either from
+# rustup or in the directory OLDEST_RUST. DENY passes extra options to `cargo deny check`, such as --disable-fetch.
 set -euo pipefail
 mkdir -p "${1:?where the files go}"
 out=$(realpath "$1")
@@ -51,13 +51,13 @@ packages() {
 files() {
     cargo build --locked --release
     engine/dist/package.sh "$target/release/gridkv" "$out"
-    # The format of OCI has no health check.
+    # Use the Docker image format, because the OCI format has no health check.
     rm -f "$out/gridkv-$version.image.tar"
     BUILDAH_FORMAT=docker BUILDER=buildah TAG=gridkv:$version engine/dist/image.sh "$target/release/gridkv"
     buildah push "gridkv:$version" "docker-archive:$out/gridkv-$version.image.tar:gridkv:$version"
-    # It writes a file beside the manifest of each package.
+    # cargo-cyclonedx writes a file next to the manifest of each package.
     cargo cyclonedx --format json --spec-version 1.5 --override-filename sbom.cdx --manifest-path engine/Cargo.toml
-    # It also names what only the tests of the workspace turn on. Dependencies for building stay: Luau's sources are one.
+    # Remove the dependencies that only the workspace's tests enable. Keep build dependencies, which include Luau's sources.
     cargo tree --locked --edges normal,build --prefix none | awk '{ print $1 " " $2 }' |
         jq --slurp --raw-input --slurpfile sbom engine/sbom.cdx.json 'split("\n") as $built | $sbom[0]
             | .components |= map(select(.name + " v" + .version | IN($built[])))

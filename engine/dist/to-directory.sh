@@ -1,9 +1,9 @@
 #!/bin/sh
-# Keeps snapshots in a directory, such as a mount of another machine:
+# Stores snapshots in a directory, such as a mount from another machine:
 #
 #   gridkv --snapshot-to 'command:/usr/share/gridkv/to-directory.sh /mnt/backups'
 #
-# The directory is not made: a mount that is missing must not fill this machine's disk.
+# The script does not create the directory, so that a missing mount cannot fill the local disk.
 set -eu
 umask 077
 cd "$1"

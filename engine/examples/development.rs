@@ -1,11 +1,11 @@
-//! Development: each test has its own store, which leaves nothing behind, and whose changes can be
-//! watched.
+//! Development: each test gets its own in-memory store, which leaves no files behind and exposes
+//! its changes as a stream.
 //!
 //! ```text
 //! cargo run -p gridkv --example development
 //! ```
 
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use std::time::Duration;
 
@@ -20,8 +20,8 @@ async fn add_to_cart(store: &Handle, user: &str, item: &str) -> Result<(), Error
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // In memory, on one core, beside as many others as there are tests. With `.listen("127.0.0.1:7379".parse()?)` any
-    // Redis client can look into it.
+    // An in-memory store on one core, so every test can run its own. Add
+    // `.listen("127.0.0.1:7379".parse()?)` to inspect it with any Redis client.
     let engine = Engine::builder().storage("memory").cores(1).change_log(1 << 20).open()?;
     let (store, blocking) = (engine.handle(), engine.handle().blocking());
     let mut changes = blocking.changes()?.prefix("cart:");
@@ -31,14 +31,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         add_to_cart(&store, "ada", "cups").await
     })?;
     assert_eq!(blocking.get("cart:ada")?.as_deref(), Some(&b"tea\ncups\n"[..]));
-    // A cart that is not used expires. For a test, an expiry that has passed is as good as half an
-    // hour.
+    // An unused cart expires. Instead of waiting half an hour, the test sets an expiry that has
+    // already passed.
     let ended = SetOptions::default().with_expiry(Expiry::After(Duration::ZERO));
     blocking.set_with("cart:ada", "tea", ended)?;
     assert_eq!(blocking.get("cart:ada")?, None);
 
     for _ in 0..5 {
-        println!("{:?}", changes.next().ok_or("the engine runs")?);
+        println!("{:?}", changes.next().ok_or("the change stream has ended")?);
     }
     engine.shutdown()?;
     Ok(())

@@ -1,11 +1,11 @@
-//! High availability: one of three nodes stops and comes back while clients go on writing, and then has all data
-//! again.
+//! High availability: one of three nodes restarts while a client keeps writing, then catches up on
+//! the writes it missed.
 //!
 //! ```text
 //! cargo run --release -p gridkv --example high_availability
 //! ```
 
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -13,13 +13,13 @@ use std::time::{Duration, Instant};
 
 use gridkv::{Consistency, Engine, Error, OpenError};
 
-/// Opens a node of the cluster. Normally each is a process on its own machine; here they share one
-/// process.
+/// Opens one node of the cluster. In production each node is a process on its own machine; here
+/// they share one process.
 fn open(place: &Path, number: u8) -> Result<Engine, OpenError> {
     let address = |number: u8| SocketAddr::from(([127, 0, 82, number], 7_380));
     let builder = Engine::builder().cores(1).cluster(address(number));
     let others = (1..=3).filter(|other| *other != number).map(address);
-    // The first node forms the cluster, if there is none in its directory.
+    // The first node bootstraps the cluster unless its data directory already belongs to one.
     let builder = if number == 1 { builder } else { builder.join(others) };
     builder.data(place.join(number.to_string())).open()
 }
@@ -51,7 +51,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let third = open(&place, 3)?;
     write_for(Duration::from_millis(300))?;
 
-    // Reads its own copies, without asking the other nodes.
+    // Consistency level `One` reads the local replica without contacting the other nodes.
     let back = third.handle().with_consistency(Consistency::One).blocking();
     back.wait_ready()?;
     let keys = (0..written).map(|number| format!("order:{number}"));
@@ -62,7 +62,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         missing.retain(|key| !is_there(key));
     }
     println!(
-        "{written} orders written while a node was away and back, {refused} refused; the longest took {longest:?}, and \
+        "{written} orders written while a node restarted, {refused} failed; the slowest took {longest:?}, and \
          the node has them all"
     );
     [third, second, first].into_iter().try_for_each(Engine::shutdown)?;

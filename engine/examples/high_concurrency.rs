@@ -1,10 +1,10 @@
-//! High concurrency: ten thousand tasks of tokio use one store at the same time.
+//! High concurrency: 10,000 tokio tasks use one store concurrently.
 //!
 //! ```text
 //! cargo run --release -p gridkv --example high_concurrency
 //! ```
 
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use std::time::Instant;
 
@@ -35,7 +35,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     let took = started.elapsed();
     assert_eq!(engine.handle().increment("requests", 0).await?, TASK_COUNT * ROUNDS);
-    println!("{TASK_COUNT} tasks have each read, written and counted {ROUNDS} times, in {took:?}");
+    println!("{TASK_COUNT} tasks each ran {ROUNDS} rounds of set, get and increment in {took:?}");
     engine.shutdown_async().await?;
     Ok(())
 }

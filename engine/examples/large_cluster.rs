@@ -1,11 +1,11 @@
-//! A large cluster: nine nodes in one process, and a tenth that joins later. Any of them finds
+//! A large cluster: nine nodes in one process, and a tenth that joins later. Every node can serve
 //! every key.
 //!
 //! ```text
 //! cargo run --release -p gridkv --example large_cluster
 //! ```
 
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -19,7 +19,7 @@ fn open(place: &Path, number: u8) -> Result<Engine, Box<dyn std::error::Error>> 
     let address = |number: u8| SocketAddr::from(([127, 0, 83, number], 7_380));
     let builder = Engine::builder().cores(1).storage("memory").cluster(address(number));
     let builder = if number == 1 { builder } else { builder.join([address(1)]) };
-    // So many nodes on one machine wait for each other.
+    // The nodes compete for the CPUs of one machine, so they need a longer timeout.
     Ok(builder.set("request_timeout", "15s")?.data(place.join(number.to_string())).open()?)
 }
 
@@ -33,17 +33,17 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     let shares = futures_lite::future::block_on(nodes[0].handle().members())?;
     for member in &shares {
-        println!("{} keeps copies of {:.0} % of the keys", member.address, member.share * 100.0);
+        println!("{} holds replicas of {:.0} % of the keys", member.address, member.share * 100.0);
     }
 
-    // The new node gets its share, and any node finds every key.
+    // Rebalancing gives the new node its share, and every key stays readable from every node.
     nodes.push(open(&place, NODE_COUNT + 1)?);
     nodes.iter().try_for_each(|node| node.handle().blocking().wait_ready())?;
     for (index, node) in (0..KEY_COUNT).zip(nodes.iter().rev().cycle()) {
         let value = node.handle().blocking().get(format!("key:{index}"))?;
         assert_eq!(value, Some(index.to_string().into_bytes()));
     }
-    println!("{KEY_COUNT} keys are found by each of {} nodes", nodes.len());
+    println!("{KEY_COUNT} keys are readable from each of {} nodes", nodes.len());
     nodes.into_iter().rev().try_for_each(Engine::shutdown)?;
     std::fs::remove_dir_all(place)?;
     Ok(())

@@ -1,12 +1,12 @@
-//! The service runs on the cores: each has its own listener, and answers from the data beside it, without a hop.
-//! The protocol is made up: a client sends a name and a line feed, and gets the number of times that the name was
-//! sent.
+//! A service that runs on the engine's cores: each core has its own listener and serves its local
+//! data without a cross-thread hop. The protocol is a toy: a client sends a name and a line feed,
+//! and receives the number of times that name has been sent.
 //!
 //! ```text
 //! cargo run --release -p gridkv --example on_the_cores
 //! ```
 
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpStream;
@@ -25,7 +25,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let sender = sender.clone();
         async move {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
-            sender.send(listener.local_addr()).expect("somebody waits for it");
+            sender.send(listener.local_addr()).expect("main is waiting for the address");
             loop {
                 let stopping = async {
                     local.stopping().await;
@@ -46,19 +46,19 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let started = Instant::now();
     for _ in 0..COUNT {
         socket.write_all(b"ada\n")?;
-        lines.next().ok_or("it has hung up")??;
+        lines.next().ok_or("the service closed the connection")??;
     }
     let each = started.elapsed() / u32::try_from(COUNT)?;
     drop((lines, socket));
 
     let count = engine.handle().blocking().get("ada")?;
     assert_eq!(count, Some(COUNT.to_string().into_bytes()));
-    println!("{COUNT} questions, one after the other: {each:?} each, over a socket");
+    println!("{COUNT} sequential requests: {each:?} each, over a socket");
     engine.shutdown()?;
     Ok(())
 }
 
-/// Answers one client.
+/// Serves one client.
 async fn answer(local: Local, socket: Socket) {
     let (mut socket, mut name) = (futures_lite::io::BufReader::new(socket), String::new());
     while matches!(socket.read_line(&mut name).await, Ok(1..)) {

@@ -4,7 +4,7 @@
 //! cargo run --release -p gridkv --example quickstart
 //! ```
 
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     store.set("user:1:name", "Ada")?;
     assert_eq!(store.get("user:1:name")?.as_deref(), Some(&b"Ada"[..]));
 
-    // A session that expires by itself, written only if it does not exist already.
+    // A session that expires automatically, written only if the key does not exist.
     let once = SetOptions::default()
         .with_condition(Condition::Absent)
         .with_expiry(Expiry::After(Duration::from_secs(30)));
@@ -27,7 +27,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     assert!(matches!(first, SetOutcome::Written(_)));
     assert_eq!(second, SetOutcome::ConditionFailed);
 
-    // Compare-and-set: the version says what the change is based on.
+    // Compare-and-set: the write succeeds only if the key still has the given version.
     let name = store.get_versioned("user:1:name")?.ok_or("the name was just written")?;
     store.compare_and_set("user:1:name", name.version, "Ada Lovelace")?;
     let outcome = store.compare_and_set("user:1:name", name.version, "somebody else")?;

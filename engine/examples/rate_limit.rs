@@ -1,22 +1,23 @@
-//! A rate limiter: the same function on one node and in a cluster.
+//! A rate limiter. The same function works on a single node and in a cluster.
 //!
 //! ```text
 //! cargo run --release -p gridkv --example rate_limit
 //! ```
 
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use gridkv::{Engine, Error, Expiry, Handle, Update};
 
-/// A bucket has room for ten tokens, and gains one in each interval.
+/// A bucket holds up to ten tokens and gains one per interval.
 const BURST: u32 = 10;
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Takes a token. A bucket is only the time at which it is full again (the generic cell rate algorithm), and that is its
-/// expiry: users who stay away take no memory.
+/// Takes a token if one is available. The only state of a bucket is the time at which it is full
+/// again (the generic cell rate algorithm). That time is stored as the key's expiry, so inactive
+/// users use no memory.
 async fn allows(store: &Handle, user: &str) -> Result<bool, Error> {
     let take = store.update_with(format!("bucket:{user}"), |bucket| {
         let full_at = bucket.expires_at.unwrap_or(bucket.now) + INTERVAL;
@@ -28,7 +29,7 @@ async fn allows(store: &Handle, user: &str) -> Result<bool, Error> {
     take.await
 }
 
-/// Sends 30 requests of one user to the nodes in turn.
+/// Sends 30 requests for one user to the nodes, round-robin.
 async fn flood(nodes: Vec<Engine>) -> Result<(), Error> {
     let mut allowed_count = 0;
     for node in &nodes {

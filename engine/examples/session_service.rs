@@ -1,13 +1,13 @@
-//! A web service on tokio and axum that keeps its sessions in an embedded store: they expire by themselves, and live as
-//! long as they are used.
+//! A tokio and axum web service that keeps its sessions in an embedded store. Sessions expire
+//! automatically, and each use renews the expiry.
 //!
 //! ```text
 //! cargo run --release -p gridkv --example session_service -- serve
-//! curl -i 127.0.0.1:7401/login/ada        # says which session it is
+//! curl -i 127.0.0.1:7401/login/ada        # returns the session ID
 //! curl 127.0.0.1:7401/whoami/SESSION
 //! ```
 
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ fn unknown() -> (StatusCode, String) {
     (StatusCode::UNAUTHORIZED, "log in".to_owned())
 }
 
-/// Begins a session, and returns its name.
+/// Creates a session and returns its ID.
 async fn login(State(store): State<Handle>, Path(user): Path<String>) -> Answer {
     let options = SetOptions::default().with_expiry(LIFETIME).with_condition(Condition::Absent);
     loop {
@@ -64,7 +64,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let address = listener.local_addr()?;
     let serving = tokio::spawn(async { axum::serve(listener, service).await });
     if is_served {
-        println!("sessions on {address}; Ctrl-C ends it");
+        println!("serving sessions on {address}; press Ctrl-C to stop");
         tokio::signal::ctrl_c().await?;
     } else {
         let session = ask(address, "/login/ada").await?;
@@ -77,7 +77,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// The body of a page.
+/// Sends a GET request and returns the response body.
 async fn ask(address: std::net::SocketAddr, path: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(address).await?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: example\r\nConnection: close\r\n\r\n");

@@ -1,10 +1,11 @@
-//! Strong consistency: three nodes hand out numbers, each to its own thread, and no number twice.
+//! Strong consistency: three threads draw sequence numbers from three different nodes, and no
+//! number is issued twice.
 //!
 //! ```text
 //! cargo run --release -p gridkv --example strong_consistency
 //! ```
 
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -14,7 +15,7 @@ use gridkv::{Engine, Error, Handle, Outcome};
 const NUMBERS_EACH: usize = 300;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // Normally each is a process on its own machine; here they share one process.
+    // In production each node is a process on its own machine; here they share one process.
     let place = std::env::temp_dir().join(format!("gridkv-consistency-{}", std::process::id()));
     let address = |number: u8| SocketAddr::from(([127, 0, 81, number], 7_380));
     let mut nodes = Vec::new();
@@ -29,29 +30,29 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let (numbers, lost): (Vec<_>, Vec<_>) = std::thread::scope(|scope| {
         let draw = |handle| scope.spawn(move || draw_numbers(handle));
         let threads: Vec<_> = handles.iter().map(draw).collect();
-        threads.into_iter().map(|thread| thread.join().expect("it draws")).unzip()
+        threads.into_iter().map(|thread| thread.join().expect("the thread did not panic")).unzip()
     });
     let drawn: BTreeSet<i64> = numbers.iter().flatten().copied().collect();
-    assert_eq!(drawn.len(), 3 * NUMBERS_EACH, "no number was given to two");
+    assert_eq!(drawn.len(), 3 * NUMBERS_EACH, "no number is issued twice");
     let last = drawn.last().copied().unwrap_or(0);
     let lost: usize = lost.iter().sum();
-    assert!(usize::try_from(last)? <= drawn.len() + lost, "and none was left out without a reason");
-    println!("three nodes have handed out the numbers up to {last}, each once");
+    assert!(usize::try_from(last)? <= drawn.len() + lost, "only unknown outcomes leave gaps");
+    println!("three nodes issued the numbers up to {last}, each once");
 
     nodes.into_iter().rev().try_for_each(Engine::shutdown)?;
     std::fs::remove_dir_all(place)?;
     Ok(())
 }
 
-/// Draws numbers from one node. Returns them, and how many had an unknown outcome.
+/// Draws numbers from one node. Returns them with the number of calls whose outcome is unknown.
 fn draw_numbers(handle: &Handle) -> (Vec<i64>, usize) {
     let (store, mut numbers, mut lost) = (handle.blocking(), Vec::new(), 0);
     while numbers.len() < NUMBERS_EACH {
-        // Calls that read, change and write are agreed on by the copies, whatever the level of the
-        // handle.
+        // Read-modify-write calls use consensus among the replicas, regardless of the handle's
+        // consistency level.
         match store.increment("number", 1) {
             Ok(number) => numbers.push(number),
-            // The number may have been taken, but nobody gets it.
+            // The increment may have been applied, in which case its number is skipped.
             Err(error) if error.outcome() == Outcome::Unknown => lost += 1,
             Err(Error::NotApplied { .. }) => {}
             Err(error) => panic!("{error}"),

@@ -1,10 +1,11 @@
-//! Plain threads share one store: the handle is cloned, the calls block, batches save hops.
+//! OS threads share one store through cloned handles and blocking calls. Batches reduce the number
+//! of cross-thread hops.
 //!
 //! ```text
 //! cargo run --release -p gridkv --example threads
 //! ```
 
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "examples print their results")]
 
 use gridkv::{BatchResult, Engine};
 
@@ -39,7 +40,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let results = handle.batch().increment("rounds", 0).run_blocking();
     assert_eq!(results[0], Ok(BatchResult::Sum(i64::try_from(THREAD_COUNT * ROUNDS)?)));
-    println!("{THREAD_COUNT} threads made {ROUNDS} rounds each, and none was lost");
+    println!("{THREAD_COUNT} threads ran {ROUNDS} rounds each, and no increment was lost");
     engine.shutdown()?;
     Ok(())
 }

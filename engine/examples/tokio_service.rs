@@ -1,4 +1,4 @@
-//! A service on tokio that keeps its counters in an embedded store: any task, on any thread, awaits
+//! A tokio service that keeps its counters in an embedded store. Any task on any thread can await
 //! the store's futures.
 //!
 //! ```text
@@ -6,7 +6,7 @@
 //! printf 'apple\npear\napple\n' | nc -q1 127.0.0.1 7400
 //! ```
 
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, clippy::print_stderr, reason = "examples print their results")]
 
 use gridkv::{Engine, Handle};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -18,7 +18,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let data = std::env::temp_dir().join("gridkv-tokio-service");
     let engine = Engine::builder().cores(1).data(data).open()?;
     let listener = TcpListener::bind("127.0.0.1:7400").await?;
-    println!("counts the lines it is sent on {}; Ctrl-C ends it", listener.local_addr()?);
+    println!("counting lines received on {}; press Ctrl-C to stop", listener.local_addr()?);
     loop {
         tokio::select! {
             accepted = listener.accept() => {
@@ -26,7 +26,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                 let store = engine.handle();
                 tokio::spawn(async move {
                     if let Err(error) = serve(client, store).await {
-                        eprintln!("a client left: {error}");
+                        eprintln!("client connection failed: {error}");
                     }
                 });
             }
@@ -37,7 +37,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Answers each line with the number of times that it was seen.
+/// Replies to each line with the number of times it has been seen.
 async fn serve(client: TcpStream, store: Handle) -> Result<(), Box<dyn std::error::Error>> {
     let (read, mut write) = client.into_split();
     let mut lines = BufReader::new(read).lines();

@@ -1,10 +1,11 @@
-//! Values with types: sessions with serde, and features with rkyv, which are also read without decoding.
+//! Typed values: sessions encoded with serde, and features encoded with rkyv, which can also be
+//! read without decoding.
 //!
 //! ```text
 //! cargo run --release -p gridkv --example typed
 //! ```
 
-#![expect(clippy::print_stdout, reason = "an example shows what it does")]
+#![expect(clippy::print_stdout, reason = "examples print their results")]
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The options with which an engine is opened.
+//! The builder that configures and opens an engine.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -43,8 +43,8 @@ impl Default for Builder {
 }
 
 impl Engine {
-    /// Options for an engine without listeners, with one core that is not pinned, and with its
-    /// files in `./gridkv-data` ([`Builder::data`]).
+    /// Returns a builder with the embedded defaults: no listeners, one unpinned core, and files in
+    /// `./gridkv-data` ([`Builder::data`]).
     #[must_use]
     pub fn builder() -> Builder {
         Builder::default()
@@ -52,64 +52,65 @@ impl Engine {
 }
 
 impl Builder {
-    /// Takes all options from `config`, listeners included.
+    /// Replaces all options, including the listen addresses, with those in `config`.
     #[must_use]
     pub fn config(mut self, config: Config) -> Self {
         self.config = config;
         self
     }
 
-    /// Runs this number of cores, each a thread; by default one.
+    /// Sets the number of cores, each of which is one thread. The default is 1.
     #[must_use]
     pub fn cores(mut self, count: usize) -> Self {
         self.config.cores = Cores::Count(count);
         self
     }
 
-    /// Pins a core to each of these processors, by number.
+    /// Runs one core on each of these CPUs, pinned to it.
     #[must_use]
     pub fn cpus(mut self, cpus: impl Into<Vec<usize>>) -> Self {
         self.config.cores = Cores::Cpus(cpus.into());
         self.pinned(true)
     }
 
-    /// Sets whether each core stays on one processor; false by default. Where other programs need the processors as
-    /// much, the kernel places unpinned cores better.
+    /// Pins each core to one CPU. The default is false: when other processes compete for the CPUs,
+    /// the kernel schedules unpinned cores better.
     #[must_use]
     pub fn pinned(mut self, is_pinned: bool) -> Self {
         self.config.is_pinned = is_pinned;
         self
     }
 
-    /// Divides the keys into this many shards, for good: no more cores than that can share them. `gridkv restore` makes a
-    /// directory with another number.
+    /// Fixes the number of shards. This is permanent, and limits the number of cores that can own
+    /// data. `gridkv restore` can create a directory with a different shard count.
     ///
-    /// By default there is one for each core, since more would divide the writes that share a sync. When a directory of
-    /// `file` is later opened with more cores, and is in no cluster, all records are first copied into that many shards;
-    /// without room for the copy it keeps its number.
+    /// The default is one shard per core, because more shards would reduce the number of writes
+    /// that share a sync. With the default, if a standalone `file` directory is later opened with
+    /// more cores, all records are first copied into that many shards. If the disk has no space for
+    /// the copy, the directory keeps its shard count.
     #[must_use]
     pub fn shards(mut self, count: u16) -> Self {
         self.config.shards = Some(count);
         self
     }
 
-    /// Uses the backend of this name: `file` (the default), `lsm`, `memory`, `cache`, or one given to
-    /// [`Builder::register_backend`].
+    /// Selects the storage backend: `file` (the default), `lsm`, `memory`, `cache`, or a name
+    /// passed to [`Builder::register_backend`].
     #[must_use]
     pub fn storage(mut self, name: &str) -> Self {
         name.clone_into(&mut self.config.storage);
         self
     }
 
-    /// Keeps the files of a backend on disk in this directory, which is created if missing. Only
-    /// one engine at a time can use it.
+    /// Sets the data directory of an on-disk backend. It is created if missing. Only one engine can
+    /// use it at a time.
     #[must_use]
     pub fn data(mut self, directory: impl Into<PathBuf>) -> Self {
         self.config.data = directory.into();
         self
     }
 
-    /// Bounds the memory of records and index to `bytes`, over all shards.
+    /// Limits the memory of records and index to `bytes`, summed over all shards.
     #[must_use]
     pub fn max_memory(mut self, bytes: u64, eviction: Eviction) -> Self {
         self.config.max_memory = Some(bytes);
@@ -117,35 +118,38 @@ impl Builder {
         self
     }
 
-    /// Keeps the latest changes for [`Handle::changes`], up to this many bytes over all shards.
+    /// Retains up to `bytes` of recent changes, summed over all shards, for [`Handle::changes`].
     #[must_use]
     pub fn change_log(mut self, bytes: usize) -> Self {
         self.config.change_log = Some(bytes);
         self
     }
 
-    /// Sets the memory for copies of records that callers read in their own threads: see [`Handle::get`]. By default
-    /// 64 MiB, which are taken as they are needed, in huge pages where the kernel has them; 0 turns it off.
+    /// Sets the size of the shared read cache, from which callers read records on their own threads
+    /// (see [`Handle::get`]). The default is 64 MiB, allocated on demand and in huge pages where
+    /// available. 0 disables the cache.
     #[must_use]
     pub fn shared_reads(mut self, bytes: usize) -> Self {
         self.config.shared_reads = (bytes > 0).then_some(bytes.min(16 << 30));
         self
     }
 
-    /// Also keeps all keys in their order, so that [`Keys::range`](crate::Keys::range) costs what it finds. That takes a
-    /// second copy of each key in memory, outside of `max_memory`; with `file`, all keys are read when the engine is opened.
+    /// Maintains an ordered index of all keys, so the cost of [`Keys::range`](crate::Keys::range)
+    /// is proportional to its result. The index holds a second copy of each key in memory, not
+    /// counted in `max_memory`. With `file`, all keys are read when the engine opens.
     #[must_use]
     pub fn ordered_index(mut self, is_kept: bool) -> Self {
         self.config.has_ordered_index = is_kept;
         self
     }
 
-    /// Calls `listener` with each key whose value is freed because it has expired or is evicted; in a cluster, on each
-    /// node with a copy. Writes and deletions are in [`Handle::changes`].
+    /// Calls `listener` for each key that is removed by expiry or eviction. In a cluster it is
+    /// called on each replica. Use [`Handle::changes`] for writes and deletions.
     ///
-    /// It runs on the key's core, which does nothing else meanwhile: send the key to a channel, and do the work elsewhere.
-    /// A panic in it is logged. With `file`, the keys that have an expiry are kept in memory for it, and an expiry may be
-    /// reported again after a restart.
+    /// The listener runs on the key's core and blocks it, so send the key to a channel and do the
+    /// work elsewhere. A panic in the listener is logged. With `file`, a listener makes the engine
+    /// keep all keys that have an expiry in memory, and an expiry may be reported again after a
+    /// restart.
     #[must_use]
     pub fn on_removal(
         mut self,
@@ -155,35 +159,37 @@ impl Builder {
         self
     }
 
-    /// Lets a backend on disk cache up to this many bytes of records, over all shards.
+    /// Sets the size in bytes of an on-disk backend's record cache, summed over all shards.
     #[must_use]
     pub fn cache(mut self, bytes: u64) -> Self {
         self.config.cache = bytes;
         self
     }
 
-    /// Refuses longer values; by default 16 MiB.
+    /// Sets the maximum value size in bytes. The default is 16 MiB.
     #[must_use]
     pub fn max_value(mut self, bytes: usize) -> Self {
         self.config.max_value = bytes;
         self
     }
 
-    /// Sets how writes are made durable; by default both ways are timed when the engine is opened.
+    /// Sets the method that makes writes durable. By default, both methods are benchmarked when the
+    /// engine opens.
     #[must_use]
     pub fn sync(mut self, method: SyncMethod) -> Self {
         self.config.sync = Some(method);
         self
     }
 
-    /// Sets what a core does while it has no work.
+    /// Sets the behaviour of an idle core.
     #[must_use]
     pub fn idle(mut self, idle: Idle) -> Self {
         self.config.idle = idle;
         self
     }
 
-    /// Sets when a write counts as done, unless it has its own [`SetOptions::durability`]. For backends on disk.
+    /// Sets the default durability of writes to an on-disk backend. [`SetOptions::durability`]
+    /// overrides it per write.
     #[must_use]
     pub fn durability(mut self, durability: Durability) -> Self {
         self.config.durability = durability;
@@ -194,7 +200,7 @@ impl Builder {
     ///
     /// # Errors
     ///
-    /// [`ConfigError`], which names the allowed values.
+    /// Returns a [`ConfigError`] that lists the allowed values.
     pub fn set(mut self, name: &str, value: &str) -> Result<Self, ConfigError> {
         self.config.set_from(name, value, "Builder::set")?;
         self.config.is_pinned |= name == "cpus" && matches!(self.config.cores, Cores::Cpus(_));
@@ -208,9 +214,10 @@ impl Builder {
         self
     }
 
-    /// Starts a task of the service on each core before the engine is open, for example one that serves sockets beside
-    /// the data. [`Local::stopping`] tells the task that the engine stops; it then has some seconds to end. A panic in
-    /// the task ends it, is logged, and leaves the core running.
+    /// Spawns an application task on each core while the engine opens, for example to serve sockets
+    /// on the core that owns the data. [`Local::stopping`] notifies the task of shutdown, after
+    /// which it has a few seconds to finish. A panic ends the task and is logged; the core keeps
+    /// running.
     #[must_use]
     pub fn service<F: Future<Output = ()> + 'static>(
         mut self,
@@ -220,11 +227,11 @@ impl Builder {
         self
     }
 
-    /// Starts the cores.
+    /// Opens the engine and starts its cores.
     ///
     /// # Errors
     ///
-    /// [`OpenError`], with a remedy for each case; nothing is left running.
+    /// Returns an [`OpenError`] that suggests a remedy. No thread is left running.
     pub fn open(self) -> Result<Engine, OpenError> {
         let admin = self.config.admin;
         let (threads, _) = Threads::start::<CoreDriver>(
@@ -238,7 +245,7 @@ impl Builder {
         Ok(engine)
     }
 
-    /// Starts the cores and makes the present thread the last of them: see [`LocalCore`].
+    /// Opens the engine and uses the current thread as its last core. See [`LocalCore`].
     ///
     /// # Errors
     ///
@@ -246,7 +253,7 @@ impl Builder {
     ///
     /// # Panics
     ///
-    /// When the thread runs an executor of `glommio`.
+    /// Panics if the thread is already running a `glommio` executor.
     pub fn open_local(self) -> Result<LocalCore, OpenError> {
         let admin = self.config.admin;
         let (threads, hosted) = Threads::start::<CoreDriver>(

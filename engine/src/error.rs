@@ -1,18 +1,19 @@
-//! Errors of opening and closing an engine, each with the state that it leaves behind.
+//! Errors from opening and shutting down an engine, each with the state it leaves behind.
 
 use std::io;
 
 use gridkv_net::ring::SetupError;
 
-/// The engine did not end in order. Acknowledged writes are as durable as was promised; other calls
-/// in progress got no answer.
+/// The engine did not shut down cleanly. Acknowledged writes are as durable as promised; calls in
+/// flight received no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.text())]
 pub struct ShutdownError {
-    /// Cores that have panicked, by number. Their threads have ended.
+    /// The indexes of the cores that panicked. Their threads have exited.
     pub panicked: Vec<usize>,
-    /// Cores that did not end in time, by number, because a closure or a disk operation does not
-    /// return. Their threads go on, and the data directory stays locked, until the process ends.
+    /// The indexes of the cores that did not stop in time because a closure or a disk operation is
+    /// blocked. Their threads keep running, and the data directory stays locked, until the process
+    /// exits.
     pub hung: Vec<usize>,
 }
 
@@ -25,13 +26,13 @@ impl ShutdownError {
             parts.push(format!("panicked: core {}", list(&self.panicked)));
         }
         if !self.hung.is_empty() {
-            parts.push(format!("did not end in time: core {}", list(&self.hung)));
+            parts.push(format!("did not stop in time: core {}", list(&self.hung)));
         }
         parts.join("; ")
     }
 }
 
-/// The engine could not be opened. Nothing is left running; each variant names its remedy.
+/// The engine could not be opened. No thread is left running. Each error message suggests a remedy.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
@@ -47,14 +48,14 @@ pub enum OpenError {
     #[error(transparent)]
     Ring(#[from] SetupError),
     /// The kernel is older than 6.1.
-    #[error("Linux {found} is too old: 6.1 or later is needed")]
+    #[error("Linux {found} is too old: 6.1 or later is required")]
     KernelTooOld {
         /// The running kernel's version.
         found: String,
     },
-    /// Too few descriptors are left for the cores.
+    /// Too few file descriptors are available for the cores.
     #[error(
-        "too few descriptors: {needed} are needed for the cores, {left} are left; raise \
+        "too few file descriptors: the cores need {needed}, but {left} are available; raise \
          RLIMIT_NOFILE (ulimit -n, or LimitNOFILE in the service)"
     )]
     Descriptors {
@@ -64,7 +65,7 @@ pub enum OpenError {
         left: u64,
     },
     /// The address is in use by another process.
-    #[error("{address} is in use by another process: stop it, or choose another `{option}`")]
+    #[error("{address} is in use by another process; stop it or choose another `{option}`")]
     AddressInUse {
         /// The address.
         address: String,
@@ -96,16 +97,16 @@ pub enum OpenError {
     #[error("{0}")]
     Storage(String),
     /// A core's thread or executor could not be started.
-    #[error("core {core} could not be started: {reason}")]
+    #[error("cannot start core {core}: {reason}")]
     Core {
-        /// The core's number.
+        /// The index of the core.
         core: usize,
         /// The reason.
         reason: String,
     },
 }
 
-/// An option has a value that cannot be used.
+/// Builds the error for an option with an unusable value.
 pub(crate) fn wrong(option: &'static str, problem: &str) -> OpenError {
     OpenError::Option { option, problem: problem.to_owned() }
 }

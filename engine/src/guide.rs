@@ -1,30 +1,31 @@
-//! The chapters of `engine/docs`, for those who use or maintain GridKV.
+//! The user and maintainer guide, built from the chapters in `engine/docs`.
 
-/// Where the links of the chapters lead from these pages. Each chapter ends with the same labels, which lead to files.
-/// The first definition of a label counts, so this list comes before the text. Links to files that have no page here
-/// assume that the pages are in `target/doc`.
+/// Defines the link targets for the rustdoc pages of the chapters. Each chapter ends with its own definitions of these
+/// labels, which point to files. The first definition of a label wins, so this list is placed before the chapter's text.
+/// Links to files that have no rustdoc page assume that the documentation is in `target/doc`.
 macro_rules! links {
     () => {
         "
-[architecture]: crate::guide::architecture#a-core
+[architecture]: crate::guide::architecture#the-event-loop
 [placement]: crate::guide::placement
 [consistency]: crate::guide::consistency
 [levels]: crate::guide::consistency#levels
 [transactions]: crate::guide::consistency#transactions
 [once]: crate::guide::consistency#exactly-once
 [clocks]: crate::guide::clocks
-[write order]: crate::guide::consistency#the-order-of-writes
+[write order]: crate::guide::consistency#write-ordering
 [Full clusters]: crate::guide::cluster#full-clusters
-[limits]: crate::guide::consistency#what-is-not-promised
+[limits]: crate::guide::consistency#what-is-not-guaranteed
 [gossip]: crate::guide::gossip
 [clients]: crate::guide::clients#transactions-scripts-notifications
 [hashes]: crate::guide::hashes
 [messages]: crate::guide::messages
-[operate]: crate::guide::operate#watching-it
+[operate]: crate::guide::operate#monitoring
 [durability]: crate::guide::operate#durability
 [backups]: crate::guide::operate#backups
-[events]: crate::guide::cluster#changes
-[lost]: crate::guide::cluster#good-to-know
+[Clusters]: crate::guide::cluster
+[events]: crate::guide::cluster#changing-the-cluster
+[lost]: crate::guide::cluster#operational-notes
 [security]: crate::guide::cluster#security
 [transports]: crate::guide::transports
 [scripts]: crate::guide::clients#scripts
@@ -33,6 +34,7 @@ macro_rules! links {
 [`Builder::listen`]: crate::Builder::listen
 [`Builder::storage`]: crate::Builder::storage
 [`Error::CoreStopped`]: crate::Error::CoreStopped
+[`Error::Panicked`]: crate::Error::Panicked
 [`Error::Replicated`]: crate::Error::Replicated
 [`Error::outcome`]: crate::Error::outcome
 [`Handle::with_consistency`]: crate::Handle::with_consistency
@@ -79,6 +81,9 @@ macro_rules! links {
 [memory]: ../../../../../bench/RESULTS.md#storage
 [leases]: ../../../../../bench/RESULTS.md#read-leases
 [hits]: ../../../../../bench/RESULTS.md#storage
+[embedded]: ../../../../../bench/RESULTS.md#embedded
+[results]: ../../../../../bench/RESULTS.md
+[bench]: ../../../../../bench/README.md
 [changelog]: ../../../../../engine/CHANGELOG.md
 [`tests/releases`]: ../../../../../tests/releases
 [`SECURITY.md`]: ../../../../../.github/SECURITY.md
@@ -87,8 +92,9 @@ macro_rules! links {
 [`kubernetes.yaml`]: ../../../../../engine/dist/kubernetes.yaml
 [`seccomp.json`]: ../../../../../engine/dist/seccomp.json
 [own-parts]: ../../../../../engine/examples/own_parts/src/main.rs
-[map]: ../../../../../README.md#the-map
-[three-commands]: ../../../../../README.md#run-several
+[`CONTRIBUTING.md`]: ../../../../../.github/CONTRIBUTING.md
+[tidy]: ../../../../../tests/tests/tidy.rs
+[three-commands]: ../../../../../README.md#run-a-server-or-a-cluster
 [sim]: ../../../../../tests/sim/src/lib.rs
 [properties]: ../../../../../tests/sim/src/properties/mod.rs
 [`tests/clients`]: ../../../../../tests/clients
@@ -110,7 +116,7 @@ macro_rules! links {
     };
 }
 
-/// A module for each chapter.
+/// Declares one documentation-only module per chapter.
 macro_rules! chapters {
     ($($name:ident $file:literal)*) => {
         $(
@@ -133,6 +139,8 @@ chapters! {
     clients "../docs/clients.md"
     hashes "../docs/hashes.md"
     messages "../docs/messages.md"
+    embedding "../docs/embedding.md"
+    benchmarking "../docs/benchmarking.md"
     operate "../docs/operate.md"
     cluster "../docs/cluster.md"
     security "../docs/security.md"
@@ -140,7 +148,7 @@ chapters! {
     reference "../docs/reference.md"
 }
 
-/// The examples of README.
+/// Runs the code examples in the README as doc tests.
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
 struct Readme;

@@ -1,9 +1,11 @@
-//! GridKV: a key-value store with a thread per core and nothing shared, on io_uring.
+//! GridKV is a replicated, Redis-compatible key-value store for Linux: thread-per-core,
+//! shared-nothing, on io_uring.
 //!
-//! This crate is the store as a library, and the program `gridkv`, which any Redis client can talk
-//! to. Each core owns a range of the keys' tokens, with its own records, sockets and timers. A read
-//! is answered in the calling thread if it can be ([`Handle::get`]); other calls are posted to the core that owns the key.
-//! Where io_uring is refused, as in most containers, the cores use `epoll` ([`RuntimeKind`]).
+//! This crate provides the embeddable library and the `gridkv` server binary, which works with any
+//! Redis client. Keys are hashed to tokens, and each core owns a range of tokens along with its own
+//! records, sockets and timers. A read is served on the calling thread if possible
+//! ([`Handle::get`]); other calls are posted to the core that owns the key. Where io_uring is
+//! unavailable, as in most containers, the cores use `epoll` ([`RuntimeKind`]).
 //!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -16,63 +18,68 @@
 //! # }
 //! ```
 //!
-//! | to | use |
+//! | task | API |
 //! |---|---|
 //! | open an engine | [`Engine::builder`], [`Builder`], [`Config`] |
 //! | read and write from any executor | [`Handle`] |
-//! | ... from plain threads | [`Blocking`] |
-//! | ... many keys at once | [`Batch`] |
-//! | ... without a hop for each operation | [`Handle::run_on`], [`Shard`] |
-//! | write several keys as one | [`Handle::transaction`], [`Shard::transaction`] |
-//! | run the service's own tasks beside the data | [`Handle::spawn_on`], [`Builder::service`], [`Local`] |
-//! | make a thread of the service a core | [`Builder::open_local`], [`LocalCore`] |
-//! | read, change and write in one step | [`Handle::update_with`] |
-//! | store its own types | [`Handle::typed`], [`Codec`], [`Handle::get_ref`] |
-//! | keep keys apart, and drop them at once | [`Handle::keyspace`], [`Handle::drop_keyspace`] |
-//! | use it as a cache | [`Handle::get_or_try_insert_with`], [`Builder::max_memory`], [`Builder::on_removal`] |
-//! | walk over keys | [`Handle::keys`], [`Handle::scan`] |
-//! | keep fields under one key | [`Handle::hash`], [`Shard::hash`] |
-//! | send messages, also to other nodes | [`Handle::publish`], [`Handle::subscribe`] |
-//! | follow changes | [`Handle::changes`], [`Builder::change_log`] |
-//! | observe its state | [`Handle::health`], [`Handle::wait_ready`], [`Handle::members`], [`Handle::metrics`] |
-//! | be a node of a cluster | [`Builder::cluster`], [`Builder::join`], [`Handle::with_consistency`] |
-//! | take a snapshot while it serves | [`Handle::snapshot`] |
+//! | ... from threads without an executor | [`Blocking`] |
+//! | ... in batches | [`Batch`] |
+//! | ... without a cross-thread hop per operation | [`Handle::run_on`], [`Shard`] |
+//! | write multiple keys atomically | [`Handle::transaction`], [`Shard::transaction`] |
+//! | run application tasks on the cores | [`Handle::spawn_on`], [`Builder::service`], [`Local`] |
+//! | use an application thread as a core | [`Builder::open_local`], [`LocalCore`] |
+//! | atomic read-modify-write | [`Handle::update_with`] |
+//! | store typed values | [`Handle::typed`], [`Codec`], [`Handle::get_ref`] |
+//! | group keys and drop them atomically | [`Handle::keyspace`], [`Handle::drop_keyspace`] |
+//! | use the store as a cache | [`Handle::get_or_try_insert_with`], [`Builder::max_memory`], [`Builder::on_removal`] |
+//! | scan keys | [`Handle::keys`], [`Handle::scan`] |
+//! | store hashes | [`Handle::hash`], [`Shard::hash`] |
+//! | publish and subscribe, across nodes | [`Handle::publish`], [`Handle::subscribe`] |
+//! | consume the change stream | [`Handle::changes`], [`Builder::change_log`] |
+//! | monitor health and metrics | [`Handle::health`], [`Handle::wait_ready`], [`Handle::members`], [`Handle::metrics`] |
+//! | run as a cluster node | [`Builder::cluster`], [`Builder::join`], [`Handle::with_consistency`] |
+//! | take an online snapshot | [`Handle::snapshot`] |
 //! | add a custom backend | [`Builder::register_backend`] |
-//! | read how it works | [`guide`] |
+//! | learn how it works | [`guide`] |
 //!
-//! # What it costs and needs
+//! # Requirements and performance
 //!
 //! ```toml
 //! [dependencies]
 //! gridkv = { path = "../gridkv/engine", default-features = false, features = ["embedded"] }
 //! ```
 //!
-//! `embedded` is the store for one process, in 69 crates. `node` adds Redis' clients, the admin port and clusters. It runs on
-//! Linux; io_uring needs 6.1. Keys have up to 64 KiB, values by default up to 16 MiB.
+//! The `embedded` feature builds the single-process store, in 69 crates. `node` adds the Redis
+//! protocol, the admin port and clustering. GridKV runs on Linux, and io_uring requires 6.1. Keys
+//! can be up to 64 KiB, and values up to 16 MiB by default.
 //!
-//! | in memory, on two virtual processors | takes | beside |
+//! | operation (in memory, on two virtual CPUs) | latency | compared with (us) |
 //! |---|---|---|
-//! | [`Handle::get`] of a key that was used recently | 0.4 us | dashmap 0.4, moka 0.6, fjall 1.6, redb 1.7 |
-//! | [`Handle::increment`]: a hop to the key's core, while that is awake | 2 to 4 us | a GET of Redis over a Unix socket 27 |
-//! | each `get` or `set` of a [`Shard`] within one [`Handle::run_on`] | 0.3 to 0.4 us | |
+//! | [`Handle::get`] of a recently used key | 0.4 us | dashmap 0.4, moka 0.6, fjall 1.6, redb 1.7 |
+//! | [`Handle::increment`]: a hop to the key's core, while it is awake | 2 to 4 us | Redis GET over a Unix socket 27 |
+//! | each `get` or `set` on a [`Shard`] within one [`Handle::run_on`] | 0.3 to 0.4 us | |
 //!
-//! For a cache alone, look at moka, or at foyer, which spills to disk; for ordered keys with transactions over any of them, take redb or fjall.
+//! If you need only a cache, consider moka, or foyer, which spills to disk. For ordered keys with
+//! transactions over arbitrary keys, use redb or fjall.
 //!
 //! # Failures
 //!
-//! Each [`Error`] says with [`Error::outcome`] whether a write may have taken effect. A panic in a closure or
-//! a task of the service comes back as [`Error::Panicked`], and the store goes on. A panic in this crate or in a
-//! backend ends only its core: calls for its keys fail with [`Error::CoreStopped`], while the others go on.
+//! [`Error::outcome`] reports for each [`Error`] if a write may have taken effect. A panic in an
+//! application closure or task is returned as [`Error::Panicked`], and the store keeps running. A
+//! panic in this crate or in a backend stops only the affected core: calls for its keys fail with
+//! [`Error::CoreStopped`], and the other cores keep running.
 //!
 //! # Durability
 //!
-//! With the backend `file`, the default, an acknowledged write is on disk, and the next engine on
-//! the same directory ([`Config::data`]) has it. A value that a read returns is on disk too.
-//! [`Config::durability`], or [`SetOptions::durability`] for one write, asks for less. When a write
-//! to the log of a shard fails, the shard refuses further writes ([`Error::LogFailed`]) and serves
-//! reads. When the disk is full, writes are refused ([`Error::DiskFull`]) until there is room;
-//! deletions are accepted. With the backend `memory` all data is lost when the engine is shut down
-//! or its core stops.
+//! With the default `file` backend, an acknowledged write is on disk and is recovered by the next
+//! engine that opens the same directory ([`Config::data`]). Any value returned by a read is also on
+//! disk. [`Config::durability`] weakens this guarantee for all writes, and
+//! [`SetOptions::durability`] for one.
+//!
+//! If a write to a shard's write-ahead log fails, the shard rejects further writes
+//! ([`Error::LogFailed`]) but still serves reads. While the disk is full, writes are rejected
+//! ([`Error::DiskFull`]) but deletions are accepted. With the `memory` backend, all data is lost
+//! when the engine shuts down or its core stops.
 
 #![deny(unsafe_code)]
 
@@ -86,7 +93,7 @@ pub mod guide;
 #[cfg(feature = "node")]
 mod peers;
 mod telemetry;
-/// Public for the program `gridkv` only.
+/// Public only for the `gridkv` binary.
 #[doc(hidden)]
 #[cfg(feature = "node")]
 pub use gridkv_core::rdb;
@@ -125,7 +132,7 @@ pub use crate::api::scan::{BlockingKeys, Entries, Keys, ScanPage};
 pub use crate::api::settings::ReloadReport;
 pub use crate::api::typed::{Codec, CodecError, Typed, TypedEntries};
 pub use crate::api::value::ValueGuard;
-/// Public for the program `gridkv` only.
+/// Public only for the `gridkv` binary.
 #[doc(hidden)]
 pub use crate::backup::remote;
 pub use crate::backup::remote::SnapshotTarget;
@@ -136,7 +143,7 @@ pub use crate::config::{
     ConfigError, Cores, Idle, LogFormat, OPTIONS, OptionInfo, RuntimeKind, TlsConfig, UploadConfig,
 };
 pub use crate::error::{OpenError, ShutdownError};
-/// Public for the program `gridkv` only.
+/// Public only for the `gridkv` binary.
 #[doc(hidden)]
 #[cfg(feature = "node")]
 pub use crate::peers::identity_files;

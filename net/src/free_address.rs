@@ -1,26 +1,28 @@
-//! Free addresses for programs that cannot be given port 0, because others have to know the port before they start.
+//! Finds free addresses for processes that cannot bind port 0, because others must know their port
+//! before they start.
 //!
-//! A port that the kernel has chosen for a socket may belong to another program as soon as that socket is closed, and a
-//! client that dials it may be given the same one, and so connect to itself. The kernel chooses only in one range, so
-//! the addresses here lie outside of it: nobody gets them who does not ask for them by number.
+//! An ephemeral port can be reassigned to another process as soon as its socket is closed. A client
+//! that connects to it can even be assigned the same port and connect to itself. This module
+//! therefore uses ports outside the kernel's ephemeral range, which only an explicit bind can take.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Lower ones belong to well-known services.
+/// Lower ports belong to well-known services.
 const PORT_MIN: u16 = 10_000;
 
-/// Ports that a process asks for before it reaches those of the next process.
+/// The number of ports that a process can use before it reaches those of the next process ID.
 const PORTS_PER_PROCESS: u32 = 64;
 
-/// An address on `ip` with a port that is free for streams and for datagrams. A process gets each port once, until it
-/// has had all of them.
+/// Returns an address on `ip` whose port is free for both TCP and UDP. A process gets no port twice
+/// until it has used all of them.
 ///
 /// # Errors
 ///
-/// [`io::ErrorKind::AddrInUse`] when no port is free; the kernel's error when `ip` is no address of this machine.
+/// [`io::ErrorKind::AddrInUse`] if no port is free, or the kernel's error if `ip` is not a local
+/// address.
 pub fn free_address(ip: IpAddr) -> io::Result<SocketAddr> {
     static ASKED_COUNT: AtomicU32 = AtomicU32::new(0);
     let ports = ports_outside(&chosen_by_kernel());
@@ -38,9 +40,9 @@ pub fn free_address(ip: IpAddr) -> io::Result<SocketAddr> {
     Err(io::ErrorKind::AddrInUse.into())
 }
 
-/// The ports from which the kernel chooses for sockets that do not name one.
+/// Returns the kernel's ephemeral port range.
 fn chosen_by_kernel() -> RangeInclusive<u16> {
-    // Without `/proc`, Linux's default.
+    // Fall back to the Linux default if `/proc` is unavailable.
     let text = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range");
     let mut bounds = text.iter().flat_map(|it| it.split_whitespace()).map(str::parse);
     match (bounds.next(), bounds.next()) {
@@ -49,7 +51,7 @@ fn chosen_by_kernel() -> RangeInclusive<u16> {
     }
 }
 
-/// The ports that are not in `chosen`; all of them when it leaves none.
+/// Returns the ports outside `chosen`, or all ports if that leaves none.
 fn ports_outside(chosen: &RangeInclusive<u16>) -> Vec<u16> {
     let all = PORT_MIN..=u16::MAX;
     let outside: Vec<u16> = all.clone().filter(|port| !chosen.contains(port)).collect();

@@ -1,11 +1,11 @@
-//! Sockets and protocols: how bytes move.
+//! Sockets, transports and TLS for GridKV.
 //!
 //! - [`ring`]: the *data ring*, one io_uring per core that owns the core's sockets
-//! - [`transport`]: streams and datagrams between nodes, by TCP or otherwise
-//! - [`free_address`]: for programs that must know their port before they start
-//! - `tls`: the layer between a socket and its user that encrypts
+//! - [`transport`]: streams and datagrams between nodes, over TCP or another protocol
+//! - [`free_address`]: for processes that must know their port before they start
+//! - `tls`: the encryption layer between a socket and its user
 //!
-//! This crate knows nothing about keys, and runs no loop of its own: the core that owns a ring
+//! This crate knows nothing about keys and runs no event loop of its own. The core that owns a ring
 //! drives it.
 
 #![deny(unsafe_code)]

@@ -1,8 +1,8 @@
-//! TLS between a connection and its session, without I/O: it turns bytes of the socket into plaintext, and
-//! back.
+//! Sans-I/O TLS between a connection and its session. Converts socket bytes to plaintext and back.
 //!
-//! The output of a turn for a client is packed into as few records as possible, so that a pipeline of small replies
-//! costs one encryption, not one per reply. Only this module uses the TLS library.
+//! A client's output of one event loop iteration is packed into as few records as possible, so a
+//! pipeline of small replies costs one encryption instead of one per reply. Only this module uses
+//! the TLS library.
 
 mod nodes;
 mod stream;
@@ -28,27 +28,27 @@ pub use self::stream::{Stream, connect};
 /// Interval at which the files are checked for changes.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Time before a certificate expires from which a warning is logged each day.
+/// A warning is logged daily once a certificate expires within this time.
 const ENDS_SOON: Duration = Duration::from_secs(14 * 86_400);
 const TELL: Duration = Duration::from_secs(86_400);
 
-/// The files of a server's identity, in PEM.
+/// The PEM files of a server's identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Files {
-    /// Its certificate, and the intermediate ones up to a certificate that clients know.
+    /// The server certificate, followed by the intermediate certificates up to one that clients
+    /// trust.
     pub certificate: PathBuf,
-    /// Its private key.
+    /// The private key.
     pub key: PathBuf,
-    /// Certificates of the authorities that sign those of clients; `None` if clients are not asked
-    /// for certificates.
+    /// The CA certificates for verifying clients, or `None` if client certificates are not
+    /// requested.
     pub clients: Option<PathBuf>,
-    /// Whether a client without a certificate is refused, and not only one with an invalid
-    /// certificate.
+    /// True if a client certificate is required. Otherwise only invalid certificates are rejected.
     pub must_show: bool,
 }
 
-/// The identity for new connections. The files are read again when they have changed; existing connections keep the
-/// old identity.
+/// The server identity for new connections. The files are reloaded when they change, and existing
+/// connections keep the old identity.
 #[derive(Debug)]
 pub struct Identity {
     files: Files,
@@ -62,7 +62,7 @@ struct Current {
     looked_at: Instant,
     /// The earliest expiry of the presented certificates.
     ends_at: SystemTime,
-    /// When the last warning about that was logged.
+    /// When the last expiry warning was logged.
     told_at: Option<Instant>,
 }
 
@@ -71,7 +71,7 @@ impl Current {
         let (changed_at, config) = (files.changed_at(), Arc::new(files.read()?));
         let ends = certificates(&files.certificate)?;
         let ends_at = ends.iter().filter_map(|it| ends_at(it)).min();
-        let ends_at = ends_at.ok_or("the certificate does not say when it ends")?;
+        let ends_at = ends_at.ok_or("cannot read the expiry date of the certificate")?;
         Ok(Self { config, changed_at, looked_at: now, ends_at, told_at: None })
     }
 
@@ -81,12 +81,15 @@ impl Current {
         let is_told = self.told_at.is_some_and(|at| now.saturating_duration_since(at) < TELL);
         if left < ENDS_SOON && !is_told {
             self.told_at = Some(now);
-            tracing::warn!(days = left.as_secs() / 86_400, "the certificate for clients ends soon");
+            tracing::warn!(
+                days = left.as_secs() / 86_400,
+                "the TLS certificate for clients expires soon"
+            );
         }
     }
 }
 
-/// When a certificate expires.
+/// Returns the expiry of a certificate.
 fn ends_at(certificate: &[u8]) -> Option<SystemTime> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let seconds = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
@@ -96,9 +99,9 @@ fn ends_at(certificate: &[u8]) -> Option<SystemTime> {
 /// The kind of names in a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NameKind {
-    /// The common name of its subject.
+    /// The common name of the subject.
     Common,
-    /// The URIs among its alternative names, such as `spiffe://example.org/app`.
+    /// The URI subject alternative names, such as `spiffe://example.org/app`.
     Uri,
 }
 
@@ -163,35 +166,35 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let found: Result<Vec<_>, _> = found.collect();
     let found = found.map_err(|error| wrong(error.to_string()))?;
     if found.is_empty() {
-        Err(wrong("there is no certificate in it".to_owned()))
+        Err(wrong("the file contains no certificate".to_owned()))
     } else {
         Ok(found)
     }
 }
 
 impl Identity {
-    /// Reads the files.
+    /// Loads the identity from its files.
     ///
     /// # Errors
     ///
-    /// The invalid file, and the problem.
+    /// Returns a message with the invalid file and the problem.
     pub fn open(files: Files) -> Result<Self, String> {
         let mut current = Current::read(&files, Instant::now())?;
         current.warn(Instant::now());
         Ok(Self { files, current: Mutex::new(current) })
     }
 
-    /// The earliest expiry of the presented certificates.
+    /// Returns the earliest expiry of the presented certificates.
     #[must_use]
     pub fn ends_at(&self) -> SystemTime {
         self.current.lock().unwrap_or_else(PoisonError::into_inner).ends_at
     }
 
-    /// The server's end of a new connection.
+    /// Creates the server end of a new connection.
     ///
     /// # Panics
     ///
-    /// Never: the configuration was checked when it was read.
+    /// Never, because the configuration was validated when it was loaded.
     #[must_use]
     pub fn accept(&self, now: Instant) -> Secure {
         Secure::new(self.begin(now).into())
@@ -205,23 +208,23 @@ impl Identity {
             if changed_at != current.changed_at {
                 match Current::read(&self.files, now) {
                     Ok(newer) => {
-                        tracing::info!("the certificate was read again");
+                        tracing::info!("reloaded the TLS certificate");
                         *current = newer;
                     }
-                    // The files may be written in part only.
+                    // The files may be only partially written.
                     Err(error) => {
-                        tracing::warn!(%error, "the new certificate cannot be used: the old one is");
+                        tracing::warn!(%error, "cannot load the new TLS certificate; keeping the old one");
                     }
                 }
             }
             current.warn(now);
         }
         let connection = ServerConnection::new(Arc::clone(&current.config));
-        connection.expect("the configuration has made one before")
+        connection.expect("the TLS configuration is valid")
     }
 }
 
-/// The state of one end of a connection.
+/// The TLS state of one end of a connection.
 pub struct Secure {
     connection: Connection,
     has_closed: bool,
@@ -230,46 +233,47 @@ pub struct Secure {
 
 impl std::fmt::Debug for Secure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Secure").field("is_beginning", &self.is_beginning()).finish()
+        f.debug_struct("Secure").field("is_handshaking", &self.is_beginning()).finish()
     }
 }
 
 impl Secure {
     fn new(mut connection: Connection) -> Self {
-        // The caller bounds the amount of waiting data.
+        // The caller bounds the amount of buffered data.
         connection.set_buffer_limit(None);
         Self { connection, has_closed: false, has_ended: false }
     }
 
-    /// The Ed25519 key that the other end has proven to own, if it is a node ([`Nodes`]); `None`
-    /// before the handshake has reached that point.
+    /// Returns the Ed25519 key that the peer has proven to own, if it is a node ([`Nodes`]).
+    /// Returns `None` before the handshake has reached that point.
     #[must_use]
     pub fn node_key(&self) -> Option<[u8; 32]> {
         nodes::key_of(self.connection.peer_certificates()?.first()?)
     }
 
-    /// Whether the handshake is not complete. A handshake costs as much as thousands of requests.
+    /// Returns true while the handshake is in progress. A handshake costs as much as thousands of
+    /// requests.
     #[must_use]
     pub fn is_beginning(&self) -> bool {
         self.connection.is_handshaking()
     }
 
-    /// The names in the other end's certificate; empty if it has none.
+    /// Returns the names in the peer's certificate, which are empty if it presented none.
     #[must_use]
     pub fn names(&self, kind: NameKind) -> Vec<String> {
         let shown = self.connection.peer_certificates().and_then(<[_]>::first);
         shown.map_or_else(Vec::new, |it| names(it, kind))
     }
 
-    /// Handles bytes from the socket, and appends the decrypted data to `plain`.
+    /// Processes bytes from the socket and appends the decrypted data to `plain`.
     ///
     /// # Errors
     ///
-    /// The problem with the bytes. The connection cannot be used any more; [`Secure::take_output`] has the alert for
-    /// the other end.
+    /// Fails if the bytes are not valid TLS. The connection is then unusable, and
+    /// [`Secure::take_output`] returns the alert for the peer.
     pub fn open(&mut self, mut bytes: &[u8], plain: &mut Vec<u8>) -> Result<(), String> {
         while !bytes.is_empty() {
-            // Reading from memory only fails if more is buffered than any record holds.
+            // Reading from memory fails only if more is buffered than a record can hold.
             self.connection.read_tls(&mut bytes).map_err(|error| error.to_string())?;
             let state = self.connection.process_new_packets().map_err(|error| error.to_string())?;
             self.has_ended |= state.peer_has_closed();
@@ -292,7 +296,7 @@ impl Secure {
         self.take_output()
     }
 
-    /// Whether TLS has output of its own to send, for the handshake or the end.
+    /// Returns true if TLS has handshake or shutdown messages to send.
     #[must_use]
     pub fn has_output(&self) -> bool {
         self.connection.wants_write()
@@ -307,18 +311,18 @@ impl Secure {
     pub fn take_output(&mut self) -> Vec<u8> {
         let mut out = Vec::new();
         while self.connection.wants_write() {
-            self.connection.write_tls(&mut out).expect("memory takes everything");
+            self.connection.write_tls(&mut out).expect("writing to a vector cannot fail");
         }
         out
     }
 
-    /// Whether the other end has announced that no more data follows.
+    /// Returns true if the peer has sent `close_notify`.
     #[must_use]
     pub const fn has_ended(&self) -> bool {
         self.has_ended
     }
 
-    /// Announces that no more data follows.
+    /// Sends `close_notify`, which announces that no more data follows.
     pub fn close(&mut self) {
         if !std::mem::replace(&mut self.has_closed, true) {
             self.connection.send_close_notify();

@@ -1,5 +1,5 @@
-//! The contract of transports: the built-in ones keep it, and so does one of another crate. Bugs planted in that one are
-//! convicted.
+//! Checks that the built-in transports and an external one satisfy the transport contract, and that
+//! the suite catches mutants of the external one.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -13,19 +13,19 @@ use gridkv_net::ring::Interest;
 use gridkv_net::transport::{Dialled, Endpoint, Registry, Streams, Transport, contract};
 use rustix::event::{PollFd, PollFlags, poll};
 
-/// A bug in [`Relay`].
+/// A bug injected into [`Relay`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     None,
-    /// Two pieces that follow each other change places.
+    /// Swaps two consecutive pieces.
     Swaps,
-    /// It takes everything, whether the other end reads or not.
+    /// Buffers everything, even if the other end does not read.
     Hoards,
-    /// When one end has said everything, it closes both ways.
+    /// Closes both directions when one end shuts down its write side.
     Slams,
 }
 
-/// Streams over TCP whose bytes pass through threads, like those of a transport that has no sockets of its own.
+/// TCP streams that are relayed through threads, like those of a transport without its own sockets.
 struct Relay {
     tcp: Arc<dyn Streams>,
     fault: Fault,
@@ -73,7 +73,7 @@ impl Streams for Relay {
     }
 }
 
-/// Carries the bytes of two sockets to each other.
+/// Copies bytes between two sockets in both directions.
 fn join(fault: Fault, near: UnixStream, far: OwnedFd) {
     let far = TcpStream::from(far);
     far.set_nonblocking(false).expect("it is a socket");
@@ -84,7 +84,7 @@ fn join(fault: Fault, near: UnixStream, far: OwnedFd) {
     spawn(move || read_all(fault, far_reader, near, move |near| near.shutdown(how)));
 }
 
-/// Reads one socket to its end; another thread writes to the other one.
+/// Reads one socket to its end, while a second thread writes the data to the other.
 fn read_all<W: Write + Send + 'static>(
     fault: Fault,
     mut from: impl Read,
@@ -117,7 +117,7 @@ fn write_all<W: Write>(
     finish: impl FnOnce(&W) -> io::Result<()>,
 ) {
     let is_written = |piece: Vec<u8>| to.write_all(&piece).is_ok();
-    // It ends with the last piece, or when the other end is gone.
+    // Stop after the last piece, or when the other end has disconnected.
     let _ = pieces.iter().all(is_written);
     let _ = finish(&to);
 }
@@ -139,15 +139,15 @@ fn transport_of_another_crate_keeps_the_contract() {
 }
 
 #[test]
-#[should_panic(expected = "order: this byte is another one")]
+#[should_panic(expected = "order: wrong byte at this position")]
 fn transport_that_swaps_two_pieces_is_convicted() {
     contract::check(&Relay::transport(Fault::Swaps));
 }
 
 #[test]
-#[should_panic(expected = "back-pressure: nobody reads, and all is taken")]
+#[should_panic(expected = "backpressure: unread data is buffered without limit")]
 fn transport_that_takes_what_nobody_reads_is_convicted() {
-    // A stall of the relay's thread looks like back-pressure.
+    // A stall of the relay's thread looks like backpressure, so try several times.
     (0..5).for_each(|_| contract::check(&Relay::transport(Fault::Hoards)));
 }
 

@@ -1,20 +1,21 @@
-//! The [`Storage`] trait, in four parts: what a store of one shard does.
+//! The [`Storage`] trait: the interface of one shard's store, split into four sub-traits.
 //!
 //! # Why the trait is synchronous
 //!
-//! A lookup that is answered from memory must not cost a future. A command runs to its end on its
-//! core without waiting, and copies what it borrows from the store into the client's reply before
-//! the store is touched again. When the store has to wait (for a record on disk, or for room in the
-//! log), it says so and changes nothing; the caller takes a [`Ticket`], and tries again once
-//! [`Records::poll_ready`] has returned it.
+//! A lookup served from memory must not pay for a future. A command runs to completion on its core
+//! without blocking, and copies any data borrowed from the store into the client's reply before the
+//! store is used again. When the store would have to wait (for a record on disk, or for space in
+//! the write-ahead log), it reports this and changes nothing. The caller obtains a [`Ticket`] and
+//! retries after [`Records::poll_ready`] has returned that ticket.
 //!
-//! # What makes a write durable
+//! # Durability
 //!
-//! [`Records::apply`] puts a mutation into the store's log, at [`Log::appended`].
-//! [`Log::turn`], which the core calls once a turn, writes the log to disk: one write for
-//! everything appended while the last write was in flight. An answer that promises a durable write
-//! waits until [`Log::durable`] has reached it, and so does an answer that shows a record which
-//! is not durable yet ([`Log::unsettled`]). A store without a log is always durable.
+//! [`Records::apply`] appends a mutation to the store's write-ahead log (WAL) at position
+//! [`Log::appended`]. The core calls [`Log::turn`] once per event loop iteration to write the WAL
+//! to disk. This is a group commit: one write covers everything appended while the previous write
+//! was in flight. A reply that acknowledges a durable write is held until [`Log::durable`] reaches
+//! the write's position. The same applies to a reply that exposes a record which is not yet durable
+//! ([`Log::unsettled`]). A store without a WAL always reports itself as durable.
 
 mod eviction;
 mod key_range;
@@ -39,14 +40,13 @@ pub use self::record::{Patch, Record};
 pub use self::reserve::Reserve;
 pub use self::stats::{LogStats, Stats};
 
-/// The state that a deleted or expired record leaves.
+/// Determines what a store retains of a deleted or expired record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tombstones {
-    /// Its memory is freed; the store remembers only the highest version removed, its *floor*, and
-    /// refuses older mutations of keys that it does not have. For data without replicas.
+    /// The record's memory is freed. The store retains only the highest removed version, its
+    /// *floor*, and rejects older mutations of keys that it does not hold. For unreplicated data.
     Drop,
-    /// A tombstone with its version stays, and for an expired record also its expiry. For data with
-    /// replicas.
+    /// A tombstone retains the version, and the expiry of an expired record. For replicated data.
     Keep,
 }
 
@@ -55,42 +55,42 @@ pub enum Tombstones {
 pub struct Options {
     /// Range of tokens that the store holds.
     pub range: ShardRange,
-    /// Key from which tokens are computed.
+    /// Hash key used to compute tokens.
     pub token_key: TokenKey,
-    /// Options for a store on disk; `None` for one in memory.
+    /// Options for a disk-backed store; `None` for an in-memory store.
     pub disk: Option<DiskOptions>,
-    /// Most bytes of memory for records and index; `None` for no limit.
+    /// Memory limit for records and index, in bytes; `None` for no limit.
     pub memory_bytes_max: Option<u64>,
-    /// Reaction to a write beyond that limit.
+    /// Policy for writes that would exceed the memory limit.
     pub eviction: Eviction,
-    /// State that deleted records leave.
+    /// Tombstone policy for deleted records.
     pub tombstones: Tombstones,
-    /// Seed of the store's random choices (victims, random keys), for replay.
+    /// Seed for random choices (eviction victims, random keys), so that runs can be replayed.
     pub seed: u64,
 }
 
-/// Options of a store on disk.
+/// Options of a disk-backed store.
 #[derive(Clone, Debug)]
 pub struct DiskOptions {
     /// The shard's directory, which must exist.
     pub directory: PathBuf,
-    /// Port that executes the shard's reads and writes.
+    /// I/O port that executes the shard's reads and writes.
     pub io: IoPort,
-    /// Most bytes of memory for cached records.
+    /// Memory limit of the record cache, in bytes.
     pub cache_bytes_max: u64,
-    /// The moment at which a write counts as done.
+    /// Determines when a write is acknowledged.
     pub durability: Durability,
-    /// Size of a log file in bytes, for a new directory.
+    /// Size of a WAL segment in bytes. Applies only to a new directory.
     pub segment_bytes: u32,
-    /// Method that makes a write durable.
+    /// Method used to make a write durable.
     pub sync_method: SyncMethod,
-    /// Time in which the scrub reads the whole log once in search of damage; zero turns it off.
+    /// Duration of one scrub pass, which checks the whole WAL for corruption. Zero disables it.
     pub scrub_interval: Duration,
-    /// What the logs of all shards on the disk share.
+    /// Free space accounting shared by the WALs of all shards on the same disk.
     pub room: SharedRoom,
 }
 
-/// The answer to a lookup.
+/// The result of a lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lookup<'a> {
     /// The key has a live value.
@@ -99,33 +99,33 @@ pub enum Lookup<'a> {
     Absent,
     /// The key has a live value on disk; [`Records::load`] reads it.
     OnDisk,
-    /// Only the disk knows whether the key has a value; [`Records::load`] asks it.
+    /// It is unknown whether the key has a value until [`Records::load`] reads from disk.
     Unknown,
 }
 
-/// The accepted record of a key, deletions included, which replicas compare.
+/// The last accepted record of a key, including tombstones: the state that replicas compare.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Accepted<'a> {
-    /// No record: never written, or forgotten. See [`Replicable::floor`].
+    /// No record: the key was never written, or its record was purged. See [`Replicable::floor`].
     Nothing,
-    /// A value, as it was accepted: its expiry may have passed.
+    /// A value as it was accepted. Its expiry may have passed.
     Value(Record<'a>),
-    /// A deletion of this version.
+    /// A tombstone with this version.
     Deleted(Version),
-    /// A version and expiry whose value was freed after it had expired.
+    /// The version and expiry of an expired record whose value has been freed.
     Ended(Version, WallTime),
     /// A value of this version on disk; [`Records::load`] reads it.
     OnDisk(Version),
-    /// Only the disk knows; [`Records::load`] asks it.
+    /// A disk read is needed to determine the state; [`Records::load`] performs it.
     Unknown,
 }
 
 impl Accepted<'_> {
-    /// The version that was accepted; [`Version::ZERO`] without one.
+    /// Returns the accepted version, or [`Version::ZERO`] if the key has no record.
     ///
     /// # Errors
     ///
-    /// [`OnDisk`] when only the disk knows it.
+    /// [`OnDisk`] if the version must be read from disk first.
     pub const fn version(&self) -> Result<Version, OnDisk> {
         match self {
             Self::Nothing => Ok(Version::ZERO),
@@ -138,16 +138,16 @@ impl Accepted<'_> {
     }
 }
 
-/// What was asked for has to be read from disk first.
+/// Indicates that the requested data must be read from disk first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OnDisk;
 
 impl<'a> Lookup<'a> {
-    /// The record, if there is one.
+    /// Returns the record, or `None` if the key has no value.
     ///
     /// # Errors
     ///
-    /// [`OnDisk`] when the record has to be read from disk first.
+    /// [`OnDisk`] if the record must be read from disk first.
     #[inline]
     pub const fn record(self) -> Result<Option<Record<'a>>, OnDisk> {
         match self {
@@ -158,21 +158,21 @@ impl<'a> Lookup<'a> {
     }
 }
 
-/// Identifies something that a store waits for. Unique within a store.
+/// Identifies a pending operation of a store. Unique within the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// A position in a store's log. The position of a mutation is that of the write that puts it on
-/// disk, so many mutations share one.
+/// A position in a store's write-ahead log. A mutation has the position of the group commit that
+/// writes it to disk, so many mutations share one position.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition(pub u64);
 
-/// A record could not be read. Others may still be readable.
+/// A failure to read one record. Other records may still be readable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// The disk has failed to read.
-    #[error("cannot read {file} at {offset}: {reason}")]
+    /// The disk returned an I/O error.
+    #[error("cannot read {file} at offset {offset}: {reason}")]
     Disk {
         /// Name of the file.
         file: String,
@@ -181,8 +181,8 @@ pub enum ReadError {
         /// Error message of the operating system.
         reason: String,
     },
-    /// The bytes differ from those that were written.
-    #[error("the record in {file} at {offset} is damaged")]
+    /// The record is corrupt: the bytes read differ from the bytes written.
+    #[error("the record in {file} at offset {offset} is damaged")]
     Damaged {
         /// Name of the file.
         file: String,
@@ -191,35 +191,35 @@ pub enum ReadError {
     },
 }
 
-/// The result of a step of a walk, or of a random draw.
+/// The result of one step of a scan, or of sampling a random key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step<T> {
-    /// The step is done, with this result.
+    /// The step completed with this result.
     Done(T),
-    /// Records must be read from disk first. Call again with the same arguments when the ticket is
-    /// ready, and release it after that.
+    /// Records must be read from disk first. When the ticket is ready, repeat the call with the
+    /// same arguments and then release the ticket.
     Loading(Ticket),
 }
 
-/// The moment at which a write counts as done.
+/// Determines when a write is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// When it is on disk.
+    /// After the write is on disk.
     Commit,
-    /// At once; it is on disk at most this much later.
+    /// Immediately. The write reaches the disk within this interval.
     Interval(Duration),
-    /// At once; it is on disk when the operating system or the store writes it there.
+    /// Immediately. The write reaches the disk when the operating system or the store flushes it.
     None,
 }
 
-/// A key that a walk visits.
+/// A key visited by a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
     /// Token of the key.
     pub token: Token,
     /// The key.
     pub key: &'a [u8],
-    /// The version of its record.
+    /// Version of the key's record.
     pub version: Version,
     /// Time at which the record expires.
     pub expires_at: Option<WallTime>,
@@ -228,29 +228,28 @@ pub struct Entry<'a> {
 /// The result of applying a mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Applied {
-    /// The mutation won.
+    /// The mutation was newer than the stored record and was applied.
     Won {
-        /// True when it replaced a live value.
+        /// True if it replaced a live value.
         replaced: bool,
     },
-    /// The store has this version or a newer one; nothing changed.
+    /// The store already has this version or a newer one. Nothing changed.
     Superseded,
 }
 
-/// Reason why a mutation was not applied. The key is unchanged, and each variant describes the
-/// state of the store.
+/// The state of the store that prevented a mutation from being applied. The key is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The log or the memory has no room at the moment, or the present record must be read first. Try again when
-    /// the ticket is ready, and release it after that.
-    #[error("the store waits for its disk")]
+    /// The WAL or memory is temporarily out of space, or the current record must be read first.
+    /// When the ticket is ready, retry and then release the ticket.
+    #[error("the store is waiting for disk I/O")]
     Busy(Ticket),
     /// The disk is full. Deletions are still accepted.
     #[error("the disk is full")]
     DiskFull,
-    /// A write to the log has failed, so the store accepts no more writes. Mutations that were
-    /// applied and are not durable yet will never be.
-    #[error("the log has failed: reads are served, writes are not")]
+    /// A WAL write has failed, so the store rejects all further writes. Mutations that were applied
+    /// but are not yet durable will never become durable.
+    #[error("the write-ahead log has failed: the store is read-only")]
     LogFailed,
     /// The memory limit is reached, and eviction is not allowed or did not free enough.
     #[error("out of memory: {used_bytes} of {max_bytes} bytes in use, {needed_bytes} more needed")]
@@ -262,7 +261,7 @@ pub enum Error {
         /// Bytes that the write would have added.
         needed_bytes: u64,
     },
-    /// The key or the value is longer than a record can hold.
+    /// The key or the value exceeds the size limit of a record.
     #[error("record too large: key of {key_bytes} bytes, value of {value_bytes} bytes")]
     TooLarge {
         /// Length of the key, in bytes.
@@ -272,25 +271,27 @@ pub enum Error {
     },
 }
 
-/// The records of one shard.
+/// Point reads and writes on the records of one shard.
 ///
-/// Every `token` must be that of the key beside it, made with [`Options::token_key`], and lie in
-/// the store's range. The caller computes it once, since it needs it to find the shard.
+/// Every `token` argument must be the token of the accompanying key, computed with
+/// [`Options::token_key`], and must lie in the store's range. The caller passes it in because it
+/// has already computed the token to find the shard.
 #[delegatable_trait]
 pub trait Records {
-    /// The live record of `key`. Counts as a hit or a miss, and as a use of the record.
+    /// Returns the live record of `key`. Counts as a hit or a miss, and as an access to the record.
     fn get(&mut self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_>;
 
-    /// As [`Records::get`], without an effect on statistics or on the record's history.
+    /// Like [`Records::get`], but does not update the statistics or the record's access history.
     fn peek(&self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_>;
 
-    /// The expiry of a record for which [`Records::get`] returned [`Lookup::OnDisk`], without reading its value:
-    /// `Some(None)` if it never expires. The default, `None`, means that the record must be loaded to find out.
+    /// Returns the expiry of a record for which [`Records::get`] returned [`Lookup::OnDisk`],
+    /// without reading its value. `Some(None)` means that the record never expires. The default,
+    /// `None`, means that the record must be loaded to determine its expiry.
     fn expiry_on_disk(&self, _token: Token, _key: &[u8]) -> Option<Option<WallTime>> {
         None
     }
 
-    /// Merges a mutation: it wins if its version is larger than that of the present record.
+    /// Applies a mutation if its version is higher than the current one (last writer wins).
     ///
     /// # Errors
     ///
@@ -302,8 +303,8 @@ pub trait Records {
         now: WallTime,
     ) -> Result<Applied, Error>;
 
-    /// As [`Records::apply`], for a record that anti-entropy has fetched. A store with limits should
-    /// exceed them as far as `reserve` says; otherwise a full cluster cannot collect its tombstones.
+    /// Like [`Records::apply`], for a record fetched by anti-entropy. A store should exceed its
+    /// limits as far as `reserve` allows, or a full cluster cannot garbage-collect tombstones.
     ///
     /// # Errors
     ///
@@ -319,8 +320,11 @@ pub trait Records {
         self.apply(token, mutation, now)
     }
 
-    /// Changes the live value of a key without copying it; type and expiry stay. Counts as a use. Returns the new record.
-    /// After `None` nothing has changed, and the caller applies a mutation: a store with a log always needs that.
+    /// Modifies the live value of a key in place, preserving its type and expiry, and returns the
+    /// new record. Counts as an access.
+    ///
+    /// Returns `None` if nothing was changed, in which case the caller must apply a full mutation
+    /// instead. A store with a WAL always returns `None`.
     fn patch(
         &mut self,
         token: Token,
@@ -332,133 +336,134 @@ pub trait Records {
         None
     }
 
-    /// Checks that [`Records::apply_all`] can apply several mutations now. They are of different
-    /// keys, each newer than all records of the store, and in the order of their versions.
+    /// Checks that [`Records::apply_all`] can apply a batch of mutations now. The mutations must
+    /// have distinct keys, be newer than every record in the store, and be sorted by version.
     ///
     /// # Errors
     ///
-    /// As [`Records::apply`]; [`Error::TooLarge`] also when they are too large together. The store
-    /// is unchanged.
+    /// The same as [`Records::apply`]. [`Error::TooLarge`] is also returned if the batch as a whole
+    /// is too large. The store is unchanged.
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error>;
 
-    /// Applies mutations that were admitted by the call just before. After a crash, all of them or
-    /// none are there.
+    /// Applies a batch that the immediately preceding call admitted. The batch is atomic: after a
+    /// crash, either all of its mutations are recovered or none.
     ///
     /// # Panics
     ///
-    /// When they were not admitted.
+    /// Panics if the batch was not admitted.
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
         for (token, mutation) in mutations {
             let applied = self.apply(*token, mutation, now);
             assert!(
                 matches!(applied, Ok(Applied::Won { .. })),
-                "an admitted write wins: {applied:?}"
+                "an admitted write must be applied: {applied:?}"
             );
         }
     }
 
-    /// Brings the memory that lookups of `tokens` will touch into the processor's cache: all index
-    /// buckets first, then all records. A hint; best with 8 to 32 tokens at a time.
+    /// Prefetches the memory that lookups of `tokens` will access: first all index buckets, then
+    /// all records. This is only a hint, and works best with 8 to 32 tokens per call.
     fn prefetch(&self, tokens: &[Token]);
 
-    /// Starts to read the record of a key after a lookup has returned [`Lookup::OnDisk`] or
-    /// [`Lookup::Unknown`]. When the ticket is ready, lookups find the record, or that there is none,
-    /// until the ticket is released. If the record was
-    /// moved at that very moment, they return [`Lookup::OnDisk`] again.
+    /// Starts reading the record of a key after a lookup returned [`Lookup::OnDisk`] or
+    /// [`Lookup::Unknown`]. From the time the ticket is ready until it is released, lookups of the
+    /// key are served from memory. The exception is a record that was relocated during the read,
+    /// for which lookups return [`Lookup::OnDisk`] again.
     fn load(&mut self, token: Token, key: &[u8]) -> Ticket {
         self.load_all(&[(token, key)])
     }
 
-    /// As [`Records::load`], for several keys at the same time. Of those after the first, the store may leave out some whose
-    /// records would take much memory together: the caller asks for these later.
+    /// Like [`Records::load`], for several keys concurrently. To bound memory use, the store may
+    /// skip any key except the first; the caller requests the skipped keys later.
     fn load_all(&mut self, keys: &[(Token, &[u8])]) -> Ticket {
-        unreachable!("{keys:?}: a store that says `OnDisk` can load")
+        unreachable!("cannot load {keys:?}: a store that returns `OnDisk` must implement loading")
     }
 
-    /// Reads a record as [`Records::load`] does, and blocks the caller meanwhile.
+    /// Like [`Records::load`], but blocks until the record has been read.
     ///
     /// # Errors
     ///
-    /// [`ReadError`].
+    /// [`ReadError`] if the record cannot be read.
     fn load_now(&mut self, token: Token, key: &[u8]) -> Result<Ticket, ReadError> {
-        unreachable!("{token:?} {key:?}: a store that says `OnDisk` can load")
+        unreachable!(
+            "cannot load {token:?} {key:?}: a store that returns `OnDisk` must implement loading"
+        )
     }
 
-    /// The next ticket that has become ready. Every ticket becomes ready once, in
-    /// [`Log::turn`].
+    /// Returns the next ready ticket. Each ticket becomes ready exactly once, in [`Log::turn`].
     fn poll_ready(&mut self) -> Option<(Ticket, Result<(), ReadError>)> {
         None
     }
 
-    /// Releases a ticket: the records read for it may be dropped.
+    /// Releases a ticket, which allows the records loaded for it to be dropped.
     fn release(&mut self, ticket: Ticket) {
         let _ = ticket;
     }
 
-    /// Tells `observer` from now on of each value that expires or is evicted. A store that does so lets other threads
-    /// read copies of its records, without a call of [`Records::get`].
+    /// Registers `observer` to be notified of every value that expires or is evicted. This lets
+    /// other threads read cached copies of records without calling [`Records::get`].
     fn observe(&mut self, observer: Observer) -> Reporting {
         drop(observer);
         Reporting::Nothing
     }
 }
 
-/// The log of a store, and what the core does for it. The defaults are those of a store without one.
+/// A store's write-ahead log (WAL), driven by the core. The defaults suit a store without a WAL.
 #[delegatable_trait]
 pub trait Log {
-    /// Handles finished disk operations and starts new ones. The core calls this in each turn,
-    /// after the commands of the turn.
+    /// Processes completed disk operations and submits new ones. The core calls this once per event
+    /// loop iteration, after executing that iteration's commands.
     fn turn(&mut self, now: Instant) {
         let _ = now;
     }
 
-    /// Time to call [`Log::turn`] if no other event comes first.
+    /// Returns the deadline for the next call of [`Log::turn`] if no other event occurs first.
     fn turn_due_at(&self) -> Option<Instant> {
         None
     }
 
-    /// The position of the latest mutation.
+    /// Returns the position of the most recent mutation.
     fn appended(&self) -> LogPosition {
         LogPosition::default()
     }
 
-    /// The position up to which the log is on disk.
+    /// Returns the position up to which the WAL is durable.
     fn durable(&self) -> LogPosition {
         LogPosition::default()
     }
 
-    /// The position that must be durable before the key's record may be shown; `None` when it is durable.
+    /// Returns the position that must be durable before the key's record may be exposed to clients,
+    /// or `None` if the record is already durable.
     fn unsettled(&self, token: Token, key: &[u8]) -> Option<LogPosition> {
         let _ = (token, key);
         None
     }
 
-    /// Makes all appended entries durable with the next write, whatever the store's own
-    /// [`Durability`] is.
+    /// Makes the next write sync all appended entries, regardless of the store's [`Durability`].
     fn request_commit(&mut self) {}
 
-    /// True while the disk has no room for entries that were appended: they become durable when there is some.
+    /// Returns true while appended entries cannot be written because the disk is full. They become
+    /// durable once space is available.
     fn is_blocked(&self) -> bool {
         false
     }
 
-    /// True when the log has failed: entries that are not durable yet will never be.
+    /// Returns true if the WAL has failed, so that no further entry can become durable.
     fn has_failed(&self) -> bool {
         false
     }
 
-    /// Makes all appended entries durable, and prepares a fast start. Blocks the caller. Must be
-    /// the last call.
+    /// Makes all entries durable and prepares for a fast restart. Blocks. Must be the last call.
     fn close(&mut self) {}
 
-    /// Keeps all files of the log until [`Log::unpin`], while a snapshot is taken.
+    /// Prevents the deletion of WAL segments until [`Log::unpin`], while a snapshot is taken.
     fn pin(&mut self) {}
 
     /// Ends the effect of [`Log::pin`].
     fn unpin(&mut self) {}
 
-    /// Closes the present log files: everything appended so far is then in files that are not
-    /// written to any more, except for data that makes them quick to open.
+    /// Closes the active segments. Afterwards, everything appended so far is in files that are no
+    /// longer written to, except for metadata that speeds up opening them.
     ///
     /// # Errors
     ///
@@ -467,60 +472,65 @@ pub trait Log {
         Ok(())
     }
 
-    /// The names of the closed log files, in the store's directory: links to them are a copy of the store. `None` when
-    /// it has no such files.
+    /// Returns the names of the closed segments in the store's directory. Hard links to these files
+    /// form a copy of the store. Returns `None` if the store has no such files.
     fn record_files(&self) -> Option<Vec<String>> {
         None
     }
 
-    /// The counters and sizes of the log; `None` for a store without one.
+    /// Returns the WAL's statistics, or `None` for a store without a WAL.
     fn log_stats(&self) -> Option<LogStats> {
         None
     }
 }
 
-/// What a replica needs besides: records as they were accepted, deletions included, and marks.
+/// The additional operations that a replica needs: access to accepted records, including
+/// tombstones, and to version watermarks.
 #[delegatable_trait]
 pub trait Replicable {
-    /// The accepted record of a key, whatever its expiry. Has no other effect, as
-    /// [`Records::peek`].
+    /// Returns the accepted record of a key, even if it has expired. Like [`Records::peek`], it has
+    /// no side effects.
     fn accepted(&mut self, token: Token, key: &[u8]) -> Accepted<'_>;
 
-    /// The store refuses versions up to this one for keys that it does not know.
+    /// Returns the floor. The store rejects versions up to the floor for keys that it does not
+    /// hold.
     fn floor(&self) -> Version;
 
-    /// The version up to which everything was removed by [`Keyspace::clear`], as far as the store
-    /// knows: the record of it may have been lost.
+    /// Returns the highest version known to have been passed to [`Keyspace::clear`]. The record of
+    /// that call may have been lost.
     fn cleared(&self) -> Version {
         self.floor()
     }
 
-    /// Raises the mark that [`Replicable::promised`] returns: the caller promises to accept no version
-    /// up to `through`, for any key, except from the proposer that was promised it. A mark that is
-    /// as high stays as it is. The store only keeps the mark; observing it is up to the caller. It
-    /// becomes durable with the entries appended by the end of the call, and survives whatever a
-    /// mutation survives.
+    /// Raises the watermark returned by [`Replicable::promised`]. The caller promises not to accept
+    /// any version up to `through`, for any key, except from the proposer that received the
+    /// promise. The watermark never decreases.
+    ///
+    /// The store only persists the watermark; the caller must enforce it. It becomes durable
+    /// together with the entries appended by the time the call returns, and has the same durability
+    /// guarantees as a mutation.
     ///
     /// # Errors
     ///
-    /// [`Error::Busy`], [`Error::DiskFull`], [`Error::LogFailed`]; the mark is unchanged.
+    /// [`Error::Busy`], [`Error::DiskFull`], [`Error::LogFailed`]; the watermark is unchanged.
     fn promise(&mut self, through: Version) -> Result<(), Error>;
 
-    /// The highest promise, including those of earlier runs; [`Version::ZERO`] before the first. It
-    /// counts neither in [`Replicable::version_max`] nor in [`Replicable::floor`].
+    /// Returns the highest promise, including those made before a restart, or [`Version::ZERO`] if
+    /// none was made. Promises affect neither [`Replicable::version_max`] nor
+    /// [`Replicable::floor`].
     fn promised(&self) -> Version;
 
-    /// The highest version that the store has ever applied, in earlier runs too.
+    /// Returns the highest version that the store has ever applied, including before a restart.
     fn version_max(&self) -> Version {
         Version::ZERO
     }
 
-    /// As [`Keyspace::walk`], for whole mutations and tombstones: another store that applies them
-    /// has accepted the same records. An expired record is visited as it was accepted, or as a
-    /// tombstone with an expiry if its value was freed. Only records that `wants` selects are read
-    /// and visited; it may be called several times for each.
+    /// Like [`Keyspace::walk`], but visits complete mutations and tombstones, so that another store
+    /// that applies them ends up with the same accepted records. An expired record is visited as it
+    /// was accepted or, if its value was freed, as a tombstone with an expiry. Only records
+    /// selected by `wants` are read and visited; `wants` may be called more than once per record.
     ///
-    /// A damaged record is left out, after a ticket has reported it.
+    /// A corrupt record is first reported through a ticket and then skipped.
     fn walk_accepted(
         &mut self,
         from: Token,
@@ -529,8 +539,8 @@ pub trait Replicable {
         visit: &mut dyn FnMut(&Mutation<'_>),
     ) -> Step<Option<Token>>;
 
-    /// As [`Replicable::walk_accepted`], for tokens and versions only, from the first token to the
-    /// last. These are in memory, so the call never waits.
+    /// Like [`Replicable::walk_accepted`], but visits only tokens and versions, from the first to
+    /// the last token of `span`. These are held in memory, so the call never waits.
     fn walk_versions(
         &self,
         span: Stretch,
@@ -538,40 +548,44 @@ pub trait Replicable {
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token>;
 
-    /// Forgets the records and deletions of tokens from `first` to `last`, which other nodes store
-    /// from now on. Checks about `budget` index slots; returns the next token.
+    /// Purges the records and tombstones of the tokens from `first` to `last`, which have moved to
+    /// other nodes. Examines about `budget` index slots and returns the token at which to resume.
     ///
-    /// A store on disk does not find these records again at its next start, once its log is durable up to the present end.
-    /// While the log has no room, nothing is forgotten, and `first` is returned: try again later.
+    /// Once its WAL is durable up to the current end, a disk-backed store does not recover these
+    /// records after a restart. While the WAL is out of space, nothing is purged and `first` is
+    /// returned; retry later.
     fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token>;
 
-    /// Forgets deletions and ended records with versions up to `through`, when no older version of their
-    /// keys can arrive any more. Checks about `budget` index slots from `from` on; returns the next token.
+    /// Purges tombstones and expired records with versions up to `through`. Call this only when no
+    /// older version of their keys can still arrive. Examines about `budget` index slots starting
+    /// at `from` and returns the token at which to resume.
     ///
-    /// For a store with [`Tombstones::Keep`]. A store on disk may find some of them again at its next start.
+    /// Applies to stores with [`Tombstones::Keep`]. A disk-backed store may recover some of the
+    /// purged entries after a restart.
     fn forget_dead(&mut self, from: Token, through: Version, budget: usize) -> Option<Token>;
 
-    /// Sets another key for tokens. Returns false when the store has keys or tombstones, and so
-    /// cannot change it. A store on disk takes any key when it is opened.
+    /// Changes the hash key used to compute tokens. Returns false, changing nothing, if the store
+    /// holds keys or tombstones. A disk-backed store accepts any hash key when it is opened.
     fn rekey(&mut self, token_key: &TokenKey) -> bool {
         let _ = token_key;
         false
     }
 }
 
-/// Walks over all keys of a store, and figures about them.
+/// Scans, statistics and other operations on the entire keyspace of a store.
 #[delegatable_trait]
 pub trait Keyspace {
-    /// Visits live records in token order from `from` on, until about `budget` index slots were
-    /// checked. Whole buckets are visited, so a walk makes progress with any budget. Returns the
-    /// next token; `None` at the end of the range. When records must be read from disk first, none
-    /// is visited.
+    /// Visits live records in token order, starting at `from`, until about `budget` index slots
+    /// have been examined. Buckets are always visited in full, so a scan makes progress with any
+    /// budget. Returns the token at which to resume, or `None` at the end of the range. If records
+    /// must be read from disk first, the call visits none.
     ///
-    /// Cursors of clients stand where the lowest 11 bits of a token are 0, so steps should end there where they can.
-    /// A `from` before the store's range starts at its beginning; one after it is the end.
+    /// Client cursors can only represent tokens whose lowest 11 bits are 0, so a step should end at
+    /// such a token where possible. A `from` below the store's range starts at the beginning of the
+    /// range; a `from` above it ends the scan.
     ///
-    /// A record that exists from the first to the last call of a walk is visited once, whatever is
-    /// written in between. No record is visited twice.
+    /// A record that exists from the first to the last call of a scan is visited exactly once,
+    /// regardless of concurrent writes. No record is visited twice.
     fn walk(
         &mut self,
         from: Token,
@@ -580,10 +594,12 @@ pub trait Keyspace {
         visit: &mut dyn FnMut(Entry<'_>),
     ) -> Step<Option<Token>>;
 
-    /// Visits live keys of a range in the order of their bytes, until about `budget` keys were checked. Returns the
-    /// key from which to go on; `None` at the end of the range. What a walk promises holds here too.
+    /// Visits the live keys of a range in lexicographic order until about `budget` keys have been
+    /// examined. The step yields the key at which to resume, or `None` at the end of the range. The
+    /// guarantees of a token-order scan also apply.
     ///
-    /// `None` instead of a step when the store does not keep this order: [`Keyspace::walk`] finds the keys.
+    /// Returns `None` instead of a step if the store does not maintain key order; use
+    /// [`Keyspace::walk`] in that case.
     fn walk_range(
         &mut self,
         range: &KeyRange,
@@ -595,49 +611,53 @@ pub trait Keyspace {
         None
     }
 
-    /// Collects records that had expired by `now`, in about `budget` index slots: with [`Tombstones::Keep`]
-    /// their values are freed, and versions and expiries stay; otherwise the records are forgotten. A
-    /// replica passes a `now` that has passed on every clock. Returns how many it collected. Repeated calls
-    /// go round the whole store; parts without expired records cost nearly nothing.
+    /// Reclaims records that have expired by `now`, examining about `budget` index slots, and
+    /// returns their number. With [`Tombstones::Keep`], only the values are freed and the versions
+    /// and expiries are retained; otherwise the records are removed entirely. A replica must pass a
+    /// `now` that has already passed on every node's clock.
+    ///
+    /// Repeated calls cycle through the store. Regions without expired records are almost free.
     fn collect_expired(&mut self, budget: usize, now: WallTime) -> usize;
 
-    /// A live record drawn nearly at random; `None` when none was found.
+    /// Returns a live record chosen approximately at random, or `None` if none was found.
     fn random(&mut self, now: WallTime) -> Step<Option<Entry<'_>>>;
 
-    /// Time since the last [`Records::get`] or write of the key, in whole seconds. Times of at
-    /// least eight hours can be told apart; longer ones read as the longest. Needs
-    /// [`Keyspace::collect_expired`] to go round the store every eight minutes. `None` without a
-    /// value.
+    /// Returns the time since the last [`Records::get`] or write of the key, in whole seconds, or
+    /// `None` if the key has no value. The representable range is at least eight hours, and longer
+    /// times saturate. Requires [`Keyspace::collect_expired`] to complete a pass over the store
+    /// every eight minutes.
     fn idle_time(&self, token: Token, key: &[u8], now: WallTime) -> Option<Duration>;
 
-    /// Recent uses of the key, on a scale from 0 to 15; `None` when the store does not count them.
+    /// Returns the key's recent access frequency from 0 to 15, or `None` if it is not tracked.
     fn frequency(&self, token: Token) -> Option<u8>;
 
-    /// Bytes of memory that the record of `key` takes, with its index slot and the allocator's rounding.
+    /// Returns the bytes of memory used by a record, including index slot and allocator rounding.
     fn record_bytes(&self, token: Token, key: &[u8], now: WallTime) -> Option<u64>;
 
-    /// Removes all records with versions up to `version`, which becomes the floor. The time depends
-    /// on the newer records that stay, not on the removed ones: their memory may be freed in steps,
-    /// in later calls of [`Records::apply`] and [`Keyspace::collect_expired`], and counts until then.
+    /// Removes all records with versions up to `version`, which becomes the floor. The running time
+    /// depends on the number of newer records that remain, not on the number removed. The memory of
+    /// removed records may be freed incrementally, in later calls of [`Records::apply`] and
+    /// [`Keyspace::collect_expired`], and counts as used until then.
     ///
     /// # Errors
     ///
     /// [`Error`]; no record was removed.
     fn clear(&mut self, version: Version) -> Result<(), Error>;
 
-    /// The counters and sizes of the store.
+    /// Returns the store's statistics.
     fn stats(&self) -> Stats;
 
-    /// Sets the counters "since the last reset" to zero.
+    /// Resets the counters that are documented as "since the last reset".
     fn reset_stats(&mut self);
 
-    /// Changes the memory limit and the reaction to it, from the next write on.
+    /// Changes the memory limit and the eviction policy, effective from the next write.
     fn set_memory_limit(&mut self, memory_bytes_max: Option<u64>, eviction: Eviction);
 }
 
-/// The store of one shard: all of its parts.
+/// The store of one shard: the combination of all four sub-traits.
 ///
-/// A store that is made of another one forwards the parts in which it does not differ, with the macro of `ambassador`:
+/// A store that wraps another store can delegate the sub-traits that it does not override with the
+/// `ambassador` macros:
 ///
 /// ```
 /// use ambassador::Delegate;
@@ -660,8 +680,8 @@ pub trait Storage: Records + Log + Replicable + Keyspace {}
 
 impl<S: Records + Log + Replicable + Keyspace> Storage for S {}
 
-/// All that calls of a store's parts need, and what forwards them: the traits, the types in their signatures, and the
-/// macros of `ambassador`.
+/// Prelude for calling or delegating the sub-traits of a store: the traits, the types in their
+/// signatures, and the `ambassador` macros.
 pub mod parts {
     pub use std::time::Duration;
 
@@ -674,6 +694,6 @@ pub mod parts {
         Step, Ticket, ambassador_impl_Keyspace, ambassador_impl_Log, ambassador_impl_Records,
         ambassador_impl_Replicable,
     };
-    // Also where something else has the name.
+    // Keeps the trait methods in scope even if the importer shadows the trait names.
     pub use super::{Keyspace as _, Log as _, Records as _, Replicable as _};
 }

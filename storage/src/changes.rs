@@ -1,7 +1,8 @@
-//! A log of the mutations that a store has applied, for followers on other threads.
+//! A log of the mutations applied by a store, read by followers on other threads.
 //!
-//! The log is a [`sync_log`] in which each entry begins with a byte for its kind, followed by an archived
-//! mutation. Followers see an entry only when no crash can undo it: [`ChangeLog::settle`] moves that limit.
+//! The log is a [`sync_log`] in which each entry consists of a kind byte followed by an archived
+//! mutation. An entry becomes visible to followers only when a crash can no longer undo it.
+//! [`ChangeLog::settle`] advances the visibility limit.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,45 +14,45 @@ use rkyv::util::AlignedVec;
 use crate::backend::LogPosition;
 use crate::sync_log::{Read, Sequence, SyncLog, SyncReader, sync_log};
 
-/// Kind of an entry for a changed key.
+/// Entry kind: a key was changed.
 const CHANGED: u8 = 0;
-/// Kind of an entry for the removal of everything up to a version.
+/// Entry kind: all records up to a version were removed.
 const CLEARED: u8 = 1;
 
-/// The store's end of the log.
+/// The writing end of the change log, owned by the store.
 pub struct ChangeLog {
     log: SyncLog,
     entry: AlignedVec,
-    /// For groups of entries: the log position that must be durable, and the sequence number before
-    /// which entries are shown then.
+    /// Groups of entries that are not visible yet. Each pair holds the WAL position that must
+    /// become durable and the sequence number below which entries are then visible.
     settling: VecDeque<(LogPosition, Sequence)>,
     shown: Arc<AtomicU64>,
 }
 
-/// A follower's end of the log. It keeps no position: the caller says where to read.
+/// The reading end of the change log. It has no cursor; the caller passes the position to read.
 #[derive(Clone)]
 pub struct ChangeReader {
     reader: SyncReader,
     shown: Arc<AtomicU64>,
 }
 
-/// The result of reading one place of the log.
+/// The result of reading one position of the change log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Seen<'a> {
-    /// A key has a new value, or none.
+    /// A key was written or deleted.
     Changed(Mutation<'a>),
-    /// All keys written up to this version are gone.
+    /// All keys written up to this version were removed.
     Cleared(Version),
-    /// There is no entry yet.
+    /// No entry is visible at this position yet.
     End,
-    /// The entry was overwritten, or never kept: continue with `oldest`.
+    /// The entry was overwritten or never retained. Resume at `oldest`.
     Overrun {
         /// The oldest entry that may still exist.
         oldest: Sequence,
     },
 }
 
-/// An empty log of `bytes` bytes: see [`sync_log()`].
+/// Creates an empty change log of `bytes` bytes. See [`sync_log()`].
 #[must_use]
 pub fn change_log(bytes: usize) -> (ChangeLog, ChangeReader) {
     let (log, reader) = sync_log(bytes);
@@ -66,7 +67,7 @@ impl ChangeLog {
         self.push_as(CHANGED, mutation);
     }
 
-    /// Appends the removal of everything up to a version.
+    /// Appends an entry for the removal of all records up to a version.
     pub fn push_cleared(&mut self, through: Version) {
         let nothing = Mutation::new(&[], None, through);
         self.push_as(CLEARED, &nothing);
@@ -79,8 +80,8 @@ impl ChangeLog {
         self.log.push(&self.entry);
     }
 
-    /// Takes the store's appended and durable log positions. Returns true when followers see more
-    /// entries than before.
+    /// Advances the visibility limit, given the store's appended and durable WAL positions. Returns
+    /// true if more entries became visible to followers.
     pub fn settle(&mut self, appended: LogPosition, durable: LogPosition) -> bool {
         let next = self.log.next();
         match self.settling.back_mut() {
@@ -102,7 +103,7 @@ impl ChangeLog {
 }
 
 impl ChangeReader {
-    /// Reads the entry `from` into a buffer, and replaces the buffer's content.
+    /// Reads the entry at `from` into a buffer, replacing the buffer's contents.
     pub fn read<'a>(&self, from: Sequence, into: &'a mut AlignedVec) -> Seen<'a> {
         if from >= self.next() {
             return Seen::End;
@@ -112,12 +113,12 @@ impl ChangeReader {
             Read::End => return Seen::End,
             Read::Overrun { oldest } => return Seen::Overrun { oldest },
         }
-        let (kind, archive) = into.split_first().expect("no entry is empty");
+        let (kind, archive) = into.split_first().expect("change log entries are never empty");
         let mutation = mutation::access(archive).expect("a local archive is valid");
         if *kind == CLEARED { Seen::Cleared(mutation.version) } else { Seen::Changed(mutation) }
     }
 
-    /// The number of the next entry that will be shown.
+    /// Returns the sequence number of the next entry to become visible.
     #[must_use]
     pub fn next(&self) -> Sequence {
         Sequence(self.shown.load(Ordering::Acquire))

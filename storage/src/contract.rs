@@ -1,7 +1,7 @@
-//! The contract of [`Storage`], as functions that check any backend.
+//! Contract tests for [`Storage`] that can be run against any backend.
 //!
-//! A backend's tests call [`check`] with a function that opens an empty store. Each function panics
-//! where a store breaks the contract, and is named after the sentence it checks.
+//! A backend's tests call [`check`] with a function that opens an empty store. Each check is named
+//! after the property that it verifies, and panics if the store violates that property.
 
 mod range;
 mod replication;
@@ -22,7 +22,7 @@ use crate::backend::{
 /// Opens an empty store.
 pub type Open<'a> = &'a dyn Fn(&Options) -> Box<dyn Storage>;
 
-/// The time at which the checks begin.
+/// Wall-clock time at which the checks start.
 const START: WallTime = WallTime::from_millis(1_700_000_000_000);
 
 /// Runs all checks.
@@ -50,7 +50,7 @@ pub fn check(open: Open<'_>) {
     replication::check(open);
 }
 
-/// Options for a store of the whole token space without a bound.
+/// Returns options for a store that covers the entire token space and has no memory limit.
 #[must_use]
 pub fn options(tombstones: Tombstones) -> Options {
     Options {
@@ -64,20 +64,20 @@ pub fn options(tombstones: Tombstones) -> Options {
     }
 }
 
-/// The key for tokens in the checks.
+/// Returns the hash key that the checks use for tokens.
 #[must_use]
 pub fn token_key() -> TokenKey {
     static KEY: LazyLock<TokenKey> = LazyLock::new(|| TokenKey::new([7; TokenKey::BYTES]));
     KEY.clone()
 }
 
-/// The token of a key in the checks.
+/// Returns the token of `key` under the checks' hash key.
 #[must_use]
 pub fn token_of(key: &[u8]) -> Token {
     token_key().token(key)
 }
 
-/// The `number`-th version.
+/// Returns the version with timestamp `number`.
 #[must_use]
 pub const fn version(number: u64) -> Version {
     Version { timestamp: Timestamp(number), node: NodeId(1) }
@@ -99,11 +99,11 @@ fn apply(store: &mut dyn Storage, mutation: &Mutation<'_>, now: WallTime) -> App
     try_apply(store, mutation, now).expect("the store has no bound")
 }
 
-/// Applies a mutation, waiting where the store asks for it.
+/// Applies a mutation, waiting and retrying while the store is busy.
 ///
 /// # Errors
 ///
-/// As [`Records::apply`](crate::Records::apply), without [`Error::Busy`].
+/// The same as [`Records::apply`](crate::Records::apply), except [`Error::Busy`].
 pub fn try_apply(
     store: &mut dyn Storage,
     mutation: &Mutation<'_>,
@@ -153,7 +153,7 @@ fn a_patch_is_whole_or_declined(open: Open<'_>) {
     }
 }
 
-/// Lets lookups of a key be answered from memory, until the store is dropped.
+/// Loads a key so that its lookups are served from memory until the store is dropped.
 fn bring_in(store: &mut dyn Storage, key: &[u8]) {
     if store.accepted(token_of(key), key) == Accepted::Unknown {
         let ticket = store.load(token_of(key), key);
@@ -161,19 +161,20 @@ fn bring_in(store: &mut dyn Storage, key: &[u8]) {
     }
 }
 
-/// The answer to a lookup, which may have to wait.
+/// Looks up a key, loading it first if necessary.
 fn get<'a>(store: &'a mut dyn Storage, key: &[u8], now: WallTime) -> Lookup<'a> {
     bring_in(store, key);
     store.get(token_of(key), key, now)
 }
 
-/// Collects expired records after all writes have settled, without which a store may not know of them.
+/// Reclaims expired records. Waits for all writes to become durable first, because a store may not
+/// track their expiries until then.
 fn collect(store: &mut dyn Storage, budget: usize, now: WallTime) -> usize {
     wait_until_durable(store);
     store.collect_expired(budget, now)
 }
 
-/// Turns the store until the ticket is ready.
+/// Drives the store until the ticket is ready.
 pub fn wait_for(store: &mut dyn Storage, ticket: Ticket) {
     loop {
         store.turn(Instant::ZERO);
@@ -183,12 +184,12 @@ pub fn wait_for(store: &mut dyn Storage, ticket: Ticket) {
                 return;
             }
         }
-        // The store may have threads, which need a processor.
+        // The store may have background threads that need the CPU.
         std::thread::yield_now();
     }
 }
 
-/// Turns the store until all that was applied is durable.
+/// Drives the store until every applied mutation is durable.
 pub fn wait_until_durable(store: &mut dyn Storage) {
     while store.durable() < store.appended() {
         assert!(!store.has_failed(), "the disk is sound");
@@ -198,7 +199,7 @@ pub fn wait_until_durable(store: &mut dyn Storage) {
     }
 }
 
-/// The live value of a key, in memory or on disk.
+/// Returns the live value of a key, reading it from disk if necessary.
 pub fn value_of(store: &mut dyn Storage, key: &[u8], now: WallTime) -> Option<Vec<u8>> {
     let token = token_of(key);
     let value = |store: &dyn Storage| -> Result<Option<Vec<u8>>, OnDisk> {
@@ -219,7 +220,7 @@ pub fn value_of(store: &mut dyn Storage, key: &[u8], now: WallTime) -> Option<Ve
     }
 }
 
-/// Walks one step, and waits for records that have to be read.
+/// Runs one step of a scan, waiting for any disk reads.
 pub fn step(
     store: &mut dyn Storage,
     from: Token,
@@ -242,7 +243,7 @@ pub fn step(
     next
 }
 
-/// The key of a random record.
+/// Returns the key of a random record.
 fn drawn(store: &mut dyn Storage, now: WallTime) -> Option<Vec<u8>> {
     let mut tickets = Vec::new();
     let key = loop {
@@ -264,7 +265,7 @@ fn drawn(store: &mut dyn Storage, now: WallTime) -> Option<Vec<u8>> {
 const WON_NEW: Applied = Applied::Won { replaced: false };
 const WON_OVER: Applied = Applied::Won { replaced: true };
 
-/// The tokens, keys and values of a whole walk in steps of `budget`.
+/// Returns the tokens, keys and values of a full scan made in steps of `budget`.
 pub fn walked(
     store: &mut dyn Storage,
     budget: usize,
@@ -302,7 +303,7 @@ pub fn a_written_value_is_found_with_its_version(open: Open<'_>) {
     assert_eq!((store.stats().hit_count, store.stats().key_count), (0, 3));
 }
 
-/// The larger version wins, whenever it comes.
+/// The higher version wins, regardless of arrival order.
 pub fn the_larger_version_wins(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
@@ -320,8 +321,8 @@ pub fn the_larger_version_wins(open: Open<'_>) {
     }
 }
 
-/// With tombstones kept, the same mutations lead to the same records in any order, however often
-/// each is repeated.
+/// When tombstones are kept, the same mutations produce the same records regardless of order and
+/// repetition.
 pub fn mutations_converge_in_any_order_and_repetition(open: Open<'_>) {
     let keys: Vec<Vec<u8>> = (0..20).map(key).collect();
     let mutations: Vec<Mutation<'_>> = (1..=200_u64)
@@ -337,7 +338,7 @@ pub fn mutations_converge_in_any_order_and_repetition(open: Open<'_>) {
     let state = |step: usize, repeat: usize| {
         let mut store = open(&options(Tombstones::Keep));
         for index in 0..mutations.len() * repeat {
-            // A step without a common factor with 200 visits all mutations.
+            // A step coprime to 200 visits all mutations.
             let mutation = &mutations[index * step % mutations.len()];
             apply(
                 &mut *store,
@@ -354,7 +355,7 @@ pub fn mutations_converge_in_any_order_and_repetition(open: Open<'_>) {
     }
 }
 
-/// A deleted key is absent, and an older write does not revive it.
+/// A deleted key is absent, and an older write does not resurrect it.
 pub fn a_deleted_key_is_absent_and_stays_so(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
@@ -374,7 +375,7 @@ pub fn a_deleted_key_is_absent_and_stays_so(open: Open<'_>) {
     }
 }
 
-/// Without tombstones, nothing at or below the highest version removed creates a record.
+/// Without tombstones, a mutation at or below the highest removed version does not create a record.
 pub fn what_was_dropped_does_not_come_back(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Drop));
     let soon = START + Duration::from_secs(1);
@@ -385,7 +386,7 @@ pub fn what_was_dropped_does_not_come_back(open: Open<'_>) {
     assert_eq!(apply(&mut *store, &set(b"k", b"v", 6), soon), WON_NEW);
 }
 
-/// A record is dead from the very millisecond of its expiry, for every call.
+/// Every method treats a record as expired from the exact millisecond of its expiry.
 pub fn a_record_is_dead_from_its_expiry_on(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
@@ -411,7 +412,7 @@ pub fn a_record_is_dead_from_its_expiry_on(open: Open<'_>) {
         assert_eq!(store.stats().expired_count, 0);
         assert_eq!(store.get(token, b"k", expires_at), Lookup::Absent);
         assert_eq!(store.get(token, b"k", expires_at), Lookup::Absent);
-        // Tombstones stay, so reading an expired record does not remove it.
+        // When tombstones are kept, reading an expired record does not remove it.
         let left = usize::from(tombstones == Tombstones::Keep);
         assert_eq!(collect(&mut *store, 1_000, expires_at), left);
         let stats = store.stats();
@@ -420,7 +421,8 @@ pub fn a_record_is_dead_from_its_expiry_on(open: Open<'_>) {
     }
 }
 
-/// Expired records are collected without being read, within a bounded number of slots per call.
+/// Expired records are reclaimed without being read, and each call examines a bounded number of
+/// slots.
 pub fn expired_records_are_collected_without_being_asked_for(open: Open<'_>) {
     const KEY_COUNT: u64 = 5_000;
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
@@ -449,7 +451,7 @@ pub fn expired_records_are_collected_without_being_asked_for(open: Open<'_>) {
     }
 }
 
-/// A mutation whose expiry has passed wins like any other, and shows no value.
+/// An already expired mutation is applied like any other, and leaves no visible value.
 pub fn a_mutation_that_is_expired_already_deletes(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
@@ -463,7 +465,7 @@ pub fn a_mutation_that_is_expired_already_deletes(open: Open<'_>) {
     }
 }
 
-/// A walk visits every record once, in token order, with any budget.
+/// A scan visits every record once, in token order, with any budget.
 pub fn a_walk_visits_in_token_order_and_nothing_twice(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Drop));
     let mut expected = BTreeMap::new();
@@ -480,7 +482,7 @@ pub fn a_walk_visits_in_token_order_and_nothing_twice(open: Open<'_>) {
     }
 }
 
-/// A record that exists throughout a walk is visited once, while others come and go.
+/// A record that exists throughout a scan is visited once, despite concurrent inserts and deletes.
 pub fn a_walk_finds_what_stays_while_others_come_and_go(open: Open<'_>) {
     const STAY_COUNT: u64 = 2_000;
     let mut store = open(&options(Tombstones::Drop));
@@ -494,7 +496,7 @@ pub fn a_walk_finds_what_stays_while_others_come_and_go(open: Open<'_>) {
         from = step(&mut *store, token, 30, START, &mut |entry| {
             *visits.entry(entry.key.to_vec()).or_default() += 1;
         });
-        // Waves of growth and of shrinking.
+        // Alternate between phases of growth and shrinkage.
         for _ in 0..60 {
             number += 1;
             let (is_growing, back) =
@@ -512,7 +514,7 @@ pub fn a_walk_finds_what_stays_while_others_come_and_go(open: Open<'_>) {
     assert!(visits.values().all(|visits| *visits == 1));
 }
 
-/// The stores of neighbouring shards each walk through their own keys, and together through all.
+/// The stores of adjacent shards each scan only their own keys, and together cover all keys.
 pub fn a_walk_of_a_shard_stays_in_its_range(open: Open<'_>) {
     const SHARD_COUNT: u16 = 3;
     let mut all = Vec::new();
@@ -533,7 +535,7 @@ pub fn a_walk_of_a_shard_stays_in_its_range(open: Open<'_>) {
     assert!(all.is_sorted());
 }
 
-/// Clearing removes the older records for good, and keeps the newer ones.
+/// Clearing permanently removes the older records and keeps the newer ones.
 pub fn clearing_removes_what_is_older_and_keeps_what_is_newer(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
@@ -557,13 +559,13 @@ pub fn clearing_removes_what_is_older_and_keeps_what_is_newer(open: Open<'_>) {
         for number in 2_991..=3_000 {
             apply(&mut *empty, &set(&key(number), b"v", number), START);
         }
-        // A cache may have dropped records that should stay.
+        // A cache may have evicted some of the newer records.
         assert!(before <= empty.stats().memory_bytes);
         assert_eq!(apply(&mut *store, &set(&key(1), b"v", 4_000), START), WON_NEW);
     }
 }
 
-/// Admitted mutations are applied as a whole; mutations that were not admitted change nothing.
+/// An admitted batch is applied in full; a rejected batch changes nothing.
 pub fn several_are_applied_as_one_or_not_at_all(open: Open<'_>) {
     const BOUND: u64 = 64 << 10;
     let options = Options { memory_bytes_max: Some(BOUND), ..options(Tombstones::Drop) };
@@ -576,13 +578,13 @@ pub fn several_are_applied_as_one_or_not_at_all(open: Open<'_>) {
         .map(|(number, key)| (token_of(key), set(key, &[3; 40], number)))
         .collect();
     match admit(&mut *store, &many) {
-        // A store whose keys take no memory has room for them.
+        // A store that needs no memory per key can accept the batch.
         Ok(()) => {}
         refused => assert!(matches!(refused, Err(Error::OutOfMemory { .. })), "{refused:?}"),
     }
     assert_eq!(store.stats().key_count, 2);
-    // The deletion is older than the mutations after it: a store that forgets deletions must not
-    // refuse those.
+    // The deletion is older than the mutations that follow it, so a store that drops tombstones
+    // must not reject those.
     let few = [
         (token_of(&keys[1]), set(&keys[1], b"new", 10)),
         (token_of(&keys[2]), delete(&keys[2], 11)),
@@ -603,8 +605,8 @@ fn admit(store: &mut dyn Storage, mutations: &[(Token, Mutation<'_>)]) -> Result
     }
 }
 
-/// A write beyond the limit is refused and leaves its key unchanged; a write that does not grow succeeds. A store may
-/// also need no memory for a key.
+/// A write that exceeds the memory limit is rejected and leaves its key unchanged, while a write
+/// that needs no additional memory succeeds. A store that needs no memory per key also passes.
 pub fn a_write_beyond_the_bound_is_refused_and_changes_nothing(open: Open<'_>) {
     const BOUND: u64 = 64 << 10;
     let options = Options { memory_bytes_max: Some(BOUND), ..options(Tombstones::Drop) };
@@ -629,7 +631,7 @@ pub fn a_write_beyond_the_bound_is_refused_and_changes_nothing(open: Open<'_>) {
     let first = key(0);
     let token = token_of(&first);
     if store.log_stats().is_none() {
-        // If values are on disk, a larger one takes no memory.
+        // If values are on disk, a larger value needs no additional memory.
         let larger = store.apply(token, &set(&first, &[2; 60_000], 2), START);
         assert!(matches!(larger, Err(Error::OutOfMemory { .. })));
     }
@@ -642,7 +644,7 @@ pub fn a_write_beyond_the_bound_is_refused_and_changes_nothing(open: Open<'_>) {
     assert_eq!(store.apply(token, &set(&first, &[2; 60_000], 5), START), Ok(WON_NEW));
 }
 
-/// A record with a longer key than allowed is refused.
+/// A record whose key exceeds the length limit is rejected.
 pub fn what_is_too_large_is_refused(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Drop));
     let largest = vec![1; 1 << 16];
@@ -654,7 +656,7 @@ pub fn what_is_too_large_is_refused(open: Open<'_>) {
     assert_eq!(store.stats().key_count, 1);
 }
 
-/// The statistics agree with a walk, and memory is at least as large as the payload.
+/// The statistics match a scan, and memory use is at least the payload size.
 pub fn statistics_agree_with_a_walk(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     for number in 1..=5_000 {

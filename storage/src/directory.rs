@@ -1,28 +1,30 @@
-//! The data directory of a node: its lock, its fixed settings, and the places of its shards.
+//! The data directory of a node: its lock, its immutable settings, and the locations of its shards.
 //!
 //! ```text
-//! DIR/LOCK            locked by the process that uses the directory; holds the process id
-//! DIR/MANIFEST        the settings from the directory's creation
-//! DIR/MANIFEST.tmp    a manifest under way
-//! DIR/shard-0000/     a directory for each shard
-//! DIR/reshard*/       more shards under way: see `resharding.rs`
-//! DIR/snapshots/      a directory for each snapshot: see `snapshot.rs`
-//! DIR/identity.*      the identity of the node, which may exist before all else; kept by the engine
-//! DIR/topology        the node's view of its cluster; kept by the engine
+//! DIR/LOCK            locked by the process that uses the directory; contains its process id
+//! DIR/MANIFEST        the settings chosen when the directory was created
+//! DIR/MANIFEST.tmp    a manifest that is being written
+//! DIR/shard-0000/     one directory per shard
+//! DIR/reshard*/       a resharding in progress: see `resharding.rs`
+//! DIR/snapshots/      one directory per snapshot: see `snapshot.rs`
+//! DIR/identity.*      the node's identity, which may predate the rest; managed by the engine
+//! DIR/topology        the node's view of its cluster; managed by the engine
 //! ```
 //!
 //! # Invariants
 //!
-//! - A directory has a `MANIFEST` if and only if its creation is complete; everything else in the
-//!   picture is durable by then. An interrupted creation leaves none, and begins again.
-//! - A directory with foreign files is left alone.
-//! - One process uses a directory at a time: the lock belongs to a [`Directory`] for as long as it
-//!   lives, and ends with the process in any case.
+//! - A directory has a `MANIFEST` if and only if its creation is complete, and the rest of the
+//!   layout is durable by then. An interrupted creation leaves no manifest and is restarted from
+//!   scratch.
+//! - A directory that contains foreign files is never modified.
+//! - Only one process uses a directory at a time. A [`Directory`] holds the lock for its lifetime,
+//!   and the lock is always released when the process exits.
 //!
-//! # Why the number of shards is kept
+//! # Why the shard count is fixed
 //!
-//! Each shard owns a range of tokens, so with another number of shards almost every key would have
-//! another place. All records are copied for it: by restoring a snapshot, or by [`Directory::reshard`].
+//! Each shard owns a range of tokens, so a different shard count would move almost every key.
+//! Changing it requires copying all records, either by restoring a snapshot or with
+//! [`Directory::reshard`].
 
 mod copies;
 mod lock;
@@ -49,21 +51,21 @@ pub use manifest::{read_sealed, sealed};
 use snapshot::SNAPSHOT;
 pub use snapshot::{Contents, NameError, Part, SnapshotName, SnapshotNote};
 
-/// Smallest size of a log file, in bytes.
+/// Minimum size of a WAL segment, in bytes.
 pub const SEGMENT_BYTES_MIN: usize = 16 * BLOCK_BYTES;
-/// Largest size of a log file, in bytes: the index stores places as 23 bits of granules.
+/// Maximum size of a WAL segment, in bytes. The index stores an offset as a 23-bit granule count.
 pub const SEGMENT_BYTES_MAX: usize = 64 << 20;
 
-/// True when log files may have this size.
+/// Returns true if `bytes` is a valid segment size.
 #[must_use]
 pub const fn is_segment_size(bytes: usize) -> bool {
     bytes.is_power_of_two() && bytes >= SEGMENT_BYTES_MIN && bytes <= SEGMENT_BYTES_MAX
 }
 
-/// Directory of the backend `lsm` within that of a shard.
+/// Subdirectory of a shard's directory used by the `lsm` backend.
 pub(crate) const LSM_DIRECTORY: &str = "lsm";
 
-/// The file with a node's view of its cluster.
+/// Name of the file that stores a node's view of its cluster.
 pub const TOPOLOGY: &str = "topology";
 
 const LOCK: &str = "LOCK";
@@ -72,35 +74,36 @@ const MANIFEST_TMP: &str = "MANIFEST.tmp";
 const SNAPSHOTS: &str = "snapshots";
 const SHARD_PREFIX: &str = "shard-";
 const IDENTITY_PREFIX: &str = "identity.";
-/// Some file systems have this directory at their root, which is a good place for data.
+/// Some file systems have this directory at their root. It is tolerated so that a mount point can
+/// serve as the data directory.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// Largest manifest, in bytes: a longer file is not one.
+/// Maximum size of a manifest, in bytes. A longer file is invalid.
 const MANIFEST_BYTES_MAX: u64 = 64 << 10;
 
-/// The settings of a new directory, which never change.
+/// The settings of a new data directory. They are immutable after creation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct New {
     /// Number of shards, at least one.
     pub shard_count: u16,
-    /// Largest size of a file of a log, in bytes: a power of two, 64 KiB to 64 MiB.
+    /// Maximum size of a WAL segment, in bytes: a power of two from 64 KiB to 64 MiB.
     pub segment_bytes: u32,
-    /// Secret from which tokens are computed, drawn at random.
+    /// Randomly generated secret from which tokens are computed.
     pub token_secret: [u8; TokenKey::BYTES],
 }
 
-/// A data directory, which only this process can use until the value is dropped.
+/// An open data directory, locked for this process until the value is dropped.
 #[derive(Debug)]
 pub struct Directory {
     path: PathBuf,
     manifest: Manifest,
     is_new: bool,
-    /// The lock; `None` for a snapshot, which no node uses.
+    /// The lock; `None` for a snapshot, which no node writes to.
     _lock: Option<Lock>,
 }
 
-/// A directory cannot be used. Each message says what to do. The directory is unchanged, unless it
-/// was being created; the next attempt then begins again.
+/// A failure to use a data directory. Each message suggests a remedy. The directory is unchanged
+/// unless it was being created, in which case the next attempt restarts the creation.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DirectoryError {
@@ -111,12 +114,13 @@ pub enum DirectoryError {
     Locked {
         /// Path of the directory.
         path: PathBuf,
-        /// Id of that process, if it is known.
+        /// Process id of the lock holder, if known.
         process: Option<u32>,
     },
-    /// Another version of GridKV made the directory, in a format that this one does not read.
+    /// The directory was created by another version of GridKV, in a format that this version cannot
+    /// read.
     #[error(
-        "{} has format {found}; this program reads {FORMAT}: use the program that wrote it", path.display()
+        "{} has format {found}, but this version reads format {FORMAT}: use the version that wrote it", path.display()
     )]
     Format {
         /// Path of the directory.
@@ -124,18 +128,18 @@ pub enum DirectoryError {
         /// The format of the directory.
         found: u64,
     },
-    /// The size of log files is not valid.
+    /// The segment size is invalid.
     #[error(
-        "a log's files have a power of two of bytes, {SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX}, \
+        "the segment size must be a power of two from {SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX} bytes, \
          not {bytes}"
     )]
     SegmentBytes {
-        /// The size that was given, in bytes.
+        /// The requested size, in bytes.
         bytes: u32,
     },
     /// The manifest, or a part of a snapshot, is damaged.
     #[error(
-        "{} is damaged ({reason}): put a copy of that file in its place, or restore a snapshot \
+        "{} is damaged ({reason}): replace the file with an intact copy, or restore a snapshot \
          into another directory", path.display()
     )]
     Damaged {
@@ -144,9 +148,9 @@ pub enum DirectoryError {
         /// Description of the damage.
         reason: String,
     },
-    /// The directory holds files that are not from a node.
+    /// The directory contains files that do not belong to a node.
     #[error(
-        "{} is not a GridKV directory: it has no {MANIFEST}, but holds `{found}`; use one that is \
+        "{} is not a GridKV directory: it has no {MANIFEST}, but contains `{found}`; use one that is \
          new or empty", path.display()
     )]
     Foreign {
@@ -161,13 +165,13 @@ pub enum DirectoryError {
         /// Path of the directory.
         path: PathBuf,
     },
-    /// The directory is in use by a node, and a new one is needed.
-    #[error("{} is a GridKV directory already: use one that is new or empty", path.display())]
+    /// A new directory is required, but the path is already a node's data directory.
+    #[error("{} is already a GridKV directory: use one that is new or empty", path.display())]
     Present {
         /// Path of the directory.
         path: PathBuf,
     },
-    /// The directory is a snapshot, and a node's directory is needed.
+    /// A node's data directory is required, but the path is a snapshot.
     #[error(
         "{} is a snapshot: restore it into a new directory with `gridkv restore`", path.display()
     )]
@@ -175,46 +179,47 @@ pub enum DirectoryError {
         /// Path of the directory.
         path: PathBuf,
     },
-    /// The directory is not a snapshot, and one is needed.
+    /// A snapshot is required, but the path is not one.
     #[error("{} is not a snapshot: it has no {SNAPSHOT}; check the path", path.display())]
     NoSnapshot {
         /// Path of the directory.
         path: PathBuf,
     },
-    /// A snapshot with this name exists.
-    #[error("{} is there already: choose another name, or remove it", path.display())]
+    /// A snapshot with this name already exists.
+    #[error("{} already exists: choose another name, or remove it", path.display())]
     SnapshotPresent {
         /// Path of the snapshot.
         path: PathBuf,
     },
-    /// The snapshot was cancelled, because the node stops.
-    #[error("{} was given up: the node stops", path.display())]
+    /// The snapshot was cancelled because the node is shutting down.
+    #[error("{} was cancelled: the node is shutting down", path.display())]
     Cancelled {
         /// Path of the snapshot.
         path: PathBuf,
     },
     /// The directory of a shard is missing.
     #[error(
-        "{} is missing: bring it back, or restore a snapshot into another directory", path.display()
+        "{} is missing: put it back, or restore a snapshot into another directory", path.display()
     )]
     ShardMissing {
         /// The shard's directory.
         path: PathBuf,
     },
-    /// The operating system has returned an error.
+    /// A system call failed.
     #[error("cannot {doing} {}: {reason}{}", path.display(), remedy(reason))]
     Io {
         /// The operation that failed.
         doing: &'static str,
-        /// The file or directory of the operation.
+        /// The file or directory on which the operation failed.
         path: PathBuf,
-        /// The error of the operating system.
+        /// The error returned by the operating system.
         reason: io::Error,
     },
 }
 
 impl Directory {
-    /// Opens a directory with its own settings, or creates one.
+    /// Opens an existing directory with its stored settings, or creates one with the settings
+    /// `new`.
     ///
     /// # Errors
     ///
@@ -240,7 +245,8 @@ impl Directory {
     pub fn open(path: &Path) -> Result<Self, DirectoryError> {
         let absent = || DirectoryError::Absent { path: path.to_owned() };
         refuse_snapshot(path)?;
-        // The manifest is checked before the lock, so that no lock file is created where no node has been.
+        // Check the manifest before locking, to avoid creating a lock file in a directory that no
+        // node has used.
         read_manifest(path)?.ok_or_else(absent)?;
         let lock = Lock::take(path)?;
         resharding::finish(path)?;
@@ -248,7 +254,7 @@ impl Directory {
         Self::check(path, manifest, Some(lock))
     }
 
-    /// Creates a directory where there is none, or an empty one.
+    /// Creates a data directory at a path that does not exist or is an empty directory.
     ///
     /// # Errors
     ///
@@ -257,77 +263,77 @@ impl Directory {
         Self::create_as(path, new, random_id(path)?)
     }
 
-    /// As [`Directory::create`], with an [id](Directory::id) that others know beforehand.
+    /// Like [`Directory::create`], with an [id](Directory::id) chosen by the caller.
     ///
     /// # Errors
     ///
     /// [`DirectoryError`].
     pub fn create_as(path: &Path, new: &New, id: u128) -> Result<Self, DirectoryError> {
         let lock = prepare(path)?;
-        // An existing manifest is left alone, damaged or not.
+        // Never overwrite an existing manifest, even a damaged one.
         match manifest_text(path)? {
             Some(_) => Err(DirectoryError::Present { path: path.to_owned() }),
             None => Self::make(path, new, id, lock),
         }
     }
 
-    /// Number of shards.
+    /// Returns the number of shards.
     #[must_use]
     pub fn shard_count(&self) -> u16 {
         self.manifest.shards
     }
 
-    /// Largest size of a file of a log, in bytes.
+    /// Returns the maximum size of a WAL segment, in bytes.
     #[must_use]
     pub fn segment_bytes(&self) -> u32 {
         self.manifest.segment_bytes
     }
 
-    /// Key from which tokens are computed.
+    /// Returns the hash key used to compute tokens.
     #[must_use]
     pub fn token_key(&self) -> TokenKey {
         TokenKey::new(self.manifest.token_secret.0)
     }
 
-    /// The directory of a node that computes its tokens from another secret, that of its cluster.
+    /// Overrides the token secret in memory, for a node that uses its cluster's secret.
     #[must_use]
     pub fn with_token_secret(mut self, secret: [u8; TokenKey::BYTES]) -> Self {
         self.manifest = self.manifest.with_token_secret(secret);
         self
     }
 
-    /// Unique id of the directory: 32 hexadecimal digits.
+    /// Returns the unique id of the directory: 32 hexadecimal digits.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.manifest.id
     }
 
-    /// The [id](Directory::id) of a directory that is created with this number.
+    /// Formats a number as a directory [id](Directory::id).
     #[must_use]
     pub fn id_text(id: u128) -> String {
         format!("{id:032x}")
     }
 
-    /// True when this call has created the directory.
+    /// Returns true if the call that returned this value created the directory.
     #[must_use]
     pub fn is_new(&self) -> bool {
         self.is_new
     }
 
-    /// Path of the directory.
+    /// Returns the path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Path of the directory of shard `index`.
+    /// Returns the path of the directory of shard `index`.
     #[must_use]
     pub fn shard(&self, index: u16) -> PathBuf {
-        assert!(index < self.shard_count(), "there is no shard {index}");
+        assert!(index < self.shard_count(), "shard index {index} is out of range");
         shard(&self.path, index)
     }
 
-    /// Path of the directory for snapshots.
+    /// Returns the path of the snapshots directory.
     #[must_use]
     pub fn snapshots(&self) -> PathBuf {
         self.path.join(SNAPSHOTS)
@@ -339,7 +345,7 @@ impl Directory {
             match path.metadata() {
                 Ok(metadata) if metadata.is_dir() => {}
                 Err(reason) if reason.kind() != ErrorKind::NotFound => {
-                    return Err(DirectoryError::Io { doing: "look at", path, reason });
+                    return Err(DirectoryError::Io { doing: "stat", path, reason });
                 }
                 _ => return Err(DirectoryError::ShardMissing { path }),
             }
@@ -347,20 +353,20 @@ impl Directory {
         Ok(Self { path: path.to_owned(), manifest, is_new: false, _lock: lock })
     }
 
-    /// Creates the directory's content. The directory is locked, and holds at most the traces of an
-    /// earlier attempt.
+    /// Creates the directory's contents. The directory must be locked, and may contain only the
+    /// leftovers of an interrupted creation.
     fn make(path: &Path, new: &New, id: u128, lock: Lock) -> Result<Self, DirectoryError> {
-        assert!(new.shard_count > 0, "a directory has a shard");
+        assert!(new.shard_count > 0, "a directory needs at least one shard");
         if !is_segment_size(new.segment_bytes as usize) {
             return Err(DirectoryError::SegmentBytes { bytes: new.segment_bytes });
         }
         remove_attempt(path)?;
         for index in 0..new.shard_count {
             let shard = shard(path, index);
-            std::fs::create_dir(&shard).map_err(io("make", &shard))?;
+            std::fs::create_dir(&shard).map_err(io("create", &shard))?;
         }
         let snapshots = path.join(SNAPSHOTS);
-        std::fs::create_dir(&snapshots).map_err(io("make", &snapshots))?;
+        std::fs::create_dir(&snapshots).map_err(io("create", &snapshots))?;
         sync_directory(path)?;
 
         let created_ms = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
@@ -368,7 +374,7 @@ impl Directory {
         let manifest = Manifest::new(new, Self::id_text(id), created_ms);
         write_durably(&path.join(MANIFEST_TMP), manifest.to_text().as_bytes())?;
         let name = path.join(MANIFEST);
-        std::fs::rename(path.join(MANIFEST_TMP), &name).map_err(io("make", &name))?;
+        std::fs::rename(path.join(MANIFEST_TMP), &name).map_err(io("create", &name))?;
         sync_directory(path)?;
         Ok(Self { path: path.to_owned(), manifest, is_new: true, _lock: Some(lock) })
     }
@@ -378,27 +384,27 @@ impl Directory {
 fn prepare(path: &Path) -> Result<Lock, DirectoryError> {
     refuse_snapshot(path)?;
     make_directory(path)?;
-    // Checked before the lock, so that no lock file is created among foreign files.
+    // Check before locking, to avoid creating a lock file among foreign files.
     refuse_foreign(path)?;
     let lock = Lock::take(path)?;
     refuse_foreign(path)?;
     Ok(lock)
 }
 
-/// Creates a directory with its parents, and makes their names durable. Other users cannot read it.
+/// Creates a directory and its parents with mode 0700, and syncs their directory entries.
 fn make_directory(path: &Path) -> Result<(), DirectoryError> {
     let mut missing = Vec::new();
     let mut parent = path;
-    while !parent.try_exists().map_err(io("look at", parent))? {
+    while !parent.try_exists().map_err(io("stat", parent))? {
         missing.push(parent);
         parent = parent_of(parent);
     }
     for path in missing.into_iter().rev() {
         match DirBuilder::new().mode(0o700).create(path) {
             Err(reason) if reason.kind() != ErrorKind::AlreadyExists => {
-                return Err(io("make", path)(reason));
+                return Err(io("create", path)(reason));
             }
-            // Another process may have just created it, without making it durable yet.
+            // Another process may have just created the directory without syncing it yet.
             _ => sync_directory(parent_of(path))?,
         }
     }
@@ -419,7 +425,8 @@ fn refuse_snapshot(path: &Path) -> Result<(), DirectoryError> {
     Ok(())
 }
 
-/// Fails when the directory has no manifest, and holds more than an interrupted creation leaves.
+/// Fails if the directory has no manifest and contains anything other than the leftovers of an
+/// interrupted creation.
 fn refuse_foreign(path: &Path) -> Result<(), DirectoryError> {
     let names = names(path)?;
     if names.iter().any(|it| it == MANIFEST) {
@@ -439,8 +446,8 @@ fn refuse_foreign(path: &Path) -> Result<(), DirectoryError> {
     Ok(())
 }
 
-/// Removes the traces of an interrupted creation. No data can be lost: the system call refuses to
-/// remove a directory that is not empty.
+/// Removes the leftovers of an interrupted creation. This cannot lose data, because `rmdir` fails
+/// on a directory that is not empty.
 fn remove_attempt(path: &Path) -> Result<(), DirectoryError> {
     for name in names(path)? {
         let path = path.join(&name);
@@ -453,7 +460,7 @@ fn remove_attempt(path: &Path) -> Result<(), DirectoryError> {
     Ok(())
 }
 
-/// True when a directory of this name belongs to a data directory.
+/// Returns true if `name` is a subdirectory of the data directory layout.
 fn is_part(name: &str) -> bool {
     let number = name.strip_prefix(SHARD_PREFIX).and_then(|digits| digits.parse().ok());
     name == SNAPSHOTS || number.is_some_and(|index| name == shard_name(index))
@@ -473,7 +480,7 @@ fn names(path: &Path) -> Result<Vec<String>, DirectoryError> {
     Ok(names)
 }
 
-/// The manifest; `None` when there is none.
+/// Reads the manifest. Returns `None` if the file does not exist.
 fn read_manifest(directory: &Path) -> Result<Option<Manifest>, DirectoryError> {
     let Some(text) = manifest_text(directory)? else { return Ok(None) };
     Manifest::parse(&text).map(Some).map_err(|flaw| flaw.of(directory, &directory.join(MANIFEST)))
@@ -490,7 +497,7 @@ fn manifest_text(directory: &Path) -> Result<Option<Vec<u8>>, DirectoryError> {
 }
 
 fn write_durably(path: &Path, bytes: &[u8]) -> Result<(), DirectoryError> {
-    let mut file = File::create(path).map_err(io("make", path))?;
+    let mut file = File::create(path).map_err(io("create", path))?;
     file.write_all(bytes).map_err(io("write", path))?;
     file.sync_all().map_err(io("sync", path))
 }
@@ -506,7 +513,7 @@ fn random_id(path: &Path) -> Result<u128, DirectoryError> {
         match rustix::rand::getrandom(&mut bytes[filled..], rustix::rand::GetRandomFlags::empty()) {
             Ok(len) => filled += len,
             Err(Errno::INTR) => {}
-            Err(error) => return Err(io("draw a random number for", path)(error.into())),
+            Err(error) => return Err(io("generate a random id for", path)(error.into())),
         }
     }
     Ok(u128::from_be_bytes(bytes))
@@ -527,7 +534,7 @@ fn io(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DirectoryEr
 
 fn holder(process: Option<u32>) -> String {
     match process {
-        // Processes of two containers often have the same id.
+        // Processes in different containers often have the same id.
         Some(id) if id == std::process::id() => format!(
             "already open in this process, or in process {id} of another container: close it"
         ),
@@ -538,10 +545,10 @@ fn holder(process: Option<u32>) -> String {
 
 fn remedy(reason: &io::Error) -> &'static str {
     match reason.kind() {
-        ErrorKind::PermissionDenied => "; give this user the right to read and write there",
-        ErrorKind::ReadOnlyFilesystem => "; mount it for writing, or use another directory",
-        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "; make room, or use another disk",
-        ErrorKind::NotADirectory => "; use a path that leads to a directory",
+        ErrorKind::PermissionDenied => "; grant this user read and write permission",
+        ErrorKind::ReadOnlyFilesystem => "; mount it read-write, or use another directory",
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "; free up space, or use another disk",
+        ErrorKind::NotADirectory => "; use the path of a directory",
         _ => "",
     }
 }

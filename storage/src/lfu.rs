@@ -1,54 +1,59 @@
-//! Counts the uses of keys with four bits per counter: the sketch of TinyLFU.
+//! The TinyLFU frequency sketch: approximate access counts with four bits per counter.
 //!
-//! Source: Einziger, Friedman, Manes, "TinyLFU: A Highly Efficient Cache Admission Policy" (2017).
-//! A count-min sketch of four rows; the four counters of a token lie in one cache line. A use
-//! raises each of the four that equals the smallest; the estimate is the smallest.
+//! See Einziger, Friedman and Manes, "TinyLFU: A Highly Efficient Cache Admission Policy" (2017).
+//! This is a count-min sketch with four rows, in which the four counters of a token share one cache
+//! line. An access increments only the counters that equal the minimum (conservative update), and
+//! the estimate is that minimum.
 //!
 //! # Why the sketch ages one word at a time
 //!
-//! The paper halves all counters at once after a number of uses: a pause that grows with the store.
-//! Here one word is halved every few uses, in turn, so each counter is halved just as often. The pace
-//! follows the number of keys that the full store holds: few large values are forgotten as soon as many small ones.
+//! The paper halves all counters at once after a fixed number of accesses, a pause that grows with
+//! the store. Here, one word is halved every few accesses, round-robin, so each counter is halved
+//! equally often. The pace is scaled to the number of keys in the full store, so that a store of
+//! few large values ages as quickly as one of many small values.
 //!
-//! # Why the memory is plain words
+//! # Why the memory is a plain array of words
 //!
-//! A sketch has up to 64 MiB, which take 20 to 30 ms to write. The system provides zeroed words without
-//! writing them: a page takes memory when one of its tokens is first used. Elements with the alignment of
-//! a cache line would be written, so the sketch begins at the first cache line within the words instead.
+//! A sketch can be up to 64 MiB, which takes 20 to 30 ms to write. The operating system provides
+//! zeroed words lazily: a page uses memory only once one of its tokens is accessed. An array of
+//! cache-line-aligned elements would be zeroed by writing it, so the sketch instead starts at the
+//! first cache line boundary within the words.
 
 use gridkv_cluster::Token;
 
-/// The largest estimate.
+/// The maximum value of a counter.
 const COUNT_MAX: u64 = 15;
-/// Bytes of a typical record, from which the number of keys within a memory limit is estimated.
+/// Size of a typical record in bytes, used to estimate how many keys fit into a memory limit.
 const RECORD_BYTES_TYPICAL: u64 = 128;
-/// Number of keys per block. With twice as many, keys that are used now and then are confused with often used ones:
-/// a cache then misses two to three in a hundred requests more (bench `hit_rate`, Zipfian 0.8).
+/// Number of keys per block. With twice as many, occasionally used keys collide with frequently
+/// used ones, and the cache's miss rate rises by two to three percentage points (bench `hit_rate`,
+/// Zipfian 0.8).
 const KEYS_PER_BLOCK: u64 = 16;
-/// Each counter is halved once in this many uses for each key.
+/// Each counter is halved once per this many accesses per key.
 const USES_PER_KEY: u64 = 10;
 const WORDS_PER_BLOCK: usize = 8;
 /// Size of a block, in bytes.
 const CACHE_LINE_BYTES: usize = 64;
 const _: () = assert!(WORDS_PER_BLOCK * size_of::<u64>() == CACHE_LINE_BYTES);
-/// Most words that one use halves: enough for values of half a megabyte, whose copy takes far longer.
+/// Maximum number of words halved per access. This is enough for values of half a megabyte, which
+/// take far longer to copy.
 const WORDS_PER_USE_MAX: u64 = 256;
 const BLOCK_COUNT_MIN: u64 = 16;
 const BLOCK_COUNT_MAX: u64 = 1 << 20;
 const BLOCK_COUNT_UNBOUNDED: u64 = 4_096;
 const ROW_COUNT: usize = 4;
-/// Mask for the bits that halving moves from one counter into its neighbour.
+/// Mask that clears the bits which halving shifts from one counter into its neighbour.
 const HALVED: u64 = 0x7777_7777_7777_7777;
 
-/// Approximate counts of the uses of tokens.
+/// Approximate access counts of tokens.
 pub(crate) struct Sketch {
     words: Box<[u64]>,
-    /// Index of the first word in the first cache line.
+    /// Index of the first cache-line-aligned word.
     start: usize,
     block_count: usize,
-    /// Number of uses in which each word is halved once.
+    /// Number of accesses in which every word is halved once.
     period: u64,
-    /// Words that are due to be halved, times the period.
+    /// Number of words due to be halved, multiplied by the period.
     due: u64,
     word_next: usize,
 }
@@ -61,11 +66,11 @@ struct Counter {
 }
 
 impl Sketch {
-    /// A sketch for a store with this memory limit.
+    /// Creates a sketch for a store with the given memory limit.
     pub(crate) fn new(memory_bytes_max: Option<u64>) -> Self {
         let block_count = usize::try_from(Self::block_count(memory_bytes_max));
         let block_count = block_count.expect("a sketch has at most a million blocks");
-        // One extra block, so that the others can begin at a cache line.
+        // Allocate one extra block, so that the others can start at a cache line boundary.
         let words = vec![0; (block_count + 1) * WORDS_PER_BLOCK].into_boxed_slice();
         let start = words.as_ptr().align_offset(CACHE_LINE_BYTES);
         assert!(start < WORDS_PER_BLOCK, "a line begins within the first block");
@@ -73,9 +78,9 @@ impl Sketch {
         Self { words, start, block_count, period, due: 0, word_next: 0 }
     }
 
-    /// Sets the pace of ageing by the number of keys that the full store holds.
+    /// Sets the ageing rate from the number of keys in the full store.
     pub(crate) fn set_key_count(&mut self, key_count: u64) {
-        // With more keys than it is made for, a slower pace would fill all counters.
+        // With more keys than the sketch is sized for, slower ageing would saturate all counters.
         let key_count = key_count.clamp(1, self.block_count as u64 * KEYS_PER_BLOCK);
         self.period = (key_count * USES_PER_KEY).max(self.word_count() as u64 / WORDS_PER_USE_MAX);
         self.due = self.due.min(self.period);
@@ -101,17 +106,17 @@ impl Sketch {
         count.clamp(BLOCK_COUNT_MIN, BLOCK_COUNT_MAX).next_power_of_two()
     }
 
-    /// True when a sketch for this limit would have the same size.
+    /// Returns true if a sketch for this limit would have the same size.
     pub(crate) fn fits(&self, memory_bytes_max: Option<u64>) -> bool {
         self.block_count as u64 == Self::block_count(memory_bytes_max)
     }
 
-    /// Memory of the sketch, in bytes.
+    /// Returns the memory used by the sketch, in bytes.
     pub(crate) const fn bytes(&self) -> u64 {
         size_of_val(&*self.words) as u64
     }
 
-    /// The block of a token and its counters, one in each quarter of the block.
+    /// Returns the block of a token and its counters, one in each quarter of the block.
     #[inline]
     #[expect(clippy::cast_possible_truncation, reason = "single bits of a hash are taken")]
     const fn counters(&self, token: Token) -> (usize, [Counter; ROW_COUNT]) {
@@ -128,7 +133,7 @@ impl Sketch {
         (block, counters)
     }
 
-    /// Counts one use of a token.
+    /// Counts one access to a token.
     #[inline]
     pub(crate) fn record(&mut self, token: Token) {
         let (block, counters) = self.counters(token);
@@ -155,7 +160,7 @@ impl Sketch {
         }
     }
 
-    /// Recent uses of the token, on a scale from 0 to 15.
+    /// Returns the token's recent access frequency, from 0 to 15.
     #[inline]
     pub(crate) fn frequency(&self, token: Token) -> u8 {
         let (block, counters) = self.counters(token);
@@ -201,7 +206,8 @@ mod tests {
         assert!(sketch.frequency(token(2)) > 8);
     }
 
-    /// The often used stand out among the keys the sketch is for.
+    /// Frequently used keys are distinguishable when the sketch holds as many keys as it is sized
+    /// for.
     #[test]
     fn frequent_keys_stand_out() {
         let mut sketch = Sketch::new(Some(1 << 20));
@@ -229,7 +235,7 @@ mod tests {
         }
     }
 
-    /// Number of pages of `words` that are in memory, as the system reports for this process.
+    /// Returns the number of resident pages of `words`, according to `/proc/self/pagemap`.
     fn resident_pages(words: &[u64]) -> usize {
         const PAGE_BYTES: u64 = 4096;
         const PRESENT: u64 = 1 << 63;
@@ -247,7 +253,7 @@ mod tests {
         let mut sketch = Sketch::new(Some(1 << 40));
         assert!(sketch.bytes() >= 64 << 20);
         let before = resident_pages(&sketch.words);
-        // A page of the allocator, or a large page if the system prefers those.
+        // Allow for one page touched by the allocator, which may be a huge page.
         assert!(before <= 512, "{before} pages are in memory");
         (0..5_000).for_each(|number| sketch.record(token(number)));
         let after = resident_pages(&sketch.words);

@@ -1,20 +1,25 @@
-//! Storage of records: one trait, [`Storage`], and its backends.
+//! The storage layer of GridKV: the [`Storage`] trait and its backends.
 //!
-//! | backend | for | made with |
+//! | backend | properties | implementation |
 //! |---|---|---|
-//! | `memory` | volatile, fastest | own table: [`MemoryStorage`] |
-//! | `cache` | volatile, forgets what is seldom used | the same, with W-TinyLFU |
-//! | `file` | durable | own log on direct I/O, index in memory: [`file::FileStorage`] |
-//! | `lsm` | durable, more keys than memory can index | `fjall`, on threads of its own |
+//! | `memory` | volatile, fastest | a custom hash table: [`MemoryStorage`] |
+//! | `cache` | volatile, evicts rarely used keys | the same table with W-TinyLFU |
+//! | `file` | durable | a write-ahead log on direct I/O with an in-memory index: [`file::FileStorage`] |
+//! | `lsm` | durable, for more keys than memory can index | `fjall`, on background threads |
 //!
-//! A store belongs to one shard and one thread, so it shares and locks nothing. It reads no clock:
-//! callers pass the wall time. Writes are [`Mutation`]s, which the store merges: the larger
-//! [`Version`] wins, so repeats and reordering are harmless.
+//! A store belongs to one shard and one thread, so it needs no sharing or locking. It never reads a
+//! clock; callers pass in the wall time. Writes are [`Mutation`]s, merged by last-writer-wins on
+//! their [`Version`], so duplicates and reordering are harmless.
 //!
-//! The [`registry`] finds them by their names. Each backend is a cargo feature, on by default, and passes the checks in [`contract`]. [`replicated`]
-//! combines a store with its replica. [`sync_log`] keeps a shard's latest mutations for its replicas, and
-//! [`changes`] the mutations that a store has applied, for followers. [`read_index`] has copies of records for other threads.
-//! [`directory`] is the place of all files.
+//! Each backend is a cargo feature, enabled by default, and passes the checks in [`contract`]. The
+//! other modules are:
+//!
+//! - [`registry`]: looks up backends by name.
+//! - [`replicated`]: combines a store with its replica.
+//! - [`sync_log`]: a ring buffer of a shard's latest mutations, for its replicas.
+//! - [`changes`]: the mutations that a store has applied, for followers.
+//! - [`read_index`]: copies of records that other threads can read.
+//! - [`directory`]: the layout of the data directory.
 //!
 //! [`Mutation`]: gridkv_cluster::Mutation
 //! [`Version`]: gridkv_cluster::Version
@@ -22,7 +27,11 @@
 #![deny(unsafe_code)]
 #![cfg_attr(
     not(feature = "file"),
-    allow(dead_code, unused_imports, reason = "the table and the cache also serve stores on disk")
+    allow(
+        dead_code,
+        unused_imports,
+        reason = "parts of the table and the cache are used only by the file store"
+    )
 )]
 
 pub mod backend;

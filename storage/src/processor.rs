@@ -1,12 +1,11 @@
-//! What the processor offers beyond the language: a hint to fetch memory, and comparing 16 bytes at
-//! once.
+//! CPU intrinsics: cache prefetching, and SIMD comparison of 16 bytes.
 
-/// Prefetches the cache line at `address`, which may be any number.
+/// Prefetches the cache line at `address`, which need not be valid.
 #[inline]
 pub(crate) fn prefetch_line(address: usize) {
     #[cfg(target_arch = "x86_64")]
-    // SAFETY: a prefetch reads nothing that the program can see and never faults; SSE is part of
-    // every x86-64.
+    // SAFETY: a prefetch has no observable effect and never faults, and every x86-64 CPU supports
+    // SSE.
     unsafe {
         use core::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
         _mm_prefetch::<_MM_HINT_T0>(core::ptr::without_provenance(address));
@@ -15,12 +14,13 @@ pub(crate) fn prefetch_line(address: usize) {
     let _ = address;
 }
 
-/// One bit for each of the bytes, the lowest for the first: 1 where it equals `byte`.
+/// Returns a bit mask in which bit `i` is set if `bytes[i]` equals `byte`.
 #[inline]
 #[cfg(target_arch = "x86_64")]
 pub(super) fn equal_bytes(bytes: &[u8; 16], byte: u8) -> u32 {
     use core::arch::x86_64::{_mm_cmpeq_epi8, _mm_loadu_si128, _mm_movemask_epi8, _mm_set1_epi8};
-    // SAFETY: the load reads 16 bytes, unaligned; SSE2 is part of every x86-64.
+    // SAFETY: the load reads exactly the 16 bytes and needs no alignment, and every x86-64 CPU
+    // supports SSE2.
     unsafe {
         let line = _mm_loadu_si128(bytes.as_ptr().cast());
         let equal = _mm_cmpeq_epi8(line, _mm_set1_epi8(byte.cast_signed()));
@@ -28,7 +28,7 @@ pub(super) fn equal_bytes(bytes: &[u8; 16], byte: u8) -> u32 {
     }
 }
 
-/// One bit for each of the bytes, the lowest for the first: 1 where it equals `byte`.
+/// Returns a bit mask in which bit `i` is set if `bytes[i]` equals `byte`.
 #[inline]
 #[cfg(not(target_arch = "x86_64"))]
 pub(super) fn equal_bytes(bytes: &[u8; 16], byte: u8) -> u32 {

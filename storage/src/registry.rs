@@ -1,4 +1,4 @@
-//! Backends by name: the built-in ones, and those of other crates.
+//! A registry of backends by name, including the built-in ones and those of other crates.
 //!
 //! ```
 //! use gridkv_storage::{Backend, MemoryStorage, Registry, Retention};
@@ -15,20 +15,21 @@ use std::sync::Arc;
 
 use crate::backend::{Options, Storage};
 
-/// How long a backend keeps what it has accepted.
+/// How long a backend retains the records that it has accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
-    /// Until it needs the memory for something else.
+    /// Until they are evicted to free memory.
     Cache,
-    /// Until the process ends.
+    /// Until the process exits.
     Process,
-    /// Until it is deleted: in files, so its stores are opened with [`Options::disk`].
+    /// Until they are deleted. The records are stored in files, so the backend's stores are opened
+    /// with [`Options::disk`].
     Disk,
 }
 
 type Open = dyn Fn(&Options) -> Result<Box<dyn Storage>, OpenError> + Send + Sync;
 
-/// A kind of store.
+/// A factory for one kind of store.
 #[derive(Clone)]
 pub struct Backend {
     retention: Retention,
@@ -42,8 +43,8 @@ impl fmt::Debug for Backend {
 }
 
 impl Backend {
-    /// A backend whose stores are opened by `open`, on the thread of their core. A store may block while it is
-    /// opened, and not after that.
+    /// Creates a backend whose stores are opened by calling `open` on their core's thread. A store
+    /// may block while it is being opened, but not afterwards.
     #[must_use]
     pub fn new(
         retention: Retention,
@@ -57,19 +58,20 @@ impl Backend {
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// No backend has this name.
-    #[error("unknown storage backend `{name}`: one of {known} is needed")]
+    #[error("unknown storage backend `{name}`: expected one of {known}")]
     Unknown {
-        /// The name that was given.
+        /// The requested name.
         name: String,
         /// The names of all backends, separated by commas.
         known: String,
     },
-    /// The backend has failed to open the store.
+    /// The backend failed to open the store.
     #[error("storage backend failed to open")]
     Backend(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
-/// Backends by name. The built-in ones are present from the start; other crates can add more.
+/// Maps names to backends. The built-in backends are registered initially, and other crates can add
+/// more.
 #[derive(Clone, Debug)]
 pub struct Registry {
     backends: BTreeMap<String, Backend>,
@@ -82,12 +84,12 @@ impl Default for Registry {
 }
 
 impl Registry {
-    /// The built-in backends whose cargo features are on.
+    /// Creates a registry with the built-in backends whose cargo features are enabled.
     #[must_use]
     pub fn new() -> Self {
         #[cfg_attr(
             not(any(feature = "memory", feature = "file", feature = "lsm")),
-            expect(unused_mut, reason = "without a feature there is nothing to register")
+            expect(unused_mut, reason = "no backend is registered if all features are disabled")
         )]
         let mut registry = Self { backends: BTreeMap::new() };
         #[cfg(feature = "memory")]
@@ -113,7 +115,7 @@ impl Registry {
         self.backends.insert(name.to_owned(), backend);
     }
 
-    /// How long the backend called `name` keeps what it has accepted.
+    /// Returns the retention of the backend called `name`.
     ///
     /// # Errors
     ///
@@ -126,7 +128,7 @@ impl Registry {
     ///
     /// # Errors
     ///
-    /// [`OpenError::Unknown`] without a backend of this name, otherwise the backend's error.
+    /// [`OpenError::Unknown`] if no backend has this name; otherwise the backend's error.
     pub fn open(&self, name: &str, options: &Options) -> Result<Box<dyn Storage>, OpenError> {
         (self.get(name)?.open)(options)
     }

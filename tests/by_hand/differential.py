@@ -3,12 +3,12 @@
 
     tests/by_hand/differential.py GRIDKV VALKEY_SERVER [--seconds 3600] [--seed N] [--record]
 
-Each case begins with empty stores, and ends by reading all keys. The first difference that has no reason in KNOWN is
-shrunk to the fewest commands and words, and printed; the status is 1 then.
+Each case starts with empty stores and ends by reading all keys. The first difference that is not explained in KNOWN is
+shrunk to the fewest commands and arguments and printed, and the script exits with status 1.
 
-Scripts are compared in three ways. The fixed ones of engine/core/src/scripts/lua/cases.txt run first; --record writes
-Valkey's replies into that file, for the test suite. Random scripts pass random Lua values through the libraries. And in
-some cases each command is sent by a script, with either protocol of redis.setresp.
+Scripts are compared in three ways. The fixed scripts in engine/core/src/scripts/lua/cases.txt run first; --record writes
+Valkey's replies into that file for the test suite. Random scripts pass random Lua values through the libraries. Finally,
+some cases send each command from a script, with either protocol of redis.setresp.
 """
 
 import argparse
@@ -27,7 +27,7 @@ import time
 
 SCRIPT_CASES = pathlib.Path(__file__).resolve().parents[2] / "engine/core/src/scripts/lua/cases.txt"
 KEYS = ["a", "b", "c", "{a}d", ""]
-# What the lower-case words of a form stand for.
+# The values that replace each lower-case placeholder in FORMS.
 WORDS = {
     "key": KEYS,
     "value": ["", "x", "hello", "hollow", "0", "1", "-1", "007", " 1", "1.5", "1e3", "\0\xff", "ab" * 40, str(2**63 - 1)],
@@ -45,7 +45,7 @@ WORDS = {
         *"0 -tonumber('0') 1 -1 255 0.1+0.2 4.35*100 -2.5 1e-7 1e14 2^31 2^53 -2^60 1e300 1/0 true false cjson.null".split(),
         *("''", "'a/b'", "'12'", "'0x1F'", "' 1e2'", r"'\0\r\n\255'", r"'\"%.'", "'[1,{}]'", "('x'):rep(40)", "ARGV[1]"),
     ],
-    # One key each, because the order of keys differs.
+    # Each table has at most one non-sequential key, because the servers iterate over keys in different orders.
     "table": ["{}", "{$}", "{$, $, $}", "{a = $}", "{[2] = $}", "{[20] = $}", "{map = {a = $}}", "{set = {a = $}}"]
     + ["{double = $}", "{ok = $}", "{err = $}", "{big_number = $}"],
     "call": [
@@ -60,11 +60,11 @@ WORDS = {
         "return {redis.pcall('INCR', KEYS[1]), ARGV[1], 1.9, true, false}",
     ],
 }
-# Words that take the place of any other now and then. None is a time that would pass during a case.
+# Arguments that occasionally replace any other. None of them is an expiry that would pass during a case.
 STRANGE = ["", "x", "0", "-1", "+1", "01", "1.0", "NX", "xx", "GET", "EX", "KEEPTTL", "BIT", str(2**63), str(2**63 - 1)]
 EXPIRY = "EX ttl|PX ttl|EXAT at|PXAT ms"
 FIELD = "GET type offset|SET type offset number|INCRBY type offset number|OVERFLOW WRAP|OVERFLOW SAT|OVERFLOW FAIL"
-# `(a|b)` is one of them, `[a|b]` one or none.
+# `(a|b)` is one of the alternatives, `[a|b]` one or none.
 FORMS = f"""
     SET key value
     SET key value [NX|XX|IFEQ value] [GET] [{EXPIRY}|KEEPTTL]
@@ -124,19 +124,19 @@ Difference = collections.namedtuple("Difference", "words ours theirs before valk
 
 
 def is_refusal(reply):
-    """True for an error about the words of a command."""
+    """Returns whether the reply is an error about the arguments of a command."""
     return type(reply) is Error and re.match("ERR .*(syntax|nvalid|integer|float|NaN|option|argument|range|size|fields|string values)", reply)
 
 
 def is_far(words):
-    """True when a command names a time after the year 10889."""
+    """Returns whether a command contains a time after the year 10889."""
     bound = 2**48 // (1 if words[0].startswith(("P", "HP")) or {"PX", "PXAT"} & set(words) else 1000)
     is_timed = "EXPIRE" in words[0] or {"EX", "PX", "EXAT", "PXAT"} & set(words)
     return is_timed and any(word.isascii() and word.isdigit() and int(word) >= bound for word in words)
 
 
 def is_back(difference):
-    """True when a watched key was absent at its WATCH, and is again at the last MULTI."""
+    """Returns whether a watched key was absent both at its WATCH and at the last MULTI."""
     before = difference.before
     end = max(at for at, words in enumerate(before) if words == ["MULTI"])
     watches = [(at, key) for at, words in enumerate(before) if words[0] == "WATCH" for key in words[1:]]
@@ -148,7 +148,7 @@ def is_back(difference):
 
 
 def is_exotic(difference):
-    """True when Valkey's sum is beyond a double, or an `x` may have got into the value."""
+    """Returns whether Valkey's sum overflows a double, or the value may contain an `x`."""
     return math.isinf(float(difference.theirs)) or any("x" in words for words in difference.before)
 
 
@@ -160,7 +160,7 @@ def repeats_option(words):
     return any([word.upper() for word in words].count(it) > 1 for it in ("NX", "XX", "EX", "KEEPTTL"))
 
 
-# The differences that are meant: the reason, and how to tell one.
+# The intended differences: each reason, with a predicate that recognizes it.
 KNOWN = {
     "Both refuse the words of a command: of two mistakes each names another, or in other words.": (
         lambda it: is_refusal(it.ours) and is_refusal(it.theirs)
@@ -208,7 +208,7 @@ KNOWN = {
         lambda it: it.ours == "ERR wrong number of arguments for 'exec' command"
     ),
     "WATCH does not hold beside commands over all keys, which take several steps.": (
-        lambda it: type(it.ours) is Error and "commands of several steps" in it.ours
+        lambda it: type(it.ours) is Error and "multi-step commands" in it.ours
     ),
     "WATCH compares versions: it does not notice a key that was absent, came, and went again.": (
         lambda it: it.words == ["EXEC"] and type(it.ours) is list and it.theirs in ("_", "*-1") and is_back(it)
@@ -230,7 +230,7 @@ KNOWN = {
 
 
 def draw_program(rng):
-    """A script that returns a random value, or the result of a library function for one."""
+    """Generates a script that returns a random value, or the result of a library function applied to one."""
 
     def expand(text, depth):
         kind = lambda: "table" if depth < 3 and rng.random() < 0.3 else "scalar"
@@ -256,7 +256,7 @@ def draw_command(rng):
     if rng.random() < 0.1 and words[0] != "EVAL":
         at = rng.randint(1, len(words))
         words[at : at + rng.randint(0, 1)] = rng.sample(STRANGE, rng.randint(0, 1))
-    # A number that has slipped behind one of these would be a time that passes during the case.
+    # A small number that ends up in one of these positions would be an expiry that passes during the case.
     timed = [after for word, after in zip(words, words[1:]) if word in ("EX", "PX")]
     timed += words[2:3] if words[0] in ("SETEX", "PSETEX", "HEXPIRE", "HPEXPIRE") else []
     return draw_command(rng) if any(re.fullmatch("[1-9][0-9]{0,4}", it) for it in timed) else words
@@ -273,7 +273,7 @@ def draw_case(rng):
 
 
 def as_script(words, protocol):
-    """The same command from a script, if scripts can send it."""
+    """Wraps a command in a script, unless scripts cannot send it."""
     if re.fullmatch("EVAL|LCS|KEYS|DBSIZE|FLUSHDB|PUBSUB|(UN)?WATCH|MULTI|EXEC|DISCARD", words[0]):
         return words
     script = f"redis.setresp({protocol}) return redis.pcall(unpack(ARGV))"
@@ -281,7 +281,7 @@ def as_script(words, protocol):
 
 
 class Server:
-    """A server of its own, and a connection to it."""
+    """A server process and a connection to it."""
 
     def __init__(self, stack, command):
         place = stack.enter_context(tempfile.TemporaryDirectory())
@@ -298,7 +298,8 @@ class Server:
         self.replies = self.socket.makefile("rb")
 
     def run(self, case, protocol):
-        """`protocol` is that of the connection; a second digit is that of scripts which send the commands."""
+        """Runs a case. `protocol` is the connection's RESP version. With a second digit, scripts send the commands
+        and use that version."""
         case = [as_script(words, protocol[1]) for words in case] if protocol[1:] else case
         return self.send([["RESET"], ["HELLO", protocol[0]], ["FLUSHALL"], *case], self.reply)[3:]
 
@@ -331,7 +332,7 @@ class Server:
 
 
 def are_same(words, ours, theirs, seconds):
-    """Compares two replies that were given up to `seconds` apart."""
+    """Compares two replies that were produced up to `seconds` apart."""
     if type(ours) is type(theirs) is list and len(ours) == len(theirs):
         if words[0] == "HSCAN":
             return ours[0] == theirs[0] and are_same(["KEYS"], ours[1], theirs[1], seconds)
@@ -354,7 +355,7 @@ def are_same(words, ours, theirs, seconds):
 
 
 def answered(case, our_replies, their_replies):
-    """Each command with its place and its two replies. Those of a transaction come again at the place of EXEC."""
+    """Yields each command with its index and both replies. Queued commands are yielded again at the index of EXEC."""
     queued = []
     for at, (words, ours, theirs) in enumerate(zip(case, our_replies, their_replies)):
         if words == ["EXEC"] and type(ours) is type(theirs) is list and len(ours) == len(theirs) == len(queued):
@@ -368,7 +369,7 @@ def answered(case, our_replies, their_replies):
 
 
 def find_difference(servers, case, protocol, counts):
-    """The first difference without a reason."""
+    """Returns the first difference that is not explained in KNOWN."""
     begun = time.monotonic()
     replies = [server.run(case, protocol) for server in servers]
     seconds = time.monotonic() - begun
@@ -387,7 +388,7 @@ def find_difference(servers, case, protocol, counts):
 
 
 def shrink(case, differs):
-    """Leaves out commands, then words, while the case still differs."""
+    """Removes commands, then arguments, as long as the case still shows a difference."""
     while True:
         shorter = [case[:at] + case[at + 1 :] for at in reversed(range(len(case)))]
         for at, words in enumerate(case):
@@ -399,7 +400,7 @@ def shrink(case, differs):
 
 
 def fixed_script_replies(server, line):
-    """The reply lines for one script of SCRIPT_CASES, in the notation of that file."""
+    """Returns the reply lines for one script of SCRIPT_CASES, in the notation of that file."""
     replies = []
     for protocol in "23":
         setup = [["RESET"], ["HELLO", protocol], ["FLUSHALL"], ["SET", "text", "text"], ["HSET", "hash", "a", "1"]]

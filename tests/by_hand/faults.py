@@ -1,14 +1,14 @@
 #!/usr/bin/env python3
-"""Real processes and real faults, as root: what takes a minute, a namespace or a file system to show.
+"""Fault tests with real processes that take a minute or need network namespaces or a file system. Run them as root.
 
     cargo build --release
-    tests/by_hand/faults.py stop                 # one of three is stopped (SIGSTOP) under a mixed load
-    tests/by_hand/faults.py cut [SECONDS]        # one of three is cut off between network namespaces
-    tests/by_hand/faults.py disk [NODES]         # the file system under one or two of three is shut down
-    tests/by_hand/faults.py order DIR [SECONDS]  # one after another is killed; what clients see is judged by judge.sh
+    tests/by_hand/faults.py stop                 # stops one of three nodes (SIGSTOP) under a mixed load
+    tests/by_hand/faults.py cut [SECONDS]        # partitions one of three nodes, using network namespaces
+    tests/by_hand/faults.py disk [NODES]         # shuts down the file system of one or two of three nodes
+    tests/by_hand/faults.py order DIR [SECONDS]  # kills the nodes in turn and checks the histories with judge.sh
 
-Each prints what it has seen and ends with "holds" or "DOES NOT HOLD". `GRIDKV` names another binary, `CLIENTS` how many
-clients there are. Needs Python 3.9, and iproute2 for `cut`, e2fsprogs for `disk`.
+Each test prints its observations and a verdict ("holds" or "DOES NOT HOLD"). `GRIDKV` selects another binary, and
+`CLIENTS` sets the number of clients. Needs Python 3.9, iproute2 for `cut`, and e2fsprogs for `disk`.
 """
 
 import collections
@@ -41,7 +41,7 @@ def run(*words):
 
 
 class Cluster:
-    """Three nodes: on this host's ports, or each in a network namespace."""
+    """Three nodes, either on different ports of this host or each in its own network namespace."""
 
     def __init__(self, place, storage, namespaces=False):
         self.place, self.storage, self.namespaces = place, storage, namespaces
@@ -96,7 +96,7 @@ class Cluster:
 
 
 class Client:
-    """One connection at one level."""
+    """A connection with a fixed consistency level."""
 
     def __init__(self, address, level):
         self.socket = socket.create_connection(address, timeout=30)
@@ -104,7 +104,7 @@ class Client:
         assert self.ask("GRIDKV", "CONSISTENCY", level) == "+OK"
 
     def ask(self, *words):
-        """The reply: a value as itself, nil as None, all else with its sign."""
+        """Sends a request. Returns a bulk string as is, nil as None, and any other reply with its type prefix."""
         request = f"*{len(words)}\r\n" + "".join(f"${len(word)}\r\n{word}\r\n" for word in words)
         self.socket.sendall(request.encode())
         line = self.lines.readline().decode().rstrip()
@@ -116,7 +116,7 @@ class Client:
 
 
 def load(count, work):
-    """Runs `work(client number, stop event)` in threads; the function ends and waits for them."""
+    """Runs `work(client number, stop event)` in threads. Returns a function that stops and joins them."""
     stop = threading.Event()
     threads = [threading.Thread(target=work, args=(number, stop)) for number in range(count)]
     for thread in threads:
@@ -140,7 +140,7 @@ def say(holds):
 
 
 def stop(place, _):
-    """Nobody waits for longer than a request may take; no known end has, of each client, what was handed to it."""
+    """No request exceeds the timeout, and only those forwarded to the stopped node (about one per client) get UNKNOWN."""
     cluster = Cluster(place, ["--storage", "memory"])
     cluster.start_all()
     seen, longest, lock = collections.Counter(), [0.0], threading.Lock()
@@ -194,7 +194,7 @@ def namespaces():
 
 
 def cut(place, words):
-    """After a cut all copies are written again, soon."""
+    """Writes to all replicas succeed again soon after a partition heals."""
     seconds = float(words[0]) if words else 60.0
     with namespaces():
         cluster = Cluster(place, ["--storage", "memory"], namespaces=True)
@@ -227,7 +227,7 @@ def cut(place, words):
 
 
 def disk(place, words):
-    """What is answered as not done is not there after a restart; what is acknowledged is."""
+    """After a restart, acknowledged writes are present and definitely failed writes are absent."""
     broken = {"1": [3], "2": [2, 3]}[words[0] if words else "1"]
     image, mounted = place / "image", place / "mounted"
     mounted.mkdir()
@@ -285,7 +285,7 @@ def disk(place, words):
 
 
 def order(place, words):
-    """What clients see of a key has one order, while one node after another is killed. For judge.sh: see tests/sim/src/edn.rs."""
+    """Each key is linearizable while the nodes are killed in turn. tests/sim/src/edn.rs describes the history format."""
     if not words:
         sys.exit(__doc__)
     directory, seconds = pathlib.Path(words[0]), float(words[1]) if len(words) > 1 else 20.0
@@ -304,7 +304,7 @@ def order(place, words):
     def work(client_number, stopped):
         rng, client = random.Random(client_number), None
         while not stopped.is_set():
-            # Each operation has a process of its own, since some never return.
+            # Each operation has its own process number, because some operations never return.
             number, key, value = next(numbers), f"key-{rng.randrange(6)}", None
             f = rng.choice(["read", "read", "append", "append", "write", "set-if-absent", "delete"])
             if f in ("append", "write", "set-if-absent"):
@@ -349,7 +349,7 @@ def order(place, words):
 
 
 def unmount(mounted):
-    """A process that was killed may hold it for a moment longer."""
+    """Unmounts with retries, because a killed process may keep the file system busy for a moment."""
     for _ in range(100):
         if subprocess.run(["umount", str(mounted)], check=False, stderr=subprocess.DEVNULL).returncode == 0:
             return
@@ -358,7 +358,7 @@ def unmount(mounted):
 
 
 def shut_down(mounted):
-    """The file system takes nothing any more, and forgets what was not on disk (EXT4_IOC_SHUTDOWN)."""
+    """Shuts the file system down (EXT4_IOC_SHUTDOWN): further I/O fails, and data not yet on disk is lost."""
     request, without_log_flush = 0x8004587D, 2
     descriptor = os.open(mounted, os.O_RDONLY)
     fcntl.ioctl(descriptor, request, struct.pack("I", without_log_flush))

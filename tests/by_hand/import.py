@@ -21,8 +21,8 @@ import sys
 import tempfile
 import time
 
-# `(a|b)` is one of the alternatives, `[a|b]` one or none. Lower-case words are replaced; see `fill`. Commands that a
-# server does not know, or that meet the wrong type, fail and are not logged.
+# `(a|b)` is one of the alternatives, `[a|b]` one or none. Lower-case placeholders are replaced; see `fill`. Commands
+# that the server does not know, or that find a key of the wrong type, fail and are not logged.
 EXPIRY = "EX seconds|PX millis|PXAT at"
 STRINGS_AND_HASHES = f"""
     SET key value [NX|XX|IFEQ value] [GET] [{EXPIRY}|KEEPTTL]
@@ -112,7 +112,7 @@ class Server:
         return Error(rest) if kind == "-" else int(rest) if kind == ":" else rest
 
     def contents(self):
-        """For each key its type, its expiry, and for strings and hashes the value."""
+        """Returns the type and expiry of each key, and the value of each string and hash."""
         found = {}
         for key in self.call("KEYS", "*"):
             kind, value = self.call("TYPE", key), None
@@ -205,7 +205,7 @@ def check_server(options, rng, has_preamble):
         settings = ["--save", "", "--appendonly", "yes", "--auto-aof-rewrite-percentage", "0", "--aof-timestamp-enabled", "yes"]
         settings += ["--aof-use-rdb-preamble", "yes" if has_preamble else "no"]
         server = Server(stack, [options.server, "--port", str(port), "--dir", place, *settings], port)
-        # The second half names only half of the keys, so that the others come from the base file alone.
+        # The second half of the workload uses only half of the keys, so that the others come from the base file alone.
         key_count = max(options.commands // 20, 2)
         run_workload(server, rng, options.commands // 2, key_count)
         server.call("BGREWRITEAOF")
@@ -213,7 +213,7 @@ def check_server(options, rng, has_preamble):
         while re.search(rb"aof_rewrite_(in_progress|scheduled):1", server.call("INFO", "persistence")):
             time.sleep(0.05)
         time.sleep(2 * SHORT_MILLIS_MAX / 1000)
-        # The files are complete before the keys are read, because reading logs the deletion of expired ones.
+        # Complete the files before reading the keys, because reading logs the deletion of expired keys.
         server.call("WAITAOF", 1, 0, 0)
         server.call("SAVE")
         shutil.copytree(f"{place}/appendonlydir", f"{place}/copy/appendonlydir")

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Has histories judged by a checker that is not ours: `todc-utils`, by the algorithm of Wing, Gong and Lowe.
+# Checks histories with an independent linearizability checker: `todc-utils`, which uses the Wing-Gong-Lowe algorithm.
 #
 #   tests/by_hand/judge.sh HISTORY.edn ...
 #
-# `sim --seed SEED --histories DIR` writes such files, and `tests/by_hand/faults.py order` for real nodes. What they say
-# stands in tests/sim/src/edn.rs. Each must be linearizable; and so that the judge is judged, too, one read of each is changed
-# afterwards, which must not be.
+# `sim --seed SEED --histories DIR` writes such files, and `tests/by_hand/faults.py order` writes them for real nodes.
+# tests/sim/src/edn.rs describes the format. Each history must be linearizable. To test the checker itself, one read in
+# each history is then corrupted, and the result must not be linearizable.
 set -euo pipefail
 [ $# -gt 0 ] || { sed -n '2,/^set/p' "$0" | sed '$d; s/^# \{0,1\}//'; exit 2; }
 
@@ -31,7 +31,7 @@ use todc_utils::linearizability::WGLChecker;
 use todc_utils::linearizability::history::{Action, History};
 use todc_utils::specifications::Specification;
 
-/// An operation on a key: its name, its argument, and its result, if that is known.
+/// An operation on a key: its name, its argument, and its result if known.
 #[derive(Clone, Debug)]
 struct Op {
     f: String,
@@ -39,7 +39,7 @@ struct Op {
     result: Option<Vec<Option<String>>>,
 }
 
-/// One register.
+/// The specification of a single register.
 struct Key;
 
 impl Specification for Key {
@@ -77,13 +77,13 @@ impl Specification for Key {
     }
 }
 
-/// The text between `from` and `to`.
+/// Returns the text between `from` and `to`.
 fn between<'a>(line: &'a str, from: &str, to: &str) -> &'a str {
     let rest = line.split_once(from).unwrap_or_else(|| panic!("{from} in {line}")).1;
     rest.split_once(to).unwrap_or_else(|| panic!("{to} in {line}")).0
 }
 
-/// `nil`, a number, a text, or a vector of those.
+/// Parses `nil`, a number, a string, or a vector of those.
 fn values(text: &str) -> Vec<Option<String>> {
     let words = text.trim_matches(['[', ']']).split_whitespace();
     words.map(|it| (it != "nil").then(|| it.trim_matches('"').to_owned())).collect()
@@ -114,7 +114,7 @@ fn is_linearizable(text: &str, spoils: bool) -> bool {
             }
             "ok" => {
                 let mut op = open.remove(&process).expect("it was called");
-                // Of these, the reply does not tell all.
+                // The replies of these operations are not checked against the state.
                 let is_told = !matches!(f.as_str(), "write" | "delete" | "flush");
                 op.result = is_told.then_some(value);
                 if f == "read" && !spoilt {
@@ -126,7 +126,7 @@ fn is_linearizable(text: &str, spoils: bool) -> bool {
             _ => {}
         }
     }
-    // Whatever has not returned may take effect at any time, also after all that was seen.
+    // An operation that never returned may take effect at any time, even after all observed operations.
     actions.extend(open.into_iter().map(|(process, op)| (process, Action::Response(op))));
     !spoilt || actions.is_empty() || WGLChecker::<Key>::is_linearizable(History::from_actions(actions))
 }

@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Whether Debian's prometheus understands a node, the alerts and the dashboard that are shipped with it.
+"""Checks a node's metrics and the bundled alerts and dashboard with Debian's Prometheus.
 
-    tests/by_hand/monitoring.py GRIDKV      # the program; `apt-get install prometheus redis-tools` before
+    tests/by_hand/monitoring.py GRIDKV      # the binary; first run `apt-get install prometheus redis-tools`
 
-Starts a node and a prometheus that scrapes it, makes some load, and asks each query of engine/dist/grafana.json.
+Starts a node and a Prometheus that scrapes it, generates some load, and runs each query of engine/dist/grafana.json.
 """
 import json
 import pathlib
@@ -16,7 +16,7 @@ import urllib.request
 
 DIST = pathlib.Path(__file__).resolve().parents[2] / "engine" / "dist"
 CLIENTS, ADMIN, PROMETHEUS = 7491, 7492, 7493
-# What a node that runs alone does not have.
+# Prefixes of the metrics that a standalone node does not have.
 OF_CLUSTERS = ["gridkv_cluster_"]
 
 

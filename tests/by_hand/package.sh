@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Whether the Debian package installs on a fresh Debian, serves, is upgraded with its data, and goes:
+# Checks that the Debian package installs on a fresh Debian, serves, keeps its data in an upgrade, and can be removed:
 #
-#   tests/by_hand/package.sh GRIDKV     # the program; as root; `apt-get install debootstrap redis-tools` before
+#   tests/by_hand/package.sh GRIDKV     # the binary; run as root after `apt-get install debootstrap redis-tools`
 #
-# There is no systemd in the directory that stands for the machine: the node is started as its unit would start it, and
-# the unit itself is judged by systemd-analyze.
+# The chroot has no systemd, so the script starts the node the way its unit would, and checks the unit itself with
+# systemd-analyze.
 set -euo pipefail
-program=$(realpath "${1:?the program gridkv}")
+program=$(realpath "${1:?the gridkv binary}")
 dist=$(cd "$(dirname "$0")/../../engine/dist" && pwd)
 place=$(mktemp -d)
 node=
@@ -26,7 +26,7 @@ mount --bind /sys "$place/debian/sys"
 in_debian() { chroot "$place/debian" "$@"; }
 
 start() {
-    # As the unit has it: its user, its directory, its configuration.
+    # Use the same user, directory and configuration as the unit.
     in_debian setpriv --reuid gridkv --regid gridkv --clear-groups --inh-caps=-all --no-new-privs \
         /usr/bin/gridkv --config /etc/gridkv/gridkv.toml >"$place/node.log" 2>&1 &
     node=$!

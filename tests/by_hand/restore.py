@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""What each node reads, writes and sends when a cluster is restored: through one directory, and by a plan.
+"""Measures each node's disk and network I/O when a cluster is restored from a single directory, and with a plan.
 
     tests/by_hand/restore.py GRIDKV [NODES [KEYS [SHARDS]]]      # 5 nodes, 100,000 keys of 1,000 bytes, 4 shards
 
-Prints counts, no times. Bytes of disks are those of the kernel's block layer: TMPDIR must be on a disk.
+Prints counts, not times. Disk bytes are counted by the kernel's block layer, so TMPDIR must be on a disk.
 """
 import json
 import os
@@ -23,7 +23,7 @@ running = []
 
 
 def tool(*words):
-    """The output of a subcommand, and the bytes that it has read from and written to disks."""
+    """Runs a subcommand. Returns its output and the bytes that it read from and wrote to disk."""
     child = subprocess.Popen([PROGRAM, *map(str, words)], stdout=subprocess.PIPE, text=True)
     said = child.stdout.read()
     _, status, used = os.wait4(child.pid, 0)

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Snapshots in a store that speaks S3: sent, checked, removed when old, and restored, alone and by a plan.
+# Tests snapshots in an S3-compatible store: upload, verification, retention, and restore with and without a plan.
 #
 #   cargo build --features s3 && tests/by_hand/s3.sh target/debug/gridkv
 #
-# Needs `weed` of SeaweedFS, which is the store and checks signatures, `rclone`, `redis-cli` and `curl`.
+# Needs `rclone`, `redis-cli`, `curl`, and SeaweedFS's `weed`, which acts as the store and verifies signatures.
 set -euo pipefail
-gridkv=$(realpath "${1:?the program gridkv, built with the feature s3}")
+gridkv=$(realpath "${1:?the gridkv binary, built with the feature s3}")
 dist=$(cd "$(dirname "$0")/../../engine/dist" && pwd)
 place=$(mktemp -d)
 cd "$place"
@@ -34,7 +34,7 @@ node() {
 stop() { kill "${nodes[@]}" && wait "${nodes[@]}" && nodes=(); }
 ready() { curl -fs "127.0.0.1:1771$1/readyz"; }
 has() { curl -fs "127.0.0.1:1771$1/metrics" | grep -x "gridkv_snapshot_$2"; }
-lists() { [ "$("$gridkv" snapshots --at "$1" | awk '/whole$/ { sub(/\..*/, ""); print }' | xargs)" = "$2" ]; }
+lists() { [ "$("$gridkv" snapshots --at "$1" | awk '/complete$/ { sub(/\..*/, ""); print }' | xargs)" = "$2" ]; }
 fill() { seq 1000 | sed "s/.*/SET key:& $2/" | redis-cli -p "1770$1" >/dev/null; }
 holds() { [ "$(seq 1000 | sed 's/^/GET key:/' | redis-cli -p "1770$1" | grep -cx "$2")" = 1000 ]; }
 take() { "$gridkv" snapshot "$1" --node 127.0.0.1:17701 "${@:2}" >/dev/null; }

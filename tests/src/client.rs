@@ -1,4 +1,5 @@
-//! A client that sends any bytes, valid or not, and sees every byte of the replies.
+//! A raw RESP client that can send arbitrary bytes, valid or not, and exposes every byte of the
+//! replies.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -10,25 +11,25 @@ use gridkv_core::resp::{Value, encode_command, parse_reply, scan_reply};
 
 use crate::DEADLINE;
 
-/// Most requests in a pipeline of [`Client::ask_all`].
+/// Maximum number of requests per pipeline in [`Client::ask_all`].
 const PIPELINE_LEN: usize = 50;
 
-/// One connection.
+/// A connection to a node.
 #[derive(Debug)]
 pub struct Client {
     stream: TcpStream,
-    /// Received bytes that were not returned yet.
+    /// Bytes that were received but not yet returned.
     input: Vec<u8>,
 }
 
 /// How a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The server has announced that nothing more follows.
+    /// The server closed the connection in an orderly way.
     Closed,
-    /// The server cut the connection off.
+    /// The server reset the connection.
     Reset,
-    /// Neither data nor the end has arrived.
+    /// The read timed out with neither data nor end of stream.
     Silent,
 }
 
@@ -37,17 +38,17 @@ impl Client {
     ///
     /// # Panics
     ///
-    /// When the address has no listener.
+    /// Panics if the connection fails.
     #[must_use]
     pub fn connect(address: SocketAddr) -> Self {
         Self::try_connect(address).expect("a node listens")
     }
 
-    /// Connects to a node, if one is there.
+    /// Tries to connect to a node.
     ///
     /// # Errors
     ///
-    /// When the address has no listener.
+    /// Returns an error if the connection fails.
     pub fn try_connect(address: SocketAddr) -> std::io::Result<Self> {
         let stream = TcpStream::connect_timeout(&address, DEADLINE)?;
         stream.set_nodelay(true)?;
@@ -56,20 +57,20 @@ impl Client {
         Ok(Self { stream, input: Vec::new() })
     }
 
-    /// Connects to a Unix-domain socket.
+    /// Connects to a Unix domain socket.
     ///
     /// # Panics
     ///
-    /// When nobody listens there.
+    /// Panics if the connection fails.
     #[must_use]
     pub fn at_path(path: &Path) -> Self {
         let socket = UnixStream::connect(path).expect("a node listens");
         socket.set_read_timeout(Some(DEADLINE)).expect("it is a socket");
-        // All that a client does with its stream works with any kind of socket.
+        // The client only uses stream operations that work on any kind of socket.
         Self { stream: TcpStream::from(OwnedFd::from(socket)), input: Vec::new() }
     }
 
-    /// The socket.
+    /// Returns the underlying socket.
     #[must_use]
     pub fn stream(&self) -> &TcpStream {
         &self.stream
@@ -79,16 +80,17 @@ impl Client {
     ///
     /// # Panics
     ///
-    /// When the connection is gone.
+    /// Panics if the connection is closed.
     pub fn send_raw(&mut self, bytes: &[u8]) {
         self.stream.write_all(bytes).expect("the node reads");
     }
 
-    /// A function that sends on this connection from another thread, while this one reads.
+    /// Returns a function that sends on this connection from another thread while this thread
+    /// reads.
     ///
     /// # Panics
     ///
-    /// When no descriptor is left.
+    /// Panics if the socket cannot be duplicated.
     pub fn sender(&self) -> impl FnMut(&[u8]) + Send + use<> {
         let mut stream = self.stream.try_clone().expect("a descriptor is left");
         move |bytes| stream.write_all(bytes).expect("the node reads")
@@ -99,20 +101,20 @@ impl Client {
         self.send_raw(&encode(arguments));
     }
 
-    /// Announces that nothing more will be sent.
+    /// Shuts down the sending half of the connection.
     ///
     /// # Panics
     ///
-    /// When the connection is gone.
+    /// Panics if the connection is closed.
     pub fn finish_sending(&mut self) {
         self.stream.shutdown(Shutdown::Write).expect("the connection is there");
     }
 
-    /// The bytes of the next reply.
+    /// Returns the bytes of the next reply.
     ///
     /// # Panics
     ///
-    /// When none arrives, or the bytes are not a valid reply.
+    /// Panics if no reply arrives or the reply is malformed.
     #[must_use]
     pub fn reply_bytes(&mut self) -> Vec<u8> {
         match self.try_reply_bytes() {
@@ -121,19 +123,19 @@ impl Client {
         }
     }
 
-    /// The bytes of the next reply, unless the connection ends before its end.
+    /// Returns the bytes of the next reply.
     ///
     /// # Errors
     ///
-    /// How the connection ended.
+    /// Returns how the connection ended if it ends before the reply is complete.
     ///
     /// # Panics
     ///
-    /// When the bytes are not a valid reply.
+    /// Panics if the reply is malformed.
     pub fn try_reply_bytes(&mut self) -> Result<Vec<u8>, End> {
         let mut scanned_at = 0;
         loop {
-            // Large replies are not scanned again for every piece.
+            // Avoid rescanning a large reply for every chunk received.
             if self.input.len() >= scanned_at {
                 match scan_reply(&self.input) {
                     Ok(Some(scanned)) => return Ok(self.take(scanned.len)),
@@ -151,29 +153,30 @@ impl Client {
         }
     }
 
-    /// Removes received bytes. Collecting them one by one would take most of a test's time, as this is not optimised.
+    /// Removes and returns received bytes. Collecting them from an iterator would dominate a test's
+    /// run time in unoptimised builds.
     fn take(&mut self, len: usize) -> Vec<u8> {
         let taken = self.input[..len].to_vec();
         self.input.drain(..len);
         taken
     }
 
-    /// The next reply.
+    /// Returns the next reply.
     ///
     /// # Panics
     ///
-    /// When none arrives.
+    /// Panics if no reply arrives.
     #[must_use]
     pub fn reply(&mut self) -> Value {
         value(&self.reply_bytes())
     }
 
-    /// The next reply or message as a [`sentence`].
+    /// Returns the next reply or push message, formatted by [`sentence`].
     pub fn heard(&mut self) -> String {
         sentence(&self.reply())
     }
 
-    /// Like [`Client::ask`], with the reply as a [`sentence`].
+    /// Like [`Client::ask`], but formats the reply with [`sentence`].
     pub fn say(&mut self, line: &str) -> String {
         sentence(&self.ask(line))
     }
@@ -184,12 +187,13 @@ impl Client {
         self.reply()
     }
 
-    /// Like [`Client::call`], for words without blanks in them.
+    /// Like [`Client::call`], but splits `line` into arguments at spaces.
     pub fn ask(&mut self, line: &str) -> Value {
         self.call(&line.split(' ').collect::<Vec<_>>())
     }
 
-    /// Like [`Client::ask`] for each line, in pipelines, which cost a node a fraction of the time.
+    /// Runs [`Client::ask`] for each line, using pipelines because they are much cheaper for the
+    /// node.
     pub fn ask_all(&mut self, lines: impl IntoIterator<Item = String>) -> Vec<Value> {
         let encoded = |line: String| encode(&line.split(' ').collect::<Vec<_>>());
         let requests: Vec<Vec<u8>> = lines.into_iter().map(encoded).collect();
@@ -205,17 +209,18 @@ impl Client {
     ///
     /// # Panics
     ///
-    /// When a write is not acknowledged.
+    /// Panics if a write is not acknowledged.
     pub fn fill(&mut self, count: usize) {
         let replies = self.ask_all((0..count).map(|key| format!("SET key:{key} value")));
         assert_eq!(replies, vec![ok(); count]);
     }
 
-    /// Sends a block from MULTI to EXEC, and returns its replies; `None` if a watched key has changed.
+    /// Runs the requests in a `MULTI`/`EXEC` transaction. Returns their replies, or `None` if a
+    /// watched key was modified.
     ///
     /// # Panics
     ///
-    /// When a request or the block is refused.
+    /// Panics if a request or the transaction is rejected.
     pub fn exec(&mut self, requests: &[&[&str]]) -> Option<Vec<Value>> {
         match self.try_exec(requests) {
             Value::Array(replies) => Some(replies),
@@ -224,11 +229,11 @@ impl Client {
         }
     }
 
-    /// The same, but returns the reply to EXEC.
+    /// Like `exec`, but returns the raw reply to `EXEC`.
     ///
     /// # Panics
     ///
-    /// When a request is refused before EXEC.
+    /// Panics if a request is rejected before `EXEC`.
     pub fn try_exec(&mut self, requests: &[&[&str]]) -> Value {
         let mut bytes = encode(&["MULTI"]);
         requests.iter().for_each(|words| bytes.extend(encode(words)));
@@ -241,11 +246,11 @@ impl Client {
         self.reply()
     }
 
-    /// The text of the error reply to `line`.
+    /// Sends `line` and returns the text of its error reply.
     ///
     /// # Panics
     ///
-    /// When the reply is not an error.
+    /// Panics if the reply is not an error.
     pub fn ask_error(&mut self, line: &str) -> String {
         match self.ask(line) {
             Value::Error(text) => String::from_utf8_lossy(&text).into_owned(),
@@ -253,7 +258,7 @@ impl Client {
         }
     }
 
-    /// All bytes until the connection ends, and how it ended.
+    /// Reads until the connection ends. Returns all remaining bytes and how it ended.
     pub fn rest(&mut self) -> (Vec<u8>, End) {
         loop {
             if let Err(end) = self.receive() {
@@ -262,26 +267,26 @@ impl Client {
         }
     }
 
-    /// Like [`Client::receive`], but drops the bytes.
+    /// Like [`Client::receive`], but discards the bytes.
     ///
     /// # Errors
     ///
-    /// How the connection ended.
+    /// Returns how the connection ended.
     pub fn drop_received(&mut self) -> Result<usize, End> {
         let len = self.receive();
         self.input.clear();
         len
     }
 
-    /// Waits for more bytes, and returns their number.
+    /// Waits for more bytes and returns how many arrived.
     ///
     /// # Errors
     ///
-    /// How the connection ended.
+    /// Returns how the connection ended.
     ///
     /// # Panics
     ///
-    /// When the socket fails in another way.
+    /// Panics on any other socket error.
     pub fn receive(&mut self) -> Result<usize, End> {
         let mut buffer = [0; 64 << 10];
         match self.stream.read(&mut buffer) {
@@ -296,11 +301,11 @@ impl Client {
         }
     }
 
-    /// Whether nothing has arrived so far.
+    /// Returns `true` if nothing has arrived so far. Does not block.
     ///
     /// # Panics
     ///
-    /// When the socket fails.
+    /// Panics on a socket error.
     #[must_use]
     pub fn hears_nothing(&mut self) -> bool {
         self.stream.set_nonblocking(true).expect("the connection is there");
@@ -309,14 +314,14 @@ impl Client {
         received == Err(End::Silent) && self.input.is_empty()
     }
 
-    /// Whether all received bytes were returned.
+    /// Returns `true` if all received bytes have been consumed.
     #[must_use]
     pub fn is_quiet(&self) -> bool {
         self.input.is_empty()
     }
 }
 
-/// A request as bytes.
+/// Encodes a request as RESP.
 pub fn encode<T: AsRef<[u8]>>(arguments: &[T]) -> Vec<u8> {
     let arguments: Vec<&[u8]> = arguments.iter().map(AsRef::as_ref).collect();
     let mut out = Vec::new();
@@ -328,7 +333,7 @@ pub fn encode<T: AsRef<[u8]>>(arguments: &[T]) -> Vec<u8> {
 ///
 /// # Panics
 ///
-/// When it is not valid.
+/// Panics if the reply is malformed.
 #[must_use]
 pub fn value(bytes: &[u8]) -> Value {
     let parsed = parse_reply(bytes);
@@ -339,23 +344,23 @@ pub fn value(bytes: &[u8]) -> Value {
     value
 }
 
-/// `OK`.
+/// Returns the reply `OK`.
 #[must_use]
 pub fn ok() -> Value {
     Value::Simple(b"OK".to_vec())
 }
 
-/// A bulk string.
+/// Returns a bulk string reply.
 #[must_use]
 pub fn bulk(text: impl AsRef<[u8]>) -> Value {
     Value::Bulk(text.as_ref().to_vec())
 }
 
-/// The text of a value that has one; empty for null.
+/// Returns the text of a string or error reply, or an empty string for null.
 ///
 /// # Panics
 ///
-/// When it is a number or an array.
+/// Panics on any other kind of reply, such as a number or an array.
 #[must_use]
 pub fn text(value: &Value) -> String {
     match value {
@@ -367,7 +372,7 @@ pub fn text(value: &Value) -> String {
     }
 }
 
-/// The words of a message in either protocol, with blanks between them; those of inner arrays, too.
+/// Flattens a RESP2 or RESP3 message, including nested arrays, into space-separated text.
 #[must_use]
 pub fn sentence(value: &Value) -> String {
     match value {

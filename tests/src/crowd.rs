@@ -1,4 +1,4 @@
-//! Strangers who hold as many connections to a port as they can get, and prove nothing.
+//! A connection flood: holds as many unauthenticated connections to a port as possible.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -7,18 +7,19 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Strangers act in groups of this size, so that they come and go evenly.
+/// Connections are serviced in groups of this size, so that they open and close at an even rate.
 const GROUP_LEN: usize = 50;
 /// Pause between two groups.
 const PACE: Duration = Duration::from_millis(5);
-/// Most connections that a group makes anew: 600 a second at one port.
+/// Maximum number of reconnects per group, which amounts to 600 per second and port.
 const ANEW_COUNT_MAX: usize = 3;
 
-/// Time for a connect.
+/// Timeout for establishing a connection.
 const CONNECT_MAX: Duration = Duration::from_millis(200);
 
-/// Strangers at one port: a third are silent, a third have sent the beginning of something valid, and a
-/// third send one byte of that now and then. Who is disconnected comes again. They go when this is dropped.
+/// A flood of unauthenticated connections to one port. A third are idle, a third have sent the
+/// start of a valid request, and a third send that prefix one byte at a time. Closed connections
+/// are reopened. Dropping the value closes all connections.
 #[derive(Debug)]
 pub struct Crowd {
     is_over: Arc<AtomicBool>,
@@ -28,12 +29,13 @@ pub struct Crowd {
 
 struct Stranger {
     stream: TcpStream,
-    /// Number of bytes of the beginning that it has sent.
+    /// Number of bytes of the request prefix sent so far.
     sent_len: usize,
 }
 
 impl Crowd {
-    /// Sends `count` strangers to a port. `beginning` is the first part of a valid request there.
+    /// Starts a flood of `count` connections. `beginning` is a prefix of a valid request for that
+    /// port.
     #[must_use]
     pub fn gather(address: SocketAddr, count: usize, beginning: &[u8]) -> Self {
         let (is_over, connected_count) = (Arc::default(), Arc::default());
@@ -43,7 +45,7 @@ impl Crowd {
         Self { is_over, connected_count, thread: Some(std::thread::spawn(run)) }
     }
 
-    /// Number of connections that they have made so far.
+    /// Returns the number of connections established so far.
     #[must_use]
     pub fn connected_count(&self) -> usize {
         self.connected_count.load(Ordering::Acquire)
@@ -54,7 +56,10 @@ impl Drop for Crowd {
     fn drop(&mut self) {
         self.is_over.store(true, Ordering::Release);
         let ended = self.thread.take().map(JoinHandle::join);
-        assert!(std::thread::panicking() || matches!(ended, Some(Ok(()))), "the strangers go on");
+        assert!(
+            std::thread::panicking() || matches!(ended, Some(Ok(()))),
+            "the flood thread panicked"
+        );
     }
 }
 
@@ -80,7 +85,7 @@ fn press(
             *place = None;
             if anew_count < ANEW_COUNT_MAX {
                 anew_count += 1;
-                // The node may be down, or out of places.
+                // The node may be down or at its connection limit.
                 *place = Stranger::connect(address);
                 connected_count.fetch_add(usize::from(place.is_some()), Ordering::AcqRel);
             }
@@ -96,7 +101,8 @@ impl Stranger {
         Some(Self { stream, sent_len: 0 })
     }
 
-    /// Does the next thing in its manner. Returns whether it is still connected.
+    /// Performs the connection's next action, depending on `manner`. Returns `true` if it is still
+    /// connected.
     fn act(&mut self, manner: usize, beginning: &[u8]) -> bool {
         let end = match manner {
             0 => 0,

@@ -1,4 +1,4 @@
-//! Data directories of nodes on disk.
+//! Helpers for the data directories of disk-backed nodes.
 
 use std::path::{Path, PathBuf};
 
@@ -9,28 +9,28 @@ use gridkv::storage::file;
 
 use crate::node::{Shape, builder, with};
 
-/// Options for a node of a shape with its data in `data`, and small files.
+/// Returns a builder for a node with the given shape, its data in `data`, and small segment files.
 ///
 /// # Panics
 ///
-/// When the path is not valid UTF-8.
+/// Panics if the path is not valid UTF-8.
 #[must_use]
 pub fn on_disk(shape: Shape, data: &Path) -> Builder {
     let builder = with(builder(shape), "data", data.to_str().expect("a path that is a text"));
     with(with(builder, "segment", "1MiB"), "cache", "1MiB").storage("file")
 }
 
-/// Like [`on_disk`], with the number of shards that the directory has.
+/// Like [`on_disk`], but keeps the directory's existing number of shards.
 #[must_use]
 pub fn reopened(cores: usize, data: &Path) -> Builder {
     with(on_disk(Shape { cores, shards: 1 }, data), "shards", "cores")
 }
 
-/// The files of the logs in a directory, in the order of their names.
+/// Returns the WAL files in a data directory, sorted by name.
 ///
 /// # Panics
 ///
-/// When the directory cannot be read.
+/// Panics if the directory cannot be read.
 #[must_use]
 pub fn log_files(data: &Path) -> Vec<PathBuf> {
     let names = |path: &Path| {
@@ -46,11 +46,11 @@ pub fn log_files(data: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Makes a data directory from a snapshot. Returns the number of its keys.
+/// Restores a snapshot into a new data directory. Returns the number of keys restored.
 ///
 /// # Panics
 ///
-/// When that fails.
+/// Panics if the restore fails.
 pub fn restore(snapshot: &Path, data: &Path, shard_count: u16) -> u64 {
     let (from, note) = Directory::open_snapshot(snapshot).expect("it is a snapshot");
     let new = New { shard_count, segment_bytes: 1 << 20, token_secret: [7; 16] };

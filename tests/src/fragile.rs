@@ -1,14 +1,15 @@
-//! A backend in memory with a bug: it panics when it is given one value. That ends its core.
+//! An in-memory backend with a deliberate bug: it panics on one specific value, which stops its
+//! core.
 
 use ambassador::Delegate;
 use gridkv::Builder;
 use gridkv::storage::backend::parts::*;
 use gridkv::storage::{Backend, MemoryStorage, Retention};
 
-/// The value that ends the core of its key.
+/// Writing this value stops the core that owns the key.
 pub const POISON: &[u8] = b"this core is to end";
 
-/// Makes an engine use this backend.
+/// Configures an engine to use this backend.
 #[must_use]
 pub fn fragile(builder: Builder) -> Builder {
     let backend = Backend::new(Retention::Process, |options| {

@@ -1,5 +1,4 @@
-//! The backend `file` over a disk with a gate: while the gate is shut, no write is reported as
-//! finished.
+//! The `file` backend on a gated disk. While the gate is closed, no write is reported as complete.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
@@ -11,18 +10,18 @@ use gridkv::storage::file::{FileStorage, Setup};
 use gridkv::storage::{Backend, OpenError, Options, Retention, Storage};
 use gridkv::{Builder, WallTime};
 
-/// A gate that all shards of a node share. It is open at first.
+/// A gate shared by all shards of a node. It is initially open.
 #[derive(Clone, Debug, Default)]
 pub struct Gate(Arc<AtomicBool>);
 
 impl Gate {
-    /// Holds back the completion of writes.
+    /// Closes the gate, which holds back write completions.
     pub fn shut(&self) {
         self.0.store(true, Ordering::Release);
     }
 
-    /// Releases held completions, in order, and lets later ones pass. A core notices it at its next
-    /// tick.
+    /// Opens the gate. Held completions are released in order, and later ones pass through. A core
+    /// notices at its next tick.
     pub fn open(&self) {
         self.0.store(false, Ordering::Release);
     }
@@ -31,7 +30,7 @@ impl Gate {
         self.0.load(Ordering::Acquire)
     }
 
-    /// Makes a node keep its data behind this gate.
+    /// Configures a node to store its data behind this gate.
     #[must_use]
     pub fn install(&self, builder: Builder) -> Builder {
         let gate = self.clone();
@@ -66,9 +65,9 @@ fn open(options: &Options, gate: &Gate) -> Result<Box<dyn Storage>, OpenError> {
 struct Gated {
     disk: DirectDisk,
     gate: Gate,
-    /// Unfinished writes and syncs.
+    /// Writes and syncs in flight.
     writes: BTreeSet<OpId>,
-    /// Operations that have ended while the gate was shut.
+    /// Operations that completed while the gate was closed.
     held: VecDeque<Completion>,
 }
 

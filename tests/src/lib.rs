@@ -1,26 +1,26 @@
-//! The kit for tests of the whole system: nodes in this process and in processes of their own, and
-//! a client that sees every byte.
+//! The harness for system tests: in-process nodes, nodes in separate processes, and a byte-level
+//! client.
 //!
-//! | to | use |
+//! | task | use |
 //! |---|---|
 //! | run a node in this process | [`node::Node`] |
-//! | run the program `gridkv` | [`program::Program`] |
-//! | give a node a disk of its own, or restore one | [`data`] |
-//! | talk to a node byte by byte | [`client::Client`] |
+//! | run the `gridkv` binary | [`program::Program`] |
+//! | create or restore a data directory | [`data`] |
+//! | talk to a node at the byte level | [`client::Client`] |
 //! | kill a node repeatedly | [`durability`] |
-//! | run a cluster of processes and break it | [`cluster`] |
-//! | delay, lose and cut what nodes send each other | [`network`] |
-//! | break a cluster in all ways, for hours | [`soak`] |
-//! | fill a port with strangers | [`crowd::Crowd`] |
-//! | give a node a disk that only works on command | [`slow::Control`] |
+//! | run a cluster of processes and inject faults | [`cluster`] |
+//! | delay, drop and partition traffic between nodes | [`network`] |
+//! | run a cluster under all kinds of faults for hours | [`soak`] |
+//! | flood a port with unauthenticated connections | [`crowd::Crowd`] |
+//! | give a node a disk that only makes progress on request | [`slow::Control`] |
 //! | delay the completions of a real disk | [`gated::Gate`] |
-//! | compare with Redis itself | [`redis::Redis`] |
-//! | read a table of requests and replies | [`script`] |
-//! | wait for something | [`until`] |
-//! | race with a timer of a node | [`despite_stalls`] |
+//! | compare with a real Redis server | [`redis::Redis`] |
+//! | parse a table of requests and replies | [`script`] |
+//! | wait for a condition | [`until`] |
+//! | race against one of a node's timers | [`despite_stalls`] |
 //!
-//! Nothing here sleeps for a fixed time: a test waits for a condition, and a deadline only bounds
-//! the time until a failure.
+//! Tests do not sleep for a fixed time. They wait for a condition, and deadlines only bound how
+//! long a failure takes.
 
 #![forbid(unsafe_code)]
 
@@ -44,21 +44,22 @@ pub mod soak;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-/// Time limit for any operation. It is far longer than needed on a busy machine.
+/// Time limit for any operation. It is far longer than necessary, even on a busy machine.
 pub const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Waits until `condition` holds.
 ///
 /// # Panics
 ///
-/// When it does not within [`DEADLINE`].
+/// Panics if it does not hold within [`DEADLINE`].
 pub fn until(what: &str, condition: impl FnMut() -> bool) {
-    assert!(holds_in_time(condition), "waited in vain for: {what}");
+    assert!(holds_in_time(condition), "timed out waiting for: {what}");
 }
 
-/// Whether `condition` comes to hold within [`DEADLINE`].
+/// Returns `true` if `condition` becomes true within [`DEADLINE`].
 ///
-/// It is checked less often the longer that takes: a test that waits for a timer of a node leaves the processors to the others.
+/// The polling interval grows with the time waited, so that a test waiting for a node's timer
+/// leaves the CPUs to other tests.
 pub fn holds_in_time(mut condition: impl FnMut() -> bool) -> bool {
     let begun_at = Instant::now();
     while !condition() {
@@ -71,24 +72,25 @@ pub fn holds_in_time(mut condition: impl FnMut() -> bool) -> bool {
     true
 }
 
-/// Runs a test that races with a timer of the node, so that a stall of the machine fails it. It has three attempts: use it
-/// only where the fault that the test looks for fails each of them.
+/// Runs a test that races against a node's timer and can therefore fail if the machine stalls. The
+/// test gets three attempts, so use this only if the bug that it looks for would fail every
+/// attempt.
 ///
 /// # Panics
 ///
-/// When all attempts fail.
+/// Panics if all attempts fail.
 pub fn despite_stalls(mut test: impl FnMut()) {
     if !(0..2).any(|_| catch_unwind(AssertUnwindSafe(&mut test)).is_ok()) {
         test();
     }
 }
 
-/// A reproducible seed for random numbers: `SEED` if that is set, otherwise `default`. A failing
-/// test prints the seed that it was given.
+/// Returns a reproducible random seed: the `SEED` environment variable if set, otherwise `default`.
+/// A failing test prints the seed that it used.
 ///
 /// # Panics
 ///
-/// When `SEED` is not a number.
+/// Panics if `SEED` is not a number.
 #[must_use]
 pub fn seed(default: u64) -> u64 {
     std::env::var("SEED").map_or(default, |text| {

@@ -1,4 +1,4 @@
-//! A node in this process.
+//! An in-process node.
 
 use std::net::SocketAddr;
 
@@ -6,44 +6,44 @@ use gridkv::{Builder, Engine};
 
 use crate::client::Client;
 
-/// The number of a test node's cores and shards.
+/// The core and shard counts of a test node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shape {
-    /// Number of threads.
+    /// Number of cores, each of which is a thread.
     pub cores: usize,
-    /// Number of parts of the key space.
+    /// Number of shards.
     pub shards: u16,
 }
 
-/// One core, one core each for two shards, and more shards than cores.
+/// The standard shapes: a single core, two cores with one shard each, and more shards than cores.
 pub const SHAPES: [Shape; 3] =
     [Shape { cores: 1, shards: 1 }, Shape { cores: 2, shards: 2 }, Shape { cores: 2, shards: 5 }];
 
-/// An address of this machine with a port that the kernel chooses.
+/// Returns a loopback address with a kernel-assigned port.
 ///
 /// # Panics
 ///
-/// Never.
+/// Never panics.
 #[must_use]
 pub fn any_port() -> SocketAddr {
     "127.0.0.1:0".parse().expect("an address")
 }
 
-/// Options for a listening node of a shape that keeps its keys in memory.
+/// Returns a builder for a listening in-memory node with the given shape.
 ///
-/// If the machine has fewer processors than the shape has cores, the node gets fewer cores, and the
-/// test's output says so.
+/// If the machine has fewer CPUs than the shape has cores, the node gets fewer cores and a note is
+/// printed.
 #[must_use]
 pub fn builder(shape: Shape) -> Builder {
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let cores = shape.cores.min(processors);
     if cores < shape.cores {
-        crate::process::say(&format!("only {processors} processors: {shape:?} gets {cores} cores"));
+        crate::process::say(&format!("only {processors} CPUs: {shape:?} gets {cores} cores"));
     }
     Engine::builder().cores(cores).shards(shape.shards).storage("memory").listen(any_port())
 }
 
-/// A node with its address.
+/// A running node and its client address.
 #[derive(Debug)]
 pub struct Node {
     /// The engine.
@@ -53,7 +53,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a node of a shape.
+    /// Starts a node with the given shape.
     #[must_use]
     pub fn start(shape: Shape) -> Self {
         Self::open(builder(shape))
@@ -71,11 +71,11 @@ impl Node {
         Self::start(SHAPES[0])
     }
 
-    /// Starts a node with these options.
+    /// Starts a node from a builder.
     ///
     /// # Panics
     ///
-    /// When it cannot be started.
+    /// Panics if the node cannot be started.
     #[must_use]
     pub fn open(builder: Builder) -> Self {
         let engine = builder.open().expect("an engine opens");
@@ -83,13 +83,13 @@ impl Node {
         Self { engine, address }
     }
 
-    /// A new connection.
+    /// Opens a new connection.
     #[must_use]
     pub fn connect(&self) -> Client {
         Client::connect(self.address)
     }
 
-    /// One key for each shard.
+    /// Returns one key for each shard.
     #[must_use]
     pub fn key_of_each_shard(&self) -> Vec<String> {
         (0..self.engine.handle().shard_count())
@@ -97,7 +97,7 @@ impl Node {
             .collect()
     }
 
-    /// The first keys `key:0`, `key:1`, ... that a shard owns.
+    /// Returns the first `count` of the keys `key:0`, `key:1`, ... that a shard owns.
     #[must_use]
     pub fn keys_of(&self, shard: u16, count: usize) -> Vec<String> {
         let handle = self.engine.handle();
@@ -105,21 +105,21 @@ impl Node {
         keys.filter(|key| handle.shard_of(key) == shard).take(count).collect()
     }
 
-    /// Stops it.
+    /// Shuts the node down.
     ///
     /// # Panics
     ///
-    /// When a core has panicked or hangs.
+    /// Panics if a core has panicked or hangs.
     pub fn stop(self) {
         assert_eq!(self.engine.shutdown(), Ok(()));
     }
 }
 
-/// Sets an option by its name.
+/// Sets an option by name.
 ///
 /// # Panics
 ///
-/// When there is no such option, or the value is invalid.
+/// Panics if the option does not exist or the value is invalid.
 #[must_use]
 pub fn with(builder: Builder, name: &str, value: &str) -> Builder {
     builder.set(name, value).expect("an option and a value that it can have")

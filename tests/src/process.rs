@@ -1,4 +1,4 @@
-//! Figures about a process from `/proc`, tools of the system, and messages.
+//! Process metrics from `/proc`, helpers for running system tools, and console output.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -8,21 +8,22 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 
 /// Prints a line on standard error.
 pub fn say(line: &str) {
-    // Without standard error there is no place to print it.
+    // There is nowhere to report a failure to write to standard error.
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
 /// Prints a line on standard output.
 pub fn tell(line: &str) {
-    // Without standard output there is no place to print it.
+    // There is nowhere to report a failure to write to standard output.
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
-/// A flag that Ctrl-C and `SIGTERM` set, for programs that have namespaces or mounts to remove before they end.
+/// Returns a flag that is set on Ctrl-C or `SIGTERM`, for binaries that must remove namespaces or
+/// mounts before they exit.
 ///
 /// # Panics
 ///
-/// When the signals cannot be caught.
+/// Panics if the signal handlers cannot be registered.
 #[must_use]
 pub fn interruption() -> Arc<AtomicBool> {
     let flag = Arc::default();
@@ -32,11 +33,11 @@ pub fn interruption() -> Arc<AtomicBool> {
     flag
 }
 
-/// Runs a tool of the system, and returns its output.
+/// Runs a system tool and returns its standard output.
 ///
 /// # Errors
 ///
-/// The command and its complaint, when it is absent or fails.
+/// Returns the command and its error output if the tool is missing or fails.
 pub fn tool(words: &[&str]) -> Result<String, String> {
     let output = std::process::Command::new(words[0]).args(&words[1..]).output();
     let output = output.map_err(|error| format!("{}: {error}", words[0]))?;
@@ -46,11 +47,11 @@ pub fn tool(words: &[&str]) -> Result<String, String> {
     Err(format!("{}: {}", words.join(" "), String::from_utf8_lossy(&output.stderr).trim()))
 }
 
-/// The resident set of a process, in bytes.
+/// Returns the resident set size of a process, in bytes.
 ///
 /// # Panics
 ///
-/// When there is no such process.
+/// Panics if the process does not exist.
 #[must_use]
 pub fn resident_bytes(process: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).expect("a process");
@@ -59,31 +60,32 @@ pub fn resident_bytes(process: u32) -> u64 {
     kib.expect("a number of KiB") << 10
 }
 
-/// The number of open descriptors of this process, without the one used to count them.
+/// Returns the number of open file descriptors of this process, excluding the one used to count
+/// them.
 ///
 /// # Panics
 ///
-/// When `/proc` is not mounted.
+/// Panics if `/proc` is not mounted.
 #[must_use]
 pub fn descriptor_count() -> usize {
     std::fs::read_dir("/proc/self/fd").expect("/proc is mounted").count() - 1
 }
 
-/// The number of threads of this process.
+/// Returns the number of threads of this process.
 ///
 /// # Panics
 ///
-/// When `/proc` is not mounted.
+/// Panics if `/proc` is not mounted.
 #[must_use]
 pub fn thread_count() -> usize {
     std::fs::read_dir("/proc/self/task").expect("/proc is mounted").count()
 }
 
-/// Processor time of a process so far, in hundredths of a second.
+/// Returns the CPU time that a process has used, in hundredths of a second.
 ///
 /// # Panics
 ///
-/// When there is no such process.
+/// Panics if the process does not exist.
 #[must_use]
 pub fn cpu_ticks(process: u32) -> u64 {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).expect("a process");

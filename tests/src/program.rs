@@ -1,4 +1,4 @@
-//! The program `gridkv` in its own process.
+//! Runs the `gridkv` binary in a separate process.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -13,14 +13,16 @@ use serde_json::Value as Json;
 use crate::client::Client;
 use crate::{DEADLINE, holds_in_time};
 
-/// The name under which this package builds the program, so that cargo builds it with the tests.
+/// The name under which this package builds the `gridkv` binary, so that cargo builds it together
+/// with the tests.
 const NAME: &str = "gridkv-tested";
 
-/// The path of the program: `TESTED_PROGRAM`, the one that was built with this test, or else one that is built now.
+/// Returns the path of the binary under test: `TESTED_PROGRAM` if set, otherwise the binary built
+/// with this test. Outside of tests, builds the binary first.
 ///
 /// # Panics
 ///
-/// When it does not build.
+/// Panics if the build fails.
 pub fn path() -> &'static Path {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
     PATH.get_or_init(|| {
@@ -37,7 +39,8 @@ pub fn path() -> &'static Path {
         if !cfg!(debug_assertions) {
             build.arg("--release");
         }
-        // What `cargo run` has set would make the build script of `ring` run again, and all above it be built again.
+        // The variables set by `cargo run` would rerun the build script of `ring` and rebuild
+        // everything that depends on it.
         for (name, _) in std::env::vars() {
             if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {
                 build.env_remove(name);
@@ -55,8 +58,8 @@ pub fn path() -> &'static Path {
     })
 }
 
-/// The program with arguments, and without this process' `GRIDKV_*` variables. It keeps its keys in
-/// memory unless an argument says otherwise.
+/// Returns a command for the binary with the given arguments and without this process's `GRIDKV_*`
+/// variables. It uses the memory backend unless an argument overrides that.
 #[must_use]
 pub fn command(arguments: &[&str]) -> Command {
     let mut command = Command::new(path());
@@ -74,10 +77,10 @@ fn clean(command: &mut Command) {
     command.env("GRIDKV_STORAGE", "memory");
 }
 
-/// The result of a program that has ended.
+/// The result of a process that has exited.
 #[derive(Debug)]
 pub struct Ended {
-    /// Its exit status.
+    /// The exit status.
     pub status: ExitStatus,
     /// Standard output.
     pub out: String,
@@ -85,11 +88,11 @@ pub struct Ended {
     pub err: String,
 }
 
-/// Runs a command that ends by itself.
+/// Runs a command to completion.
 ///
 /// # Panics
 ///
-/// When it does not run.
+/// Panics if the command cannot be started.
 #[must_use]
 pub fn run(mut command: Command) -> Ended {
     let output = command.stdin(Stdio::null()).output().expect("the program starts");
@@ -97,12 +100,12 @@ pub fn run(mut command: Command) -> Ended {
     Ended { status: output.status, out: text(&output.stdout), err: text(&output.stderr) }
 }
 
-/// A running node. Killed when dropped.
+/// A running node. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Program {
     child: Child,
     log: Receiver<String>,
-    /// Its log so far, line by line.
+    /// The log lines read so far.
     pub lines: Vec<String>,
     /// The address for clients.
     pub address: SocketAddr,
@@ -111,17 +114,18 @@ pub struct Program {
 }
 
 impl Program {
-    /// Starts a node with free ports and these further arguments, and waits until it is ready.
+    /// Starts a node on free ports with the given additional arguments, and waits until it is
+    /// ready.
     #[must_use]
     pub fn start(arguments: &[&str]) -> Self {
         Self::spawn(command(&[]), arguments)
     }
 
-    /// Like [`Program::start`], with a command that may wrap the program.
+    /// Like [`Program::start`], but with a command that may wrap the binary.
     ///
     /// # Panics
     ///
-    /// When it is not ready in time.
+    /// Panics if the node is not ready in time.
     #[must_use]
     pub fn spawn(command: Command, arguments: &[&str]) -> Self {
         let mut program = Self::launch(command, arguments);
@@ -129,21 +133,21 @@ impl Program {
         program
     }
 
-    /// Like [`Program::spawn`], without waiting: the addresses are not known yet.
+    /// Like [`Program::spawn`], but does not wait, so the addresses are not yet known.
     ///
     /// # Panics
     ///
-    /// When the operating system does not start it.
+    /// Panics if the process cannot be started.
     #[must_use]
     pub fn launch(command: Command, arguments: &[&str]) -> Self {
         Self::launch_on(command, Ipv4Addr::LOCALHOST.into(), arguments)
     }
 
-    /// Like [`Program::launch`], for clients at another address.
+    /// Like [`Program::launch`], but listens on `host`.
     ///
     /// # Panics
     ///
-    /// When the operating system does not start it.
+    /// Panics if the process cannot be started.
     #[must_use]
     pub fn launch_on(mut command: Command, host: IpAddr, arguments: &[&str]) -> Self {
         clean(&mut command);
@@ -165,11 +169,11 @@ impl Program {
         Self { child, log, lines: Vec::new(), address: nowhere, admin: nowhere }
     }
 
-    /// Waits until it serves clients, and stores its addresses.
+    /// Waits until the node serves clients, and records its addresses.
     ///
     /// # Errors
     ///
-    /// Its log, if it does not get that far.
+    /// Returns the node's log if it does not become ready.
     pub fn wait_until_ready(&mut self) -> Result<(), String> {
         let ready = self.try_wait_for_line("ready")?;
         let address = |name: &str| {
@@ -182,11 +186,11 @@ impl Program {
         Ok(())
     }
 
-    /// Waits for a message in the log, and returns its line.
+    /// Waits for a log message and returns its JSON line.
     ///
     /// # Panics
     ///
-    /// When the program ends, or the deadline passes, without it.
+    /// Panics if the process exits or the deadline passes first.
     pub fn wait_for_line(&mut self, message: &str) -> Json {
         self.try_wait_for_line(message).unwrap_or_else(|error| panic!("{error}"))
     }
@@ -205,69 +209,69 @@ impl Program {
         }
     }
 
-    /// Reads its log so far.
+    /// Appends all pending log output to `lines`.
     pub fn read_log(&mut self) {
         self.lines.extend(self.log.try_iter());
     }
 
-    /// A new connection.
+    /// Opens a new connection.
     #[must_use]
     pub fn connect(&self) -> Client {
         Client::connect(self.address)
     }
 
-    /// The id of the process.
+    /// Returns the process ID.
     #[must_use]
     pub fn id(&self) -> u32 {
         self.child.id()
     }
 
-    /// Its resident set, in bytes.
+    /// Returns the resident set size, in bytes.
     #[must_use]
     pub fn resident_bytes(&self) -> u64 {
         crate::process::resident_bytes(self.id())
     }
 
-    /// Sends a signal to it.
+    /// Sends a signal to the process.
     ///
     /// # Panics
     ///
-    /// When it has ended.
+    /// Panics if the process no longer exists.
     pub fn signal(&self, signal: Signal) {
         let id = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
         kill_process(id.expect("a process has a number"), signal).expect("it is there");
     }
 
-    /// Its exit status, if it has ended.
+    /// Returns the exit status if the process has exited.
     ///
     /// # Panics
     ///
-    /// When the system cannot tell.
+    /// Panics if the status cannot be queried.
     pub fn ended(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().expect("it is our child")
     }
 
-    /// Waits for its end.
+    /// Waits for the process to exit.
     ///
     /// # Panics
     ///
-    /// When it does not end in time.
+    /// Panics on a timeout.
     pub fn wait(&mut self) -> ExitStatus {
         if !holds_in_time(|| self.ended().is_some()) {
             self.read_log();
-            panic!("it has not ended: {:#?}", self.lines);
+            panic!("the process did not exit: {:#?}", self.lines);
         }
         self.lines.extend(self.log.iter());
         self.ended().expect("it has ended")
     }
 
-    /// Asks it to end with a signal, and waits until it has.
+    /// Sends `SIGTERM` and waits for the process to exit.
     pub fn terminate(&mut self) -> ExitStatus {
         self.signal(Signal::TERM);
         self.wait()
     }
 
-    /// Status and body of a page of the admin port.
+    /// Fetches a page from the admin port. Returns its HTTP status and body.
     #[must_use]
     pub fn page(&self, path: &str) -> (u16, String) {
         page(self.admin, path)
@@ -276,17 +280,17 @@ impl Program {
 
 impl Drop for Program {
     fn drop(&mut self) {
-        // Both only fail if it has ended.
+        // Both calls fail only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Status and body of a page.
+/// Fetches a page. Returns its HTTP status and body.
 ///
 /// # Panics
 ///
-/// When it is not served.
+/// Panics if the request fails.
 #[must_use]
 pub fn page(address: SocketAddr, path: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).expect("the admin port is open");

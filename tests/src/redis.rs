@@ -1,4 +1,4 @@
-//! Redis itself, if it is installed, for comparisons.
+//! Runs a real Redis server for comparisons, if one is installed.
 
 use std::ffi::OsStr;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -11,7 +11,7 @@ use crate::client::Client;
 use crate::process::say;
 use crate::until;
 
-/// A running `redis-server`. Killed when dropped.
+/// A running `redis-server`. Dropping it kills the process.
 #[derive(Debug)]
 pub struct Redis {
     child: Child,
@@ -20,21 +20,21 @@ pub struct Redis {
 }
 
 impl Redis {
-    /// Starts one. Returns `None`, and prints a line about it, if the program is not installed.
+    /// Starts a server. If Redis is not installed, prints a note and returns `None`.
     ///
     /// # Panics
     ///
-    /// When it does not answer.
+    /// Panics if the server does not reply.
     #[must_use]
     pub fn start() -> Option<Self> {
         Self::launch(&[])
     }
 
-    /// Starts one with the keys of a file.
+    /// Starts a server that loads an RDB file.
     ///
     /// # Panics
     ///
-    /// When it does not load the file.
+    /// Panics if the server fails to load the file.
     #[must_use]
     pub fn load(file: &Path) -> Option<Self> {
         let name =
@@ -44,13 +44,14 @@ impl Redis {
     }
 
     fn launch(arguments: &[&str]) -> Option<Self> {
-        // Packages of Valkey install a `redis-server`, too, whose replies differ from those in the tables.
+        // Valkey packages also install a `redis-server`, whose replies differ from those in the
+        // tables.
         let version = Command::new("redis-server").arg("--version").output();
         if !version.is_ok_and(|it| it.stdout.starts_with(b"Redis server")) {
             say("SKIPPED: Redis' redis-server is not installed, so nothing is compared with it");
             return None;
         }
-        // Redis cannot choose a port by itself.
+        // Redis cannot choose a free port itself.
         let address = free_address(Ipv4Addr::LOCALHOST.into()).expect("a port is free");
         let mut command = Command::new("redis-server");
         command.args(["--port", &address.port().to_string(), "--bind", "127.0.0.1"]);
@@ -68,7 +69,7 @@ impl Redis {
 
 impl Drop for Redis {
     fn drop(&mut self) {
-        // Both only fail if it has ended.
+        // Both calls fail only if the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

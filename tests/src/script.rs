@@ -1,4 +1,4 @@
-//! Tables of requests with their expected replies, as text files.
+//! Parses command tables: text files of requests and their expected replies.
 //!
 //! ```text
 //! # A comment.
@@ -9,18 +9,19 @@
 //! < $11|two words||
 //! ```
 //!
-//! A request consists of words, in `"..."` with escapes if they contain blanks or other special
-//! bytes; `{x*100}` within a word repeats. A reply is written byte by byte, escaped, with `|` for a
-//! line end. The mark says how it is compared:
+//! A request is a list of arguments. Arguments that contain spaces or other special bytes are
+//! written in `"..."` with escapes, and `{x*100}` within an argument expands to 100 repetitions. A
+//! reply is written byte by byte, escaped, with `|` for CRLF. The marker determines how it is
+//! compared:
 //!
-//! | mark | here | with Redis |
+//! | marker | GridKV | Redis |
 //! |---|---|---|
-//! | `<` | the same bytes | the same bytes |
-//! | `<~` | matches, `*` standing for anything | matches too |
-//! | `<%` | the same lines, in any order | the same lines |
-//! | `<+` | the same bytes | not compared: later than the Redis 7.0 that may be installed |
-//! | `<!` | the same bytes | not compared: different on purpose, the comment says why |
-//! | `<!~` | matches | not compared |
+//! | `<` | identical bytes | identical bytes |
+//! | `<~` | matches a pattern in which `*` is a wildcard | also matches |
+//! | `<%` | the same lines in any order | the same lines |
+//! | `<+` | identical bytes | not compared: newer than the Redis 7.0 that may be installed |
+//! | `<!` | identical bytes | not compared: deliberately different, as a comment explains |
+//! | `<!~` | matches a pattern | not compared |
 //! | `<x` | the connection is closed | the connection is closed |
 
 /// How a reply is compared.
@@ -28,13 +29,13 @@
 pub enum Mark {
     /// Byte for byte.
     Same,
-    /// By a pattern.
+    /// Against a pattern.
     Like,
     /// Line by line, in any order.
     AnyOrder,
-    /// Byte for byte, but not with Redis.
+    /// Byte for byte, and not compared with Redis.
     Own,
-    /// By a pattern, but not with Redis.
+    /// Against a pattern, and not compared with Redis.
     OwnLike,
     /// The connection is closed.
     Closed,
@@ -45,27 +46,27 @@ pub enum Mark {
 pub struct Expected {
     /// The kind of comparison.
     pub mark: Mark,
-    /// Its text.
+    /// The expected text or pattern.
     pub text: String,
 }
 
-/// A request and its expected replies: one, none, or several.
+/// A request and its zero or more expected replies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// Its line in the file.
+    /// The line number in the file.
     pub line: usize,
-    /// Its words.
+    /// The request's arguments.
     pub words: Vec<Vec<u8>>,
     /// The expected replies.
     pub replies: Vec<Expected>,
 }
 
-/// Requests on one connection.
+/// A sequence of requests on one connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Scenario {
-    /// The property that it tests.
+    /// The behaviour that the scenario tests.
     pub title: String,
-    /// Its requests.
+    /// The requests, in order.
     pub steps: Vec<Step>,
 }
 
@@ -73,7 +74,7 @@ pub struct Scenario {
 ///
 /// # Panics
 ///
-/// When it is invalid.
+/// Panics if the table is malformed.
 #[must_use]
 pub fn parse(text: &str) -> Vec<Scenario> {
     let mut scenarios: Vec<Scenario> = Vec::new();
@@ -109,11 +110,11 @@ fn expected(reply: &str) -> Expected {
     Expected { mark, text: text.to_owned() }
 }
 
-/// The words of a request.
+/// Splits a request line into arguments.
 ///
 /// # Panics
 ///
-/// When quotes or braces do not match.
+/// Panics on unbalanced quotes or braces.
 #[must_use]
 pub fn words(line: &str) -> Vec<Vec<u8>> {
     let mut words = Vec::new();
@@ -155,7 +156,7 @@ fn unquote<'a>(quoted: &'a str, word: &mut Vec<u8>) -> &'a str {
     panic!("a quote is closed: {quoted}")
 }
 
-/// `a{b*3}c` is `abbbc`.
+/// Expands repetitions, so that `a{b*3}c` becomes `abbbc`.
 fn repeat(text: &str, word: &mut Vec<u8>) {
     let repeated = text.split_once('{').and_then(|(before, rest)| {
         let (inner, after) = rest.split_once('}')?;
@@ -172,7 +173,7 @@ fn repeat(text: &str, word: &mut Vec<u8>) {
     }
 }
 
-/// A reply in the form of the tables.
+/// Formats a reply in the notation of the tables.
 #[must_use]
 pub fn render(reply: &[u8]) -> String {
     let text = reply.escape_ascii().to_string();
@@ -180,7 +181,7 @@ pub fn render(reply: &[u8]) -> String {
 }
 
 impl Expected {
-    /// Whether a reply of this program is as expected.
+    /// Returns `true` if a GridKV reply meets this expectation.
     #[must_use]
     pub fn is_met_by(&self, reply: &str) -> bool {
         match self.mark {
@@ -191,13 +192,13 @@ impl Expected {
         }
     }
 
-    /// Whether Redis must give the same reply.
+    /// Returns `true` if Redis must give the same reply.
     #[must_use]
     pub fn is_shared(&self) -> bool {
         !matches!(self.mark, Mark::Own | Mark::OwnLike)
     }
 
-    /// Whether two replies are the same in everything that this one compares.
+    /// Returns `true` if two replies are equivalent under this kind of comparison.
     #[must_use]
     pub fn are_same(&self, one: &str, other: &str) -> bool {
         match self.mark {
@@ -215,8 +216,8 @@ fn sorted(reply: &str) -> Vec<&str> {
     lines
 }
 
-/// Whether `text` matches a pattern in which `*` stands for anything. A `*` at the start of a
-/// pattern stands for itself, as replies may begin with it.
+/// Returns `true` if `text` matches a pattern in which `*` is a wildcard. A leading `*` also
+/// matches itself, because replies can start with one.
 fn is_like(pattern: &str, text: &str) -> bool {
     let mut pieces = pattern.split('*');
     let first = pieces.next().expect("split gives one piece");

@@ -1,16 +1,16 @@
-//! A storage backend whose disk only works when the test says so. It is a store in memory that can
-//! pretend that a value is on disk, and reads values or makes writes durable on command.
+//! A storage backend whose disk makes progress only when the test allows it. It is an in-memory
+//! store that can pretend that a value is on disk, and that completes reads and commits on request.
 //!
 //! # Effects of the control
 //!
-//! | call | from then on |
+//! | call | effect |
 //! |---|---|
-//! | [`Control::put_on_disk`] | lookups of the key say that its value is on disk |
-//! | [`Control::read`], [`Control::fail_read`] | a read that was begun succeeds, or fails |
-//! | [`Control::hold_commits`], [`Control::commit`] | the log does not become durable, or does again |
-//! | [`Control::fail_log`] | the log has failed |
-//! | [`Control::fill_log`], [`Control::fill_log_of`], [`Control::make_room`] | writes find no room, none in one shard, or room again |
-//! | [`Control::fill_disk`] | all writes except deletions are refused |
+//! | [`Control::put_on_disk`] | lookups report that the key's value is on disk |
+//! | [`Control::read`], [`Control::fail_read`] | a started read succeeds or fails |
+//! | [`Control::hold_commits`], [`Control::commit`] | the WAL stops or resumes becoming durable |
+//! | [`Control::fail_log`] | the WAL fails |
+//! | [`Control::fill_log`], [`Control::fill_log_of`], [`Control::make_room`] | the WAL is full in all shards, is full in one shard, or has space again |
+//! | [`Control::fill_disk`] | all writes except deletions are rejected |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -28,18 +28,18 @@ use gridkv_cluster::anti_entropy::Stretch;
 #[derive(Default)]
 struct State {
     on_disk: BTreeSet<Vec<u8>>,
-    /// Reads that were begun, in order.
+    /// The keys of started reads, in order.
     reads: Vec<Vec<u8>>,
-    /// The results of reads; a read of another key waits.
+    /// The results of reads by key. Reads of other keys stay pending.
     read_results: BTreeMap<Vec<u8>, Result<(), ReadError>>,
-    /// Whether all reads end at once.
+    /// If set, all reads complete immediately.
     reads_at_once: bool,
     is_holding: bool,
-    /// The only shard whose log does not become durable.
+    /// A single shard whose commits are held.
     held_shard: Option<u16>,
     has_failed: bool,
     is_log_full: bool,
-    /// The only shard whose log is full.
+    /// A single shard whose WAL is full.
     full_shard: Option<u16>,
     is_disk_full: bool,
     commit_requests: usize,
@@ -51,7 +51,7 @@ struct State {
 }
 
 impl State {
-    /// Whether the log of a shard has no room.
+    /// Returns `true` if a shard's WAL is full.
     fn is_full(&self, range: ShardRange) -> bool {
         self.is_log_full || self.full_shard == Some(range.shard().0)
     }
@@ -72,7 +72,7 @@ impl Control {
         self.0.lock().expect("nobody panics with it")
     }
 
-    /// Registers the backend with a node, and makes the node use it.
+    /// Registers the backend with a builder and selects it.
     #[must_use]
     pub fn install(&self, builder: Builder) -> Builder {
         let control = self.clone();
@@ -85,98 +85,98 @@ impl Control {
         self.state().on_disk.insert(key.as_bytes().to_vec());
     }
 
-    /// Ends the read of `key`, once it is begun.
+    /// Completes the read of `key` as soon as it has started.
     pub fn read(&self, key: &str) {
         self.state().read_results.insert(key.as_bytes().to_vec(), Ok(()));
     }
 
-    /// Ends all reads as soon as they are begun.
+    /// Makes all reads complete as soon as they start.
     pub fn read_at_once(&self) {
         self.state().reads_at_once = true;
     }
 
-    /// Fails the read of `key`, once it is begun.
+    /// Fails the read of `key` as soon as it has started.
     pub fn fail_read(&self, key: &str) {
         let error = ReadError::Damaged { file: "0000000001.log".to_owned(), offset: 4_096 };
         self.state().read_results.insert(key.as_bytes().to_vec(), Err(error));
     }
 
-    /// The keys whose reads were begun, in their order.
+    /// Returns the keys of all started reads, in order.
     #[must_use]
     pub fn reads(&self) -> Vec<String> {
         let text = |key: &Vec<u8>| String::from_utf8_lossy(key).into_owned();
         self.state().reads.iter().map(text).collect()
     }
 
-    /// Makes nothing durable from now on.
+    /// Stops writes from becoming durable.
     pub fn hold_commits(&self) {
         self.state().is_holding = true;
     }
 
-    /// Makes nothing of this shard durable from now on.
+    /// Stops this shard's writes from becoming durable.
     pub fn hold_commits_of(&self, shard: u16) {
         self.state().held_shard = Some(shard);
     }
 
-    /// Makes everything durable again.
+    /// Lets all writes become durable again.
     pub fn commit(&self) {
         let mut state = self.state();
         state.is_holding = false;
         state.held_shard = None;
     }
 
-    /// Fails the log.
+    /// Makes the WAL fail.
     pub fn fail_log(&self) {
         self.state().has_failed = true;
     }
 
-    /// Leaves no room for writes.
+    /// Makes the WAL of every shard full.
     pub fn fill_log(&self) {
         self.state().is_log_full = true;
     }
 
-    /// Leaves no room for writes to this shard.
+    /// Makes this shard's WAL full.
     pub fn fill_log_of(&self, shard: u16) {
         self.state().full_shard = Some(shard);
     }
 
-    /// Makes room for writes again.
+    /// Frees WAL space in all shards.
     pub fn make_room(&self) {
         let mut state = self.state();
         state.is_log_full = false;
         state.full_shard = None;
     }
 
-    /// Leaves room only for deletions.
+    /// Makes the disk full, so that only deletions succeed.
     pub fn fill_disk(&self) {
         self.state().is_disk_full = true;
     }
 
-    /// The number of writes that have found no room.
+    /// Returns the number of writes that found the WAL full.
     #[must_use]
     pub fn waiting_for_room(&self) -> usize {
         self.state().waiting_for_room
     }
 
-    /// The number of writes that were applied.
+    /// Returns the number of applied writes.
     #[must_use]
     pub fn applied_count(&self) -> usize {
         self.state().applied_count
     }
 
-    /// The number of requests for a commit.
+    /// Returns the number of commit requests.
     #[must_use]
     pub fn commit_requests(&self) -> usize {
         self.state().commit_requests
     }
 
-    /// The number of tickets that were released.
+    /// Returns the number of released tickets.
     #[must_use]
     pub fn released_count(&self) -> usize {
         self.state().released_count
     }
 
-    /// The number of stores that were closed.
+    /// Returns the number of closed stores.
     #[must_use]
     pub fn closed_count(&self) -> usize {
         self.state().closed_count
@@ -188,7 +188,7 @@ impl Control {
     }
 }
 
-/// The purpose of a ticket.
+/// The condition that a ticket waits for.
 enum Waits {
     /// The values of these keys.
     Values(Vec<Vec<u8>>),
@@ -203,7 +203,7 @@ struct Slow {
     next_ticket: u64,
     waiting: BTreeMap<Ticket, Waits>,
     ready: Vec<(Ticket, Result<(), ReadError>)>,
-    /// Values that were read, by the tickets that keep them.
+    /// The keys whose values were loaded, by the ticket that pins them in memory.
     brought_in: BTreeMap<Ticket, Vec<Vec<u8>>>,
     appended: u64,
     durable: u64,
@@ -243,7 +243,7 @@ impl Slow {
         !is_kept && self.control.state().on_disk.contains(key)
     }
 
-    /// Checks whether there is room for a write, or for a deletion.
+    /// Checks that there is space for a write, or for a deletion if `has_value` is `false`.
     fn find_room(&mut self, has_value: bool) -> Result<(), Error> {
         let mut state = self.control.state();
         if self.has_failed {
@@ -274,8 +274,8 @@ impl Slow {
         Ok(applied)
     }
 
-    /// A ticket for the values of the keys that a walk or a random draw would return; `None` if all
-    /// are in memory.
+    /// Starts loading those `keys` that are on disk, for a scan or a random pick. Returns the
+    /// ticket, or `None` if all values are in memory.
     fn load_missing(&mut self, keys: Vec<Vec<u8>>) -> Option<Ticket> {
         let missing: Vec<Vec<u8>> = keys.into_iter().filter(|key| self.is_on_disk(key)).collect();
         if missing.is_empty() {
@@ -286,7 +286,7 @@ impl Slow {
     }
 }
 
-/// The result of reading several values; `None` while one of the reads is not finished.
+/// Returns the combined result of reading several values, or `None` while any read is pending.
 fn read_result(state: &State, keys: &[Vec<u8>]) -> Option<Result<(), ReadError>> {
     if state.reads_at_once {
         return Some(Ok(()));
@@ -386,7 +386,7 @@ impl Log for Slow {
     }
 
     fn turn_due_at(&self) -> Option<Instant> {
-        // Soon, so that changes by the test are noticed.
+        // Poll frequently so that changes made by the test are noticed.
         Some(self.turned_at + Duration::from_millis(1))
     }
 

@@ -1,12 +1,12 @@
-//! Opening and shutting down leaves nothing behind. This test is alone in its process, whose
-//! descriptors, threads and memory it counts.
+//! Opening and shutting down a node leaks nothing. This test runs alone in its process, because it
+//! counts the process's file descriptors, threads and memory.
 
 use gridkv_core::resp::Value;
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::process::{descriptor_count, resident_bytes, thread_count};
 use gridkv_tests::until;
 
-/// Opens a node, uses it with clients and keys, and stops it.
+/// Opens a node, uses it from several clients, and stops it.
 fn live(round: usize) {
     let node = Node::open(with(builder(SHAPES[round % 3]), "admin", "127.0.0.1:0"));
     let store = node.engine.handle().blocking();
@@ -17,15 +17,15 @@ fn live(round: usize) {
         assert_ne!(client.reply(), Value::Null);
     }
     assert_eq!(store.stats().expect("it is open").key_count, 4);
-    // Some clients disconnect first, the node disconnects the others.
+    // Some clients disconnect first. The node disconnects the others.
     drop(clients.split_off(2));
     node.stop();
 }
 
-/// Many lives of a node leave no descriptor no thread and no memory.
+/// Repeatedly opening and closing a node leaks no descriptors, threads or memory.
 #[test]
 fn reopening_leaks_no_descriptor_thread_or_memory() {
-    // This also creates everything that exists once per process.
+    // Warm up, which also creates everything that exists once per process.
     (0..6).for_each(live);
     let (descriptors, threads) = (descriptor_count(), thread_count());
     let before = resident_bytes(std::process::id());

@@ -1,6 +1,7 @@
-//! No wake-up is lost: the test sends one message at a time between cores that have no other work.
+//! Tests that no wake-up is lost, by sending one message at a time between otherwise idle cores.
 //!
-//! A core that only found its mail at its next tick (100 ms) would make most steps wait. A busy machine delays a few.
+//! If a core only noticed its messages at its next tick (100 ms), most steps would be slow. A busy
+//! machine delays only a few.
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,7 @@ fn soak(count: usize, mut step: impl FnMut(usize)) {
     }
 }
 
-/// A key on each of two cores, and a client of each core.
+/// Returns a key on each of two cores, and a client on each core.
 fn two_sides(node: &Node) -> (Vec<String>, [Client; 2]) {
     (node.key_of_each_shard(), [node.connect(), node.connect()])
 }
@@ -56,7 +57,7 @@ fn multi_step_command_continues_at_once() {
     }
 }
 
-/// Each call of the embedded api is answered at once.
+/// Each call of the embedded API completes without waiting for a tick.
 #[test]
 fn embedded_call_wakes_its_core() {
     let node = Node::on_two_cores();
@@ -83,7 +84,8 @@ fn core_awaiting_a_task_hears_its_clients() {
     node.stop();
 }
 
-/// A core that waits for several requests serves the last ones, and single ones after them.
+/// A core that batches requests also serves the last, incomplete batch and single requests after
+/// it.
 #[test]
 fn batching_core_leaves_no_request_waiting() {
     let node = Node::open(with(builder(SHAPES[0]), "idle", "batch:5ms"));
@@ -96,7 +98,7 @@ fn batching_core_leaves_no_request_waiting() {
     node.stop();
 }
 
-/// A core that spins before it sleeps loses no message either.
+/// A core that spins before it sleeps loses no message.
 #[test]
 fn spinning_core_loses_no_message() {
     for idle in ["spin:50us", "poll"] {

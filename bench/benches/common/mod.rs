@@ -1,5 +1,5 @@
-//! Settings for the benches of single parts: short measurements, so that all of them take a minute
-//! or two.
+//! Shared settings for the microbenchmarks. Measurements are short so that the whole set takes a
+//! minute or two.
 
 #![allow(dead_code, reason = "not every bench has keys")]
 
@@ -12,7 +12,7 @@ use gridkv_cluster::{Token, TokenKey};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Half a second for each, in twenty samples, unless the command line says otherwise.
+/// Configures 20 samples in half a second per benchmark. Command-line arguments override this.
 pub(crate) fn brief() -> Criterion {
     Criterion::default()
         .warm_up_time(Duration::from_millis(200))
@@ -24,7 +24,7 @@ pub(crate) fn brief() -> Criterion {
 
 static TOKEN_KEY: LazyLock<TokenKey> = LazyLock::new(|| TokenKey::new([7; TokenKey::BYTES]));
 
-/// The key with which the benches compute tokens.
+/// Returns the key that the benchmarks use to compute tokens.
 pub(crate) fn token_key() -> TokenKey {
     TOKEN_KEY.clone()
 }

@@ -1,16 +1,16 @@
-//! GridKV in this process beside other embedded stores in it, in turn.
+//! Compares embedded GridKV with other embedded stores in interleaved runs.
 //!
 //! ```text
 //! cargo bench -p gridkv-benches --bench stores -- --dir DIR --load --keys 100000 --duration 2s
 //! ```
 //!
-//! Each turn opens a store anew in its own directory, writes the keys, runs the workload and closes
-//! the store, so that no store runs beside the threads or caches of another: GridKV, redb, fjall,
-//! GridKV, and so on. The requests, the callers' threads, the clocks and the figures are those of
-//! `gridkv-bench run embedded`. Ratios are taken within a round; the report has their median and
-//! range.
+//! Each run opens one store in its own directory, loads the keys, runs the workload and closes the
+//! store, so that no store competes with the threads or caches of another. The order is GridKV,
+//! redb, fjall, GridKV, and so on. The workload, caller threads, timing and metrics are the same as
+//! in `gridkv-bench run embedded`. Ratios are computed within each round, and the report shows
+//! their median and range.
 //!
-//! More keys than memory can index, with 2 GiB for each store:
+//! To test a data set whose index does not fit in memory, limit each store to 2 GiB:
 //!
 //! ```text
 //! mkdir /sys/fs/cgroup/memory/small && echo 2G > /sys/fs/cgroup/memory/small/memory.limit_in_bytes
@@ -20,21 +20,22 @@
 //! $stores --load && $stores --distribution zipfian
 //! ```
 //!
-//! Without `--dir` it does nothing, so that a run of all benches skips it.
+//! Without `--dir` the benchmark does nothing, so a plain `cargo bench` skips it.
 //!
-//! # Similarities and differences
+//! # Comparability
 //!
-//! - With `--durability commit` an answered write is on disk in each store, by `fdatasync` or an
-//!   equivalent.
-//! - With `--calls batch` the requests of a call are one group in each store: a batch of GridKV's,
-//!   one transaction of redb, one batch of fjall. With `--calls async` GridKV runs them at the same
-//!   time; the others have no such calls and run them one after the other.
-//! - The memory for records on disk is the same. In addition GridKV has an index of all keys in
-//!   memory, and fjall its memtables.
-//! - GridKV has a core, whose CPU no caller uses; the others work in the callers' threads, and fjall
-//!   also in its own threads, which may use all CPUs. So all have the same CPUs, unless `--client-cpus`
-//!   says otherwise.
-//! - GridKV places keys by their hash, so a scan is as many reads there, and a range in the others.
+//! - With `--durability commit`, every store has an acknowledged write on disk, using `fdatasync`
+//!   or an equivalent.
+//! - With `--calls batch`, the requests of one call form one group: a GridKV batch, a redb
+//!   transaction or a fjall batch. With `--calls async`, GridKV runs them concurrently; the other
+//!   stores have no asynchronous API and run them sequentially.
+//! - All stores get the same cache size for on-disk records. In addition, GridKV keeps an index of
+//!   all keys in memory, and fjall has its memtables.
+//! - GridKV runs on a core whose CPU no caller uses. The other stores run in the callers' threads,
+//!   and fjall also has background threads that may use any CPU. All stores therefore have the same
+//!   CPUs available unless `--client-cpus` is given.
+//! - GridKV partitions keys by hash, so a scan becomes one point read per key. The other stores run
+//!   a range scan.
 
 #![forbid(unsafe_code)]
 
@@ -59,52 +60,54 @@ use store::{Durability, StoreOptions, StoreTarget};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The number with which `statfs` marks a file system in memory.
+/// The `statfs` file system type of tmpfs.
 const TMPFS_MAGIC: u64 = 0x0102_1994;
 
-/// Loads GridKV and other embedded stores in turn, and reports the figures of each and their ratios.
+/// Benchmarks GridKV and other embedded stores in interleaved runs, and reports their results and
+/// ratios.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "stores")]
 struct Cli {
-    /// Where the stores keep their files, each in a new directory that is removed afterwards.
+    /// Parent directory for the stores' files. Each store gets a new subdirectory, which is removed
+    /// afterwards.
     #[arg(long)]
     dir: PathBuf,
-    /// Keep the stores in `--dir`. A later run with this option and without `--load` goes on with them.
+    /// Keep the stores in `--dir`. A later run with this option and without `--load` reuses them.
     #[arg(long)]
     keep: bool,
-    /// When a write is answered: once it is on disk, or at once.
+    /// When a write is acknowledged: once it is on disk, or immediately.
     #[arg(long, value_enum, default_value_t = Durability::Commit)]
     durability: Durability,
-    /// Memory for records that are on disk, in bytes; the same for each store.
+    /// Cache size for on-disk records, in bytes. Applies to every store.
     #[arg(long, default_value_t = 256 << 20)]
     cache_bytes: u64,
-    /// The stores, in the order of their turns. Ratios are those of the first to each.
+    /// The stores, in running order. Ratios compare the first store with each of the others.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "gridkv,redb,fjall")]
     stores: Vec<Kind>,
-    /// How often each store has its turn.
+    /// Number of rounds. Each store runs once per round.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
     pairs: u32,
-    /// How to load them.
+    /// Load generation options.
     #[command(flatten)]
     measure: MeasureOptions,
     /// Write the report as JSON to this file.
     #[arg(long, value_name = "FILE")]
     json: Option<String>,
-    /// Given by cargo.
+    /// Passed by `cargo bench`.
     #[arg(long, hide = true)]
     bench: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Kind {
-    /// GridKV with its log, or in memory with `--durability none`.
+    /// GridKV with its write-ahead log, or in memory with `--durability none`.
     #[value(name = "gridkv")]
     GridKv,
-    /// GridKV with its storage backend `lsm`.
+    /// GridKV with the `lsm` storage backend.
     Lsm,
     /// redb.
     Redb,
-    /// fjall, which `lsm` is made with.
+    /// fjall, on which the `lsm` backend is built.
     Fjall,
 }
 
@@ -122,7 +125,7 @@ impl Kind {
 fn main() -> ExitCode {
     let is_asked = |it: String| ["--dir", "-h", "--help"].iter().any(|word| it.starts_with(word));
     if !std::env::args().any(is_asked) {
-        let _ = writeln!(io::stdout(), "stores: nothing is measured without --dir DIR");
+        let _ = writeln!(io::stdout(), "stores: skipped because --dir DIR was not given");
         return ExitCode::SUCCESS;
     }
     let command = std::env::args().collect::<Vec<_>>().join(" ");
@@ -151,20 +154,20 @@ fn execute(cli: &Cli, command: String) -> Result<(), String> {
     partial.map_or(Ok(()), Err)
 }
 
-/// Refuses a file system in memory, which is no disk, even if a sync succeeds.
+/// Rejects tmpfs for `--durability commit`, because a sync succeeds there without any disk I/O.
 fn refuse_tmpfs(cli: &Cli) -> Result<(), String> {
     let stat = rustix::fs::statfs(&cli.dir).map_err(|it| failed_in(&cli.dir, &it.into()))?;
     let is_in_memory = u64::try_from(stat.f_type) == Ok(TMPFS_MAGIC);
     if is_in_memory && cli.durability == Durability::Commit {
         return Err(format!(
-            "{} is on a file system in memory: --durability commit needs a disk",
+            "{} is on an in-memory file system: --durability commit needs a disk",
             cli.dir.display()
         ));
     }
     Ok(())
 }
 
-/// The runs of each store, and the reason why they ended early, if they did.
+/// Runs all rounds. Returns the runs of each store and, if the benchmark stopped early, the reason.
 fn take_turns(cli: &Cli, workload: &Workload) -> Result<(Vec<Vec<Run>>, Option<String>), String> {
     let count = cli.stores.len();
     let mut runs = vec![Vec::new(); count];
@@ -179,7 +182,7 @@ fn take_turns(cli: &Cli, workload: &Workload) -> Result<(Vec<Vec<Run>>, Option<S
     Ok((runs, None))
 }
 
-/// One store from its opening to its end.
+/// Opens, measures and closes one store.
 fn take_turn(cli: &Cli, workload: &Workload, kind: Kind) -> Result<Run, String> {
     let owner = if cli.keep { "kept".to_owned() } else { std::process::id().to_string() };
     let directory = cli.dir.join(format!("stores-{owner}-{}", kind.name()));
@@ -214,7 +217,7 @@ fn target(cli: &Cli, workload: &Workload, kind: Kind, directory: &Path) -> Box<d
     Box::new(StoreTarget::new(kind.name(), open, options, workload, measure))
 }
 
-/// The options, with settings for the engine's storage before those of the user.
+/// Returns the options with the storage settings inserted before the user's own settings.
 fn with_engine(cli: &Cli, kind: Kind, directory: &Path) -> MeasureOptions {
     let setting =
         |name: &str, value: &str| EngineSetting { name: name.to_owned(), value: value.to_owned() };
@@ -242,7 +245,7 @@ fn measure(target: &mut dyn Target) -> Result<Figures, Failure> {
     Ok(Figures::new(&measurement?))
 }
 
-/// The size of a directory's files on disk, in bytes.
+/// Returns the disk space allocated to the files under `directory`, in bytes.
 fn disk_bytes(directory: &Path) -> io::Result<u64> {
     let mut sum = 0;
     for entry in fs::read_dir(directory)? {

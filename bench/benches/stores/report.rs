@@ -1,4 +1,4 @@
-//! The report of all turns: a table for people, JSON for programs.
+//! The report over all runs, as a text table or as JSON.
 
 use std::io::{self, Write as _};
 
@@ -9,17 +9,17 @@ use serde::Serialize;
 use crate::store::Durability;
 use crate::{Cli, Kind};
 
-/// The lock file with the versions in use.
+/// The lock file, from which the versions of the other stores are read.
 const LOCK: &str = include_str!("../../../Cargo.lock");
 
-/// Stands for a figure that was not measured.
+/// Placeholder for a value that was not measured.
 const ABSENT: &str = "-";
 
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Run {
     #[serde(flatten)]
     pub(crate) figures: Figures,
-    /// The size of its files on disk when it was closed, in bytes.
+    /// Disk usage of the store after it was closed, in bytes.
     pub(crate) disk_bytes: u64,
 }
 
@@ -28,9 +28,9 @@ pub(crate) struct Report {
     /// The workload and the machine.
     #[serde(flatten)]
     setting: Setting,
-    /// The reason why the bench ended early, if it did.
+    /// The reason why the benchmark stopped early, if it did.
     partial: Option<String>,
-    /// Memory of each store for records on disk, in bytes.
+    /// Each store's cache size for on-disk records, in bytes.
     cache_bytes: u64,
     stores: Vec<StoreReport>,
 }
@@ -39,17 +39,17 @@ pub(crate) struct Report {
 struct StoreReport {
     name: &'static str,
     version: String,
-    /// The meaning of an answered write.
+    /// The durability guarantee of an acknowledged write.
     meaning: &'static str,
-    /// The way in which it reads.
+    /// A description of the read path.
     reading: &'static str,
     figures: Compared,
-    /// The first store's figures divided by this store's, within rounds.
+    /// Per-round ratios of the first store's results to this store's.
     first_ratios: Compared,
     runs: Vec<Run>,
 }
 
-/// Figures, or ratios of them, over all turns.
+/// Metrics, or ratios of metrics, summarized over all runs.
 #[derive(Clone, Debug, Serialize)]
 struct Compared {
     rate: Option<Spread>,
@@ -100,7 +100,7 @@ impl Compared {
 }
 
 impl Report {
-    /// Summarizes `runs`, which has those of each store.
+    /// Summarizes `runs`, which holds one list of runs per store.
     pub(crate) fn new(
         setting: Setting,
         cli: &Cli,
@@ -134,16 +134,18 @@ fn version(kind: Kind) -> String {
 const fn meaning(kind: Kind, durability: Durability) -> &'static str {
     match (kind, durability) {
         (Kind::GridKv, Durability::Commit) => {
-            "on disk (storage=file, durability=commit): one sync serves all writes that wait, of \
+            "on disk (storage=file, durability=commit): one sync commits the pending writes of \
              all threads"
         }
-        (Kind::GridKv, Durability::None) => "in memory (storage=memory): gone with the process",
+        (Kind::GridKv, Durability::None) => {
+            "in memory (storage=memory): lost when the process exits"
+        }
         (Kind::Lsm, Durability::Commit) => {
-            "on disk (storage=lsm, durability=commit): one sync serves all writes that wait, of all \
+            "on disk (storage=lsm, durability=commit): one sync commits the pending writes of all \
              threads"
         }
         (Kind::Lsm, Durability::None) => {
-            "on its way to the operating system (storage=lsm, durability=none)"
+            "queued for the operating system (storage=lsm, durability=none)"
         }
         (Kind::Redb, Durability::Commit) => {
             "on disk (Durability::Immediate, fdatasync): a transaction for each write, or for each \
@@ -151,7 +153,7 @@ const fn meaning(kind: Kind, durability: Durability) -> &'static str {
         }
         (Kind::Redb, Durability::None) => {
             "in memory (InMemoryBackend, Durability::None): a transaction for each write, or for \
-             each batch; gone with the process"
+             each batch; lost when the process exits"
         }
         (Kind::Fjall, Durability::Commit) => {
             "on disk (PersistMode::SyncData, fdatasync): persisted after each write, or with each \
@@ -164,14 +166,14 @@ const fn meaning(kind: Kind, durability: Durability) -> &'static str {
     }
 }
 
-/// The way in which a store reads, which does not depend on its durability.
+/// Describes a store's read path, which does not depend on the durability setting.
 const fn reading(kind: Kind) -> &'static str {
     match kind {
-        Kind::GridKv | Kind::Lsm => "asked of the core that owns the key, and awaited",
+        Kind::GridKv | Kind::Lsm => "sent to the core that owns the key, and awaited",
         Kind::Redb => {
-            "in the caller's thread, in a read transaction that it keeps until somebody commits"
+            "in the caller's thread, in a read transaction that is reused until the next commit"
         }
-        Kind::Fjall => "in the caller's thread, by the handle that all threads share",
+        Kind::Fjall => "in the caller's thread, through a handle shared by all threads",
     }
 }
 
@@ -179,7 +181,7 @@ const fn reading(kind: Kind) -> &'static str {
 ///
 /// # Errors
 ///
-/// When standard output is closed.
+/// Fails if standard output is closed.
 pub(crate) fn print(report: &Report) -> io::Result<()> {
     let mut out = io::stdout().lock();
     let Setting { command, date, machine, workload, load, .. } = &report.setting;
@@ -218,18 +220,18 @@ pub(crate) fn print(report: &Report) -> io::Result<()> {
     }
     print_figures(&mut out, report)?;
     print_ratios(&mut out, report)?;
-    writeln!(out, "\nwhat an answered write is")?;
+    writeln!(out, "\ndurability of an acknowledged write")?;
     for it in &report.stores {
         writeln!(out, "  {:<8}{}", it.name, it.meaning)?;
     }
-    writeln!(out, "what a read is")?;
+    writeln!(out, "read path")?;
     for it in &report.stores {
         writeln!(out, "  {:<8}{}", it.name, it.reading)?;
     }
     Ok(())
 }
 
-/// Prints the CPUs of each store, according to its first turn.
+/// Prints the CPUs that each store used in its first run.
 fn print_cpus(out: &mut impl io::Write, report: &Report) -> io::Result<()> {
     for it in &report.stores {
         let Some(run) = it.runs.first() else { continue };
@@ -296,8 +298,8 @@ fn print_ratios(out: &mut impl io::Write, report: &Report) -> io::Result<()> {
             row(it.first_ratios.all().map(|spread| number(spread.map(pick), 3)))
         };
         writeln!(out, "{:<19}{}", it.name, cell(|it| it.median))?;
-        writeln!(out, "{:<19}{}", "  least", cell(|it| it.min))?;
-        writeln!(out, "{:<19}{}", "  most", cell(|it| it.max))?;
+        writeln!(out, "{:<19}{}", "  min", cell(|it| it.min))?;
+        writeln!(out, "{:<19}{}", "  max", cell(|it| it.max))?;
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
-//! The stores of the bench `stores`: each answers correctly, and keeps acknowledged writes.
+//! Tests that each adapter of the `stores` benchmark returns correct results and keeps acknowledged
+//! writes.
 
-#![expect(clippy::unwrap_used, reason = "a test fails by it")]
+#![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod store;
 
@@ -25,7 +26,7 @@ fn measure_options(line: &str) -> MeasureOptions {
     options.measure
 }
 
-/// Whether the keys existed, and the values that were read, one after the other.
+/// Runs `acts`. Returns a found flag per operation, and the values read, separated by spaces.
 fn run(session: &mut dyn Session, acts: &[Act<'_>]) -> (Vec<bool>, String) {
     let mut seen = String::new();
     let mut see = |value: &[u8]| {

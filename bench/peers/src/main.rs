@@ -1,19 +1,22 @@
-//! GridKV beside two embedded stores that replicate, d-engine and hiqlite, in turn.
+//! Compares GridKV with two other replicated embedded stores, d-engine and hiqlite, in interleaved
+//! runs.
 //!
 //! ```text
 //! cargo run --release --manifest-path bench/peers/Cargo.toml -- DIR
 //! ```
 //!
-//! The build needs `protoc`. Each turn is a child process, `peers DIR STORE`, with three nodes of
-//! one store on loopback. It writes all keys, then measures calls on random keys at one node: the
-//! leader, if there is one. [`Store`] says what an answered write means.
+//! The build needs `protoc`. Each run is a child process, `peers DIR STORE`, that hosts three nodes
+//! of one store on loopback. It loads all keys and then measures calls on random keys at one node,
+//! which is the leader if the store has one. [`Store`] documents the durability of an acknowledged
+//! write.
 //!
 //! # Differences
 //!
-//! - A node of GridKV has one thread of its own. The others share tokio's threads with the callers.
-//! - d-engine answers linearizable reads without the other nodes while its lease holds. It has
-//!   fewer keys ([`Store::key_count`]), in its file store; its default, RocksDB, is not measured.
-//! - hiqlite runs SQL, and its linearizable reads go through a socket even at the leader.
+//! - Each GridKV node has one dedicated thread. The other stores share tokio's threads with the
+//!   callers.
+//! - d-engine serves linearizable reads locally while its lease is valid. It is measured with fewer
+//!   keys ([`Store::key_count`]) and with its file store; its default, RocksDB, is not measured.
+//! - hiqlite runs SQL, and its linearizable reads go through a socket even on the leader.
 
 #![forbid(unsafe_code)]
 
@@ -34,7 +37,7 @@ const TASK_COUNTS: [usize; 2] = [1, 50];
 const ROUND_COUNT: usize = 3;
 const DURATION: Duration = Duration::from_secs(1);
 const TURN_DURATION_MAX: Duration = Duration::from_secs(60);
-/// Begins a child's lines of figures; a store may print others.
+/// Prefix that distinguishes a child's result lines from anything that the store prints.
 const MARK: &str = "figures: ";
 
 #[derive(Clone, Copy)]
@@ -50,14 +53,14 @@ fn main() -> Result<()> {
             let runtime = tokio::runtime::Runtime::new()?;
             let turn = async { tokio::time::timeout(TURN_DURATION_MAX, turn(name, dir)).await? };
             let result = runtime.block_on(turn).inspect_err(|it| eprintln!("{name}: {it:#}"));
-            // Does not wait for the nodes to stop.
+            // Exit without waiting for the nodes to stop.
             std::process::exit(result.is_err().into())
         }
         _ => bail!("usage: peers DIR"),
     }
 }
 
-/// Gives each store its turns, and prints the medians of the figures and the sum of the errors.
+/// Runs each store once per round, and prints the median results and the total error count.
 fn compare(dir: &Path) -> Result<()> {
     std::fs::create_dir_all(dir)?;
     let mut rows: Vec<(String, Vec<Vec<f64>>)> = Vec::new();
@@ -65,10 +68,10 @@ fn compare(dir: &Path) -> Result<()> {
         let place = tempfile::tempdir_in(dir)?;
         let mut child = Command::new(std::env::current_exe()?);
         let output = child.arg(place.path()).arg(name).stderr(Stdio::inherit()).output()?;
-        ensure!(output.status.success(), "the turn of {name} failed: {}", output.status);
+        ensure!(output.status.success(), "the run of {name} failed: {}", output.status);
         for line in String::from_utf8(output.stdout)?.lines() {
             let Some(line) = line.strip_prefix(MARK) else { continue };
-            let (label, figures) = line.rsplit_once(" | ").context("a line has no figures")?;
+            let (label, figures) = line.rsplit_once(" | ").context("a result line has no values")?;
             let figures = figures.split(' ').map(str::parse).collect::<Result<_, _>>()?;
             match rows.iter_mut().find(|(known, _)| known == label) {
                 Some((_, rounds)) => rounds.push(figures),
@@ -77,7 +80,7 @@ fn compare(dir: &Path) -> Result<()> {
         }
     }
     println!(
-        "| store | operation | tasks | requests a second | p50 us | p99 us | CPU us a request | errors |"
+        "| store | operation | tasks | requests/s | p50 us | p99 us | CPU us/request | errors |"
     );
     println!("|---|---|---:|---:|---:|---:|---:|---:|");
     for (label, rounds) in rows {
@@ -86,7 +89,7 @@ fn compare(dir: &Path) -> Result<()> {
         let errors: f64 = column(4).sum();
         println!("| {label} | {rate:.0} | {p50:.0} | {p99:.0} | {cpu:.1} | {errors} |");
     }
-    println!("\nd-engine has a tenth of the keys, and answers writes before they are on disk.");
+    println!("\nd-engine has a tenth of the keys, and acknowledges writes before they are on disk.");
     Ok(())
 }
 
@@ -95,7 +98,7 @@ fn median(mut figures: Vec<f64>) -> f64 {
     figures[figures.len() / 2]
 }
 
-/// Opens a store, writes all keys, and prints a line for each measurement.
+/// Opens a store, loads all keys, and prints a line for each measurement.
 async fn turn(name: &str, dir: &str) -> Result<()> {
     let store = Store::open(name, Path::new(dir)).await.context("opening")?;
     let firsts = (0..store.key_count()).step_by(KEYS_PER_LOADER as usize);
@@ -118,8 +121,8 @@ async fn turn(name: &str, dir: &str) -> Result<()> {
     Ok(())
 }
 
-/// Requests a second, p50, p99 and CPU time a request in microseconds, and the number of errors.
-/// Requests that fail count as errors only.
+/// Returns requests per second; p50, p99 and CPU time per request in microseconds; and the error
+/// count. Failed requests count only as errors.
 async fn measure(store: &Store, call: Call, task_count: usize) -> Result<[f64; 5]> {
     let (start, cpu_start) = (Instant::now(), cpu_time()?);
     let callers: JoinSet<_> =
@@ -134,7 +137,7 @@ async fn measure(store: &Store, call: Call, task_count: usize) -> Result<[f64; 5
         errors.extend(own_errors);
     }
     if let Some(first) = errors.first() {
-        eprintln!("{} errors, among them: {first:#}", errors.len());
+        eprintln!("{} errors, first: {first:#}", errors.len());
     }
     let count = latencies_ns.len() as f64;
     let [p50, p99] = [0.5, 0.99].map(|it| latencies_ns.value_at_quantile(it) as f64 / 1e3);
@@ -147,7 +150,7 @@ async fn measure(store: &Store, call: Call, task_count: usize) -> Result<[f64; 5
     ])
 }
 
-/// Calls back to back; returns the latencies in nanoseconds, and the errors.
+/// Runs a closed loop until `end`. Returns the latencies in nanoseconds and the errors.
 async fn call_until(
     store: Store,
     call: Call,
@@ -170,7 +173,7 @@ async fn call_until(
     Ok((latencies_ns, errors))
 }
 
-/// The CPU time of all threads of this process: three nodes and the callers.
+/// Returns the CPU time of this process, which includes the three nodes and the callers.
 fn cpu_time() -> Result<Duration> {
     Ok(clock_gettime(ClockId::ProcessCPUTime).try_into()?)
 }

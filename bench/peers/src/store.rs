@@ -1,4 +1,4 @@
-//! The stores, each as three nodes in this process, and what each promises when it answers.
+//! Three-node in-process clusters of each store, and their durability guarantees.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::Range;
@@ -19,14 +19,16 @@ const CREATE: &str = "CREATE TABLE kv (key BLOB PRIMARY KEY, value BLOB) WITHOUT
 const INSERT: &str = "INSERT OR REPLACE INTO kv VALUES ($1, $2)";
 const SELECT: &str = "SELECT value FROM kv WHERE key = $1";
 
-/// A client at one node of a cluster. The nodes run until the process ends.
+/// A client of one node of a cluster. The nodes run until the process exits.
 #[derive(Clone)]
 pub enum Store {
-    /// An answered write is on the disks of a majority.
+    /// An acknowledged write is on disk on a majority of nodes.
     GridKv(Handle),
-    /// An answered write is in the memory of a majority; no setting makes it wait for a disk.
+    /// An acknowledged write is in memory on a majority of nodes. No setting makes it wait for the
+    /// disk.
     DEngine(Arc<EmbeddedClient>),
-    /// An answered write is on the disks of a majority, with `LogSync::Immediate` (no default).
+    /// An acknowledged write is on disk on a majority of nodes, given `LogSync::Immediate` (not the
+    /// default).
     Hiqlite(hiqlite::Client),
 }
 
@@ -37,16 +39,18 @@ impl Store {
             "GridKV" => open_gridkv(dir).await,
             "d-engine" => open_d_engine(dir).await,
             "hiqlite" => open_hiqlite(dir).await,
-            _ => bail!("{name} is none of {NAMES:?}"),
+            _ => bail!("unknown store {name}: expected one of {NAMES:?}"),
         }
     }
 
-    /// Fewer for d-engine, whose file store writes all keys anew after every 1,000 writes.
+    /// Returns the size of the data set. It is smaller for d-engine, whose file store rewrites all
+    /// keys after every 1,000 writes.
     pub fn key_count(&self) -> u32 {
         if matches!(self, Self::DEngine(_)) { 10_000 } else { 100_000 }
     }
 
-    /// The same store with linearizable calls, if those are not its default.
+    /// Returns a linearizable client of the same store, or `None` if this one is linearizable by
+    /// default.
     pub fn linearizable(&self) -> Option<Self> {
         let Self::GridKv(handle) = self else { return None };
         Some(Self::GridKv(handle.with_consistency(Consistency::Linearizable)))
@@ -61,7 +65,7 @@ impl Store {
         Ok(())
     }
 
-    /// Reads a key; it is an error if that has not [`VALUE`].
+    /// Reads a key. Fails if its value is not [`VALUE`].
     pub async fn read(&self, number: u32) -> Result<()> {
         let key = key(number);
         let value = match self {
@@ -74,11 +78,11 @@ impl Store {
         };
         match value {
             Some(value) if value == VALUE => Ok(()),
-            other => bail!("a read found {other:?}"),
+            other => bail!("a read returned the unexpected value {other:?}"),
         }
     }
 
-    /// Writes keys before the measurement; hiqlite in one transaction, to save time.
+    /// Loads keys before the measurement. For hiqlite, uses a single transaction to save time.
     pub async fn load(self, numbers: Range<u32>) -> Result<()> {
         if let Self::Hiqlite(client) = &self {
             let rows: Vec<_> = numbers.map(|number| (INSERT, row(number))).collect();
@@ -92,7 +96,7 @@ impl Store {
     }
 }
 
-/// A key of 16 bytes.
+/// Builds a 16-byte key.
 fn key(number: u32) -> Vec<u8> {
     format!("key:{number:012}").into_bytes()
 }
@@ -123,7 +127,8 @@ async fn open_gridkv(dir: &Path) -> Result<Store> {
     Ok(Store::GridKv(handles.swap_remove(0)))
 }
 
-/// With its files instead of RocksDB, without snapshots, and with more than 50 ms for a request.
+/// Starts d-engine with its file store instead of RocksDB, snapshots disabled, and a request
+/// timeout above the default of 50 ms.
 async fn open_d_engine(dir: &Path) -> Result<Store> {
     let addresses = free_addresses()?;
     // Role 1 is a follower, status 3 a voter.

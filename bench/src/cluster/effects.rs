@@ -1,58 +1,58 @@
-//! The effect of each fault, read from the time line between it and the next.
+//! Derives the effect of each fault from the timeline between that fault and the next.
 
 use serde::Serialize;
 
-use super::Done;
+use super::InjectedFault;
 use crate::timeline::TimelinePoint;
 
-/// The rate before a fault is the average over this many seconds.
+/// The baseline throughput is the mean over this many seconds before a fault.
 const BEFORE_SECONDS: f64 = 2.0;
 
-/// The rate counts as restored when it is at least this share of the rate before.
+/// Throughput counts as recovered when it reaches this fraction of the baseline.
 const BACK_SHARE: f64 = 0.9;
 
-/// The effect of one fault, until the next one or the end.
+/// The effect of one fault, up to the next fault or the end of the run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Effect {
     /// The fault.
     pub what: String,
     /// The time of the fault.
     pub at_seconds: f64,
-    /// Requests per second before the fault.
+    /// Baseline throughput before the fault, in requests per second.
     pub rate_before: Option<f64>,
-    /// The lowest rate of any point after the fault.
+    /// The lowest throughput of any timeline point after the fault.
     pub rate_lowest: Option<f64>,
-    /// Total length of the points without answers.
+    /// Total duration of the timeline points without any reply.
     pub seconds_without_answers: f64,
-    /// Time from the fault until a point had nine tenths of the rate before, and the next one too;
-    /// absent if that did not happen.
+    /// Time from the fault to the first of two consecutive points with at least 90% of the baseline
+    /// throughput. `None` if throughput did not recover.
     pub seconds_until_back: Option<f64>,
-    /// Number of requests that were refused or given up.
+    /// Number of requests that were rejected or abandoned.
     pub errors: u64,
-    /// The longest latency of a request that ended.
+    /// The maximum latency of a completed request.
     pub latency_max_us: Option<f64>,
 }
 
 /// Computes the effects of `events` from `points`.
 #[must_use]
-pub fn of(events: &[Done], points: &[TimelinePoint]) -> Vec<Effect> {
+pub fn of(events: &[InjectedFault], points: &[TimelinePoint]) -> Vec<Effect> {
     let ends = events.iter().skip(1).map(|it| it.at_seconds).chain([f64::INFINITY]);
     events.iter().zip(ends).map(|(event, end)| effect(event, end, points)).collect()
 }
 
-fn effect(event: &Done, end: f64, points: &[TimelinePoint]) -> Effect {
+fn effect(event: &InjectedFault, end: f64, points: &[TimelinePoint]) -> Effect {
     let at = event.at_seconds;
     let end_of = |it: &TimelinePoint| it.start_seconds + it.seconds;
     let before = points
         .iter()
         .filter(|it| end_of(it) <= at && it.start_seconds >= at - BEFORE_SECONDS - it.seconds);
     let rate_before = mean(before.map(|it| it.rate));
-    // The point in which the fault falls counts as after it.
+    // The point that contains the fault counts as after it.
     let after: Vec<&TimelinePoint> =
         points.iter().filter(|it| end_of(it) > at && it.start_seconds < end).collect();
     let is_back = |it: &TimelinePoint| rate_before.is_some_and(|rate| it.rate >= rate * BACK_SHARE);
     let lowest = after.iter().map(|it| it.rate).min_by(f64::total_cmp);
-    // The rate can only be restored after it was lower; a fault without an effect took no time.
+    // Recovery follows the first drop. A fault that causes no drop has a recovery time of zero.
     let first_low = after.iter().position(|it| !is_back(it));
     let seconds_until_back = match first_low {
         None => rate_before.map(|_| 0.0),
@@ -66,7 +66,7 @@ fn effect(event: &Done, end: f64, points: &[TimelinePoint]) -> Effect {
         at_seconds: at,
         rate_before,
         rate_lowest: lowest,
-        // From 0 on: otherwise the sum of an empty list is -0.
+        // Fold from 0.0, because `sum` of an empty iterator is -0.0.
         seconds_without_answers: after
             .iter()
             .filter(|it| it.rate <= 0.0)
@@ -100,8 +100,8 @@ mod tests {
         rates.iter().enumerate().map(point).collect()
     }
 
-    fn done(at_seconds: f64, what: &str) -> Done {
-        Done { at_seconds, what: what.to_owned() }
+    fn done(at_seconds: f64, what: &str) -> InjectedFault {
+        InjectedFault { at_seconds, what: what.to_owned() }
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Faults: an action on a node at some time: `5s:kill:2`, `9s:restart:2`, `12s:pause:3:2s`.
+//! The fault schedule. A fault is an action on a node at a given time, such as `5s:kill:2`,
+//! `9s:restart:2` or `12s:pause:3:2s`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,23 +8,23 @@ use std::time::Duration;
 /// An action on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Kills it: `SIGKILL`.
+    /// Kills the node with `SIGKILL`.
     Kill,
-    /// Asks it to end: `SIGTERM`.
+    /// Requests a graceful shutdown with `SIGTERM`.
     Stop,
-    /// Starts it again, with its data.
+    /// Restarts the node with its existing data.
     Restart,
-    /// Suspends it: `SIGSTOP`.
+    /// Suspends the node with `SIGSTOP`.
     Pause,
-    /// Resumes it: `SIGCONT`.
+    /// Resumes the node with `SIGCONT`.
     Resume,
-    /// Makes its clients leave: `gridkv drain`.
+    /// Drains the node's clients with `gridkv drain`.
     Drain,
-    /// Starts it again as another version.
+    /// Restarts the node with the upgraded binary.
     Upgrade,
 }
 
-/// Time for clients to leave a node that is upgraded, and for the node to end.
+/// Time allowed for each step of an upgrade: draining the clients, then stopping the node.
 const UPGRADE_STEP: Duration = Duration::from_secs(1);
 
 impl Action {
@@ -42,7 +43,7 @@ impl Action {
     }
 }
 
-/// An action on a node at some time.
+/// A scheduled action on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Event {
     /// Time since the start of the measurement.
@@ -59,7 +60,7 @@ impl fmt::Display for Event {
     }
 }
 
-/// One option: an event, a pause and its end, or all steps of an upgrade.
+/// One `--fault` option: a single event, a pause and its resume, or all steps of an upgrade.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
     events: Vec<Event>,
@@ -104,7 +105,7 @@ impl FromStr for Fault {
 /// All events of a run, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Faults {
-    /// The remaining events, the next one last.
+    /// The remaining events, in reverse order.
     left: Vec<Event>,
 }
 
@@ -116,11 +117,12 @@ enum State {
 }
 
 impl Faults {
-    /// The events of a run of `duration` on `node_count` nodes.
+    /// Builds the schedule for a run of `duration` on `node_count` nodes.
     ///
     /// # Errors
     ///
-    /// A sentence, if one of them is not possible.
+    /// Returns a message if an event names an unknown node, falls outside the run, or is impossible
+    /// in the node's state at that time.
     pub fn new(faults: &[Fault], node_count: usize, duration: Duration) -> Result<Self, String> {
         let mut events: Vec<Event> =
             faults.iter().flat_map(|it| it.events.iter().copied()).collect();
@@ -130,13 +132,13 @@ impl Faults {
             let state = event.node.checked_sub(1).and_then(|index| states.get_mut(index));
             let Some(state) = state else {
                 return Err(format!(
-                    "--fault: there are nodes 1 to {node_count}, not {}",
+                    "--fault: node numbers range from 1 to {node_count}, got {}",
                     event.node
                 ));
             };
             if event.at >= duration {
                 return Err(format!(
-                    "--fault: {event} at {} s is not within the {} s that are measured",
+                    "--fault: {event} at {} s is not within the {} s of the measurement",
                     event.at.as_secs_f64(),
                     duration.as_secs_f64()
                 ));
@@ -154,7 +156,7 @@ impl Faults {
                         match state {
                             State::Running => "running",
                             State::Paused => "paused",
-                            State::Gone => "gone",
+                            State::Gone => "stopped",
                         }
                     ));
                 }
@@ -164,13 +166,13 @@ impl Faults {
         Ok(Self { left: events })
     }
 
-    /// Whether some node has to make its clients leave.
+    /// Returns true if any remaining event drains a node.
     #[must_use]
     pub fn drain_nodes(&self) -> bool {
         self.left.iter().any(|event| event.action == Action::Drain)
     }
 
-    /// The next event, if it is due.
+    /// Removes and returns the next event if it is due.
     pub fn next_due(&mut self, elapsed: Duration) -> Option<Event> {
         self.left.pop_if(|event| event.at <= elapsed)
     }
@@ -201,7 +203,7 @@ mod tests {
         assert_eq!(due(9), None);
     }
 
-    /// A node that is upgraded is left by its clients first.
+    /// An upgrade drains the node before stopping it.
     #[test]
     fn upgraded_node_loses_its_clients_first() {
         let mut faults = faults("2s:upgrade:1").unwrap();
@@ -215,10 +217,10 @@ mod tests {
     #[test]
     fn impossible_faults_are_refused() {
         for (line, expected) in [
-            ("5s:kill:4", "there are nodes 1 to 3, not 4"),
-            ("5s:kill:0", "there are nodes 1 to 3, not 0"),
+            ("5s:kill:4", "node numbers range from 1 to 3, got 4"),
+            ("5s:kill:0", "node numbers range from 1 to 3, got 0"),
             ("12s:kill:1", "kill node 1 at 12 s is not within the 10 s"),
-            ("1s:kill:1 2s:kill:1", "cannot kill node 1 at 2 s, when it is gone"),
+            ("1s:kill:1 2s:kill:1", "cannot kill node 1 at 2 s, when it is stopped"),
             ("1s:resume:1", "when it is running"),
             ("1s:pause:1 2s:restart:1", "when it is paused"),
             ("9s:pause:1:2s", "resume node 1 at 11 s"),

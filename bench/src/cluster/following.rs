@@ -1,4 +1,4 @@
-//! Polls `/readyz` of each node to find out which of them accept clients, as a load balancer does.
+//! Polls each node's `/readyz`, as a load balancer does, to find the nodes that accept clients.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -9,19 +9,20 @@ use std::time::Duration;
 
 use crate::target::Readiness;
 
-/// Interval between requests to a node.
+/// Polling interval.
 const INTERVAL: Duration = Duration::from_millis(50);
-/// A node that takes longer to answer counts as not ready.
+/// A node that takes longer than this to respond counts as not ready.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-/// A thread that polls the nodes until this is dropped.
+/// A polling thread that stops when this value is dropped.
 pub(super) struct Following {
     is_over: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Following {
-    /// Starts to report the readiness of the nodes with these admin ports, in order, to the load.
+    /// Starts polling the admin addresses in `nodes` and publishes the results in `readiness`, by
+    /// node index.
     pub(super) fn start(nodes: Vec<SocketAddr>, readiness: Readiness) -> Self {
         let is_over = Arc::new(AtomicBool::new(false));
         let is_told = Arc::clone(&is_over);
@@ -41,7 +42,7 @@ impl Drop for Following {
     fn drop(&mut self) {
         self.is_over.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // Its errors were printed.
+            // A panic in the thread has already been printed.
             let _ = thread.join();
         }
     }

@@ -1,15 +1,14 @@
-//! A cluster on this machine, loaded while its nodes are killed, stopped, paused and started.
+//! Runs a local cluster under load while its nodes are killed, stopped, paused and restarted.
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`faults`] | the faults, with their nodes and times |
-//! | [`nodes`] | the processes |
-//! | `following` | finds out which nodes accept clients, like a load balancer |
-//! | [`effects`] | the effect of each fault on rate and latency |
+//! | [`faults`] | the fault schedule |
+//! | [`nodes`] | the node processes |
+//! | `following` | readiness polling, as a load balancer does it |
+//! | [`effects`] | the effect of each fault on throughput and latency |
 //!
-//! All nodes share this machine, and so its processors and its disk, with one another and with the
-//! load: a cluster of separate machines does more, and fails differently. The only network between
-//! them is the loopback device.
+//! The nodes and the load generator share this machine's CPUs and disk, and communicate over
+//! loopback. A cluster on separate machines has higher throughput and different failure modes.
 
 pub mod effects;
 pub mod faults;
@@ -30,13 +29,13 @@ use faults::{Event, Faults};
 use following::Following;
 use nodes::Nodes;
 
-/// A connection whose oldest request is older than this is given up, unless an option says
-/// otherwise: another node may answer.
+/// The default request timeout. A connection whose oldest request exceeds it is closed, so that
+/// another node can be tried.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// An action that was done to a node.
+/// A fault that has been injected.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub struct Done {
+pub struct InjectedFault {
     /// Time since the start of the measurement.
     pub at_seconds: f64,
     /// The action, as in `kill node 2`.
@@ -46,42 +45,43 @@ pub struct Done {
 /// The result of a run.
 #[derive(Debug)]
 pub struct Outcome {
-    /// The nodes.
+    /// The addresses of the nodes.
     pub target: TargetName,
     /// The result of loading the keys.
     pub preparation: Preparation,
     /// The measurement.
     pub measurement: Measurement,
-    /// The faults.
-    pub events: Vec<Done>,
+    /// The injected faults.
+    pub events: Vec<InjectedFault>,
     /// The effects of the faults on the load.
     pub effects: Vec<Effect>,
 }
 
-/// The reason why there is no result.
+/// An error that prevents a result.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The nodes do not serve.
+    /// The nodes could not be started or did not become ready.
     #[error(transparent)]
     Nodes(#[from] nodes::Error),
-    /// The nodes cannot be loaded.
+    /// The load could not be applied to the nodes.
     #[error(transparent)]
     Target(#[from] Failure),
 }
 
-/// The state of the faults.
+/// The state of fault injection.
 struct Chaos {
     nodes: Nodes,
     faults: Faults,
-    done: Vec<Done>,
-    /// The reason why a node could not be started again.
+    done: Vec<InjectedFault>,
+    /// The first error from injecting a fault, such as a failed restart.
     failure: Option<nodes::Error>,
 }
 
 impl Chaos {
     fn go_on(&mut self, elapsed: Duration) {
         while let Some(event) = self.faults.next_due(elapsed) {
-            self.done.push(Done { at_seconds: elapsed.as_secs_f64(), what: event.to_string() });
+            self.done
+                .push(InjectedFault { at_seconds: elapsed.as_secs_f64(), what: event.to_string() });
             if let Err(error) = self.perform(event) {
                 self.failure.get_or_insert(error);
             }
@@ -93,11 +93,12 @@ impl Chaos {
     }
 }
 
-/// Starts the nodes, loads them while the faults happen, and stops them.
+/// Starts the nodes, applies the load while injecting the faults, and stops the nodes.
 ///
 /// # Errors
 ///
-/// When the nodes do not start to serve, or cannot be loaded. None of them is left behind.
+/// Fails if the nodes do not become ready or the load cannot be applied. All nodes are stopped in
+/// either case.
 pub fn run(options: &ClusterOptions, workload: &Workload) -> Result<Outcome, Error> {
     let nodes = Nodes::start(options)?;
     let url = nodes.url(options.consistency.as_deref());
@@ -122,7 +123,7 @@ pub fn run(options: &ClusterOptions, workload: &Workload) -> Result<Outcome, Err
     Ok(Outcome { target: TargetName::Remote(url), preparation, measurement, events, effects })
 }
 
-/// The options for a cluster with faults: nodes that are away do not end the run.
+/// Returns `options` adjusted so that an unreachable node does not end the run.
 fn patient(options: &MeasureOptions) -> MeasureOptions {
     let mut options = options.clone();
     options.request_timeout.get_or_insert(REQUEST_TIMEOUT);

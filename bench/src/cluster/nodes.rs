@@ -1,8 +1,8 @@
-//! The nodes of a cluster on this machine.
+//! The node processes of a local cluster.
 //!
-//! Each has its own address on the loopback network, not only its own port. If a client dials a
-//! port without a listener, the system may give the dialling socket the same port: it then talks to
-//! itself, and keeps the returning node from its port.
+//! Each node has its own loopback address, not just its own port. When a client connects to a port
+//! with no listener, the kernel may pick that same port as the source port. The socket then
+//! connects to itself and prevents the restarting node from binding the port.
 
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener};
@@ -23,26 +23,26 @@ const CLIENT_PORT: u16 = 7379;
 const CLUSTER_PORT: u16 = 7380;
 const ADMIN_PORT: u16 = 7381;
 
-/// Interval between two checks whether a node serves.
+/// Interval between readiness checks.
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Number of networks of 127.0.0.0/8 that are tried.
+/// Number of subnets of 127.0.0.0/8 to try.
 const NETWORKS: u8 = 200;
 
-/// The reason why nodes do not serve. None is left behind.
+/// An error in starting or controlling the nodes. No node is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// A process does not start, or has ended.
+    /// A process failed to start or has exited.
     #[error(transparent)]
     Server(#[from] server::Error),
-    /// The faults are not possible.
+    /// The fault schedule is invalid.
     #[error("{0}")]
     Faults(
         /// The reason.
         String,
     ),
-    /// The program `gridkv` was not found.
-    #[error("no gridkv beside this program ({}): name it with --gridkv", .0.display())]
+    /// The `gridkv` binary was not found.
+    #[error("cannot find the gridkv binary at {}: specify its path with --gridkv", .0.display())]
     NoProgram(
         /// The path where it was expected.
         PathBuf,
@@ -50,37 +50,37 @@ pub enum Error {
     /// Ports or directories for the nodes could not be prepared.
     #[error("cannot prepare nodes: {0}")]
     Prepare(
-        /// The system's error.
+        /// The I/O error.
         io::Error,
     ),
-    /// A node does not tell its clients to leave.
-    #[error("a node cannot be drained: {0}")]
+    /// Draining a node failed.
+    #[error("cannot drain a node: {0}")]
     Drain(
         /// The reason.
         String,
     ),
-    /// The nodes run, but do not serve together.
-    #[error("the cluster did not serve within {} s: {last}", .after.as_secs_f64())]
+    /// The nodes are running but did not form a ready cluster.
+    #[error("the cluster was not ready within {} s: {last}", .after.as_secs_f64())]
     NotServing {
-        /// The time that was waited.
+        /// The timeout that expired.
         after: Duration,
-        /// The last answer of a node that was not ready.
+        /// The last status of a node that was not ready.
         last: String,
     },
 }
 
 struct Node {
     address: Ipv4Addr,
-    words: Vec<String>,
+    argv: Vec<String>,
     output: PathBuf,
-    /// `None` while it does not run.
+    /// `None` while the node is not running.
     process: Option<Process>,
 }
 
-/// All nodes. Dropping this stops them, and removes their directory.
+/// All nodes of the cluster. Dropping this value stops them and removes their directory.
 pub struct Nodes {
     program: PathBuf,
-    /// The program of a node after an upgrade.
+    /// The binary that a node runs after an upgrade.
     next_program: PathBuf,
     nodes: Vec<Node>,
     cpus: BTreeSet<usize>,
@@ -89,11 +89,11 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    /// Starts all nodes and waits until each serves and sees all others.
+    /// Starts all nodes and waits until each is serving and sees all the others.
     ///
     /// # Errors
     ///
-    /// When they do not serve in time.
+    /// Fails if a node cannot be started or the cluster is not ready within the timeout.
     pub fn start(options: &ClusterOptions) -> Result<Self, Error> {
         let program = program(options.gridkv.as_deref())?;
         let parent = options.server.dir.clone().unwrap_or_else(std::env::temp_dir);
@@ -120,7 +120,7 @@ impl Nodes {
         Ok(nodes)
     }
 
-    /// The address of all nodes together.
+    /// Returns a target URL that lists all nodes.
     #[must_use]
     pub fn url(&self, consistency: Option<&str>) -> String {
         let servers: Vec<String> =
@@ -129,21 +129,21 @@ impl Nodes {
         format!("resp://{}{level}", servers.join(","))
     }
 
-    /// The addresses at which the nodes report whether they accept clients.
+    /// Returns the nodes' admin addresses, which report readiness.
     pub(super) fn admin_addresses(&self) -> Vec<SocketAddr> {
         self.nodes.iter().map(|it| (it.address, ADMIN_PORT).into()).collect()
     }
 
-    /// Does an action to node `number`, counted from 1.
+    /// Performs `action` on node `number` (1-based).
     ///
     /// # Errors
     ///
-    /// When it cannot be started again.
+    /// Fails if the node cannot be restarted or drained.
     pub fn perform(&mut self, number: usize, action: Action) -> Result<(), Error> {
         let index = number - 1;
         let node = &mut self.nodes[index];
         match (action, &mut node.process) {
-            // The system removes it at once, so this wait is short.
+            // Dropping the process waits for it, but only briefly after `SIGKILL`.
             (Action::Kill, Some(process)) => {
                 process.send(Signal::KILL);
                 node.process = None;
@@ -153,7 +153,7 @@ impl Nodes {
             (Action::Resume, Some(process)) => process.send(Signal::CONT),
             (Action::Drain, Some(_)) => drain(&self.program, node.address).map_err(Error::Drain)?,
             (Action::Upgrade, _) => {
-                node.words[0] = self.next_program.display().to_string();
+                node.argv[0] = self.next_program.display().to_string();
                 self.begin(index)?;
             }
             (Action::Restart, _) => self.begin(index)?,
@@ -162,7 +162,7 @@ impl Nodes {
         Ok(())
     }
 
-    /// Stops all nodes: all are asked first, then each is waited for.
+    /// Stops all nodes. Signals every node before waiting for any of them.
     pub fn stop(&mut self) {
         for process in self.nodes.iter_mut().filter_map(|it| it.process.as_mut()) {
             process.send(Signal::CONT);
@@ -171,11 +171,11 @@ impl Nodes {
         self.nodes.iter_mut().for_each(|it| it.process = None);
     }
 
-    /// Starts a node. If it still runs, or is about to end, it ends first.
+    /// Starts a node, first stopping its previous process if that is still running.
     fn begin(&mut self, index: usize) -> Result<(), Error> {
         let node = &mut self.nodes[index];
         node.process = None;
-        node.process = Some(Process::start(&node.words, node.output.clone(), &self.cpus)?);
+        node.process = Some(Process::start(&node.argv, node.output.clone(), &self.cpus)?);
         Ok(())
     }
 
@@ -218,8 +218,8 @@ impl Node {
     ) -> Self {
         let address = address_of(network, number);
         let data = directory.join(format!("node-{number}"));
-        let mut words = vec![program.display().to_string()];
-        let mut option = |name: &str, value: String| words.extend([name.to_owned(), value]);
+        let mut argv = vec![program.display().to_string()];
+        let mut option = |name: &str, value: String| argv.extend([name.to_owned(), value]);
         option("--node-id", format!("node-{number}"));
         option("--data", data.display().to_string());
         option("--listen", format!("{address}:{CLIENT_PORT}"));
@@ -229,13 +229,13 @@ impl Node {
         if number > 1 {
             option("--join", format!("{}:{CLUSTER_PORT}", address_of(network, 1)));
         }
-        words.extend(options.node.iter().flat_map(|it| it.0.iter().cloned()));
+        argv.extend(options.node.iter().flat_map(|it| it.0.iter().cloned()));
         let output = directory.join(format!("node-{number}.log"));
-        Self { address, words, output, process: None }
+        Self { address, argv, output, process: None }
     }
 }
 
-/// Makes a node tell its clients to leave, and does not wait for them.
+/// Starts draining a node without waiting for its clients to disconnect.
 fn drain(program: &Path, address: Ipv4Addr) -> Result<(), String> {
     let admin = format!("{address}:{ADMIN_PORT}");
     let arguments = ["drain", "--wait", "0s", "--admin", &admin];
@@ -246,7 +246,8 @@ fn drain(program: &Path, address: Ipv4Addr) -> Result<(), String> {
     Err(String::from_utf8_lossy(&output.stderr).trim().to_owned())
 }
 
-/// Checks that a node serves, sees `count` members alive and all slots in their places; otherwise returns its answer.
+/// Checks that a node is serving, sees `count` live members and has no slot migration in progress.
+/// Otherwise returns a description of its state.
 fn lacks(program: &Path, node: &Node, count: usize) -> Result<(), String> {
     let admin = format!("{}:{ADMIN_PORT}", node.address);
     let output = Command::new(program)
@@ -261,13 +262,13 @@ fn lacks(program: &Path, node: &Node, count: usize) -> Result<(), String> {
     let members = status["members"].as_array().map(Vec::as_slice).unwrap_or_default();
     let alive = members.iter().filter(|it| it["state"] == "alive").count();
     let standing = status["standing"].as_str().unwrap_or("unknown");
-    // Until the slots of a new cluster have moved, some have a single copy, and refuse writes.
+    // Until a new cluster has rebalanced, some slots have a single replica and reject writes.
     let moving = status["moving"].as_u64().unwrap_or(0);
     if standing == "serving" && alive == count && moving == 0 {
         return Ok(());
     }
     Err(format!(
-        "{} is {standing}, sees {alive} of {count} members alive, and {moving} slots on their way",
+        "{} is {standing}, sees {alive} of {count} members alive, and has {moving} slots migrating",
         node.address
     ))
 }
@@ -282,10 +283,10 @@ pub(crate) fn program(given: Option<&Path>) -> Result<PathBuf, Error> {
 }
 
 fn address_of(network: u8, number: usize) -> Ipv4Addr {
-    Ipv4Addr::new(127, 79, network, u8::try_from(number).expect("there are few nodes"))
+    Ipv4Addr::new(127, 79, network, u8::try_from(number).expect("the node number fits in a u8"))
 }
 
-/// A part of the loopback network in which the ports of all nodes are free.
+/// Finds a loopback subnet in which the ports of all nodes are free.
 fn free_network(node_count: usize) -> io::Result<u8> {
     let is_free = |network: u8| {
         (1..=node_count).all(|number| {
@@ -294,7 +295,7 @@ fn free_network(node_count: usize) -> io::Result<u8> {
             })
         })
     };
-    // Each process begins at a different network, so that two programs seldom collide.
+    // Start at a subnet derived from the process ID, so that concurrent benchmarks rarely collide.
     let first = (std::process::id() % u32::from(NETWORKS)) as u8;
     (0..NETWORKS)
         .map(|step| 1 + (u16::from(first) + u16::from(step)) as u8 % NETWORKS)

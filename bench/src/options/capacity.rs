@@ -1,4 +1,4 @@
-//! Options of `capacity` and `tune`, which search knees in many short runs.
+//! Options of `capacity` and `tune`, which search for saturation points with many short runs.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,43 +18,46 @@ use crate::tune::Loss;
     mut_args(hidden)
 )]
 pub struct CapacityOptions {
-    /// What to load, as in redis://HOST: any node of a cluster will do. Keys are written there: `key:` and digits, or
-    /// those of --like and --replay.
+    /// The servers to measure, such as redis://HOST; for a cluster, give any node. The benchmark
+    /// writes keys there: `key:` followed by digits, or the keys of --like and --replay.
     #[arg(value_name = "TARGET", required_unless_present = "commands")]
     pub targets: Vec<TargetName>,
-    /// Start this server, and measure it as a further target: a command line in which {port} is a free port and {dir} a new
-    /// directory. May be repeated.
+    /// Start a server and measure it as an additional target. In the command line, {port} expands
+    /// to a free port and {dir} to a new directory. May be repeated.
     #[arg(long = "cmd", value_name = "TEMPLATE")]
     pub commands: Vec<CommandTemplate>,
-    /// What the next target is called, those of --cmd last. Default: what its server says.
+    /// Display name of the next target; targets from --cmd come last. Default: the name that the
+    /// server reports.
     #[arg(long = "name", value_name = "NAME")]
     pub names: Vec<String>,
-    /// The bound on latencies; a search for a knee is refused without one.
+    /// The latency bound, which a saturation point search requires.
     #[command(flatten)]
     pub search: SearchOptions,
-    /// How often each target's knee is searched. The interval is that of these searches.
+    /// Number of saturation point searches per target. The confidence interval is computed from
+    /// them.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(2..))]
     pub rounds: u32,
-    /// Do not write all keys first.
+    /// Skip loading the keys before the measurement.
     #[arg(long, conflicts_with = "load")]
     pub no_load: bool,
-    /// The CPUs and the directory of the servers of --cmd; targets that run already are not moved.
+    /// CPUs and directory for servers started by --cmd. Servers that are already running are not
+    /// affected.
     #[command(flatten)]
     pub server: ServerOptions,
-    /// The load of each run. Its rate is searched, so --rate and --requests are refused.
+    /// The load of each run. The search sets the rate, so --rate and --requests are rejected.
     #[command(flatten)]
     pub measure: MeasureOptions,
-    /// Where the report goes.
+    /// Report output options.
     #[command(flatten)]
     pub output: OutputOptions,
 }
 
-/// What `tune` finds options for.
+/// The deployment mode that `tune` optimizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Tuned {
-    /// The program `gridkv`, as a single node.
+    /// The `gridkv` server, as a single node.
     Server,
-    /// The library, called by --threads of this process.
+    /// The embedded library, called from --threads threads in this process.
     Embedded,
 }
 
@@ -64,47 +67,49 @@ pub enum Tuned {
     mut_arg("duration", |it| it.default_value("1s")),
     mut_arg("warmup", |it| it.default_value("250ms")),
     mut_arg("keys", |it| it.default_value("100000")),
-    mut_arg("settings", |it| it.help("An option of GridKV that all trials have, as in `cache=4GiB`. May be repeated")),
+    mut_arg("settings", |it| it.help("A GridKV option applied to all trials, such as `cache=4GiB`. May be repeated")),
     mut_args(hidden)
 )]
 pub struct TuneOptions {
-    /// The program or the library. Either is started here, on new directories: no running node is touched.
+    /// Tune the server or the library. Either is started locally with new data directories; running
+    /// nodes are not touched.
     #[arg(value_enum, default_value_t = Tuned::Server)]
     pub what: Tuned,
-    /// The bound on latencies; a search for a knee is refused without one.
+    /// The latency bound, which a saturation point search requires.
     #[command(flatten)]
     pub search: SearchOptions,
-    /// The requests a second that are needed, to hold the result against.
+    /// Required throughput in requests per second. The result is compared with it.
     #[arg(long, value_name = "RATE", value_parser = super::measure::rate)]
     pub need: Option<f64>,
-    /// What a power failure may take of the writes that were answered. This alone decides which durability is allowed.
+    /// Acceptable loss of acknowledged writes on power failure. Only this option determines the
+    /// allowed durability settings.
     #[arg(long, value_enum, default_value_t = Loss::None)]
     pub loss: Loss,
-    /// A rival on the same CPUs: `valkey-server` or `redis-server`, which is made as safe, or a command line with {port} and
-    /// {dir}. May be repeated.
+    /// Also measure a competitor on the same CPUs: `valkey-server` or `redis-server`, configured
+    /// for equal durability, or a command line with {port} and {dir}. May be repeated.
     #[arg(long, value_name = "PROGRAM")]
     pub beside: Vec<CommandTemplate>,
-    /// About how long it may take. Three rounds of trials and of searches are taken in any case.
+    /// Approximate time budget. At least three rounds of trials and three of searches always run.
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = budget)]
     pub budget: Duration,
-    /// The program `gridkv`. Default: the one beside this program.
+    /// Path of the `gridkv` binary. Default: the one in the same directory as gridkv-bench.
     #[arg(long, value_name = "PATH")]
     pub gridkv: Option<PathBuf>,
-    /// Where the options are written, with their evidence, as a piece of node.toml.
+    /// Output file for the chosen options and their supporting results, as a fragment of node.toml.
     #[arg(long, value_name = "FILE", default_value = "tuned.toml")]
     pub toml: PathBuf,
-    /// How to start servers; --dir is on the disk that they will use.
+    /// Server startup options. --dir should be on the disk that will be used in production.
     #[command(flatten)]
     pub server: ServerOptions,
-    /// The load of each run. Its rate is searched, so --rate and --requests are refused.
+    /// The load of each run. The search sets the rate, so --rate and --requests are rejected.
     #[command(flatten)]
     pub measure: MeasureOptions,
-    /// Where the report goes.
+    /// Report output options.
     #[command(flatten)]
     pub output: OutputOptions,
 }
 
-/// Leaves out of the help what a search decides by itself.
+/// Hides the options that a search controls from the help text.
 fn hidden(argument: clap::Arg) -> clap::Arg {
     let is_decided = ["rate", "requests", "load", "hgrm"].contains(&argument.get_id().as_str());
     if is_decided { argument.hide(true) } else { argument }

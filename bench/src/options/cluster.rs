@@ -1,4 +1,4 @@
-//! A cluster on this machine.
+//! Options of `cluster`, which runs a local cluster.
 
 use std::path::PathBuf;
 
@@ -11,61 +11,62 @@ use crate::cluster::nodes;
 /// Options of `cluster`.
 #[derive(Clone, Debug, Args)]
 pub struct ClusterOptions {
-    /// How many nodes there are.
+    /// Number of nodes.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
     pub nodes: u8,
-    /// Copies of each key. Default: 3, or as many as there are nodes.
+    /// Replication factor. Default: 3, or the number of nodes if that is smaller.
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]
     pub replicas: Option<u8>,
-    /// The consistency level of all requests: one, quorum, all or linearizable. Default: the node's.
+    /// Consistency level of all requests: one, quorum, all or linearizable. Default: the node's
+    /// setting.
     #[arg(long, value_name = "LEVEL", value_parser = ["one", "quorum", "all", "linearizable"])]
     pub consistency: Option<String>,
-    /// Do something to a node, counted from 1, at a time of the measurement: 5s:kill:2,
-    /// 9s:restart:2, 5s:stop:1, 5s:pause:3:2s, 5s:upgrade:1. May be repeated.
+    /// Inject a fault into a node (numbered from 1) at a time after the start of the measurement:
+    /// 5s:kill:2, 9s:restart:2, 5s:stop:1, 5s:pause:3:2s, 5s:upgrade:1. May be repeated.
     #[arg(long = "fault", value_name = "TIME:WHAT:NODE")]
     pub faults: Vec<Fault>,
-    /// The program that a node is. Default: `gridkv` beside this program.
+    /// Path of the node binary. Default: `gridkv` in the same directory as gridkv-bench.
     #[arg(long, value_name = "PATH")]
     pub gridkv: Option<PathBuf>,
-    /// The program that a node is after an upgrade. Default: the same.
+    /// Path of the binary that a node runs after an upgrade. Default: the same binary.
     #[arg(long, value_name = "PATH")]
     pub upgrade_to: Option<PathBuf>,
-    /// Options of all nodes, as in `--node '--durability none --cores 1'`. May be repeated.
-    #[arg(long, value_name = "OPTIONS", value_parser = words, allow_hyphen_values = true)]
+    /// Options for all nodes, such as `--node '--durability none --cores 1'`. May be repeated.
+    #[arg(long, value_name = "OPTIONS", value_parser = argv, allow_hyphen_values = true)]
     pub node: Vec<Words>,
-    /// How servers are started.
+    /// Server startup options.
     #[command(flatten)]
     pub server: ServerOptions,
-    /// How to load them.
+    /// Load generation options.
     #[command(flatten)]
     pub measure: MeasureOptions,
-    /// Where the report goes.
+    /// Report output options.
     #[command(flatten)]
     pub output: OutputOptions,
 }
 
-/// Some words of a command line.
+/// A list of command-line arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Words(pub Vec<String>);
 
 impl ClusterOptions {
-    /// Copies of each key.
+    /// Returns the replication factor.
     #[must_use]
     pub fn replica_count(&self) -> u8 {
         self.replicas.unwrap_or_else(|| self.nodes.min(3))
     }
 
-    /// The faults.
+    /// Builds the fault schedule.
     ///
     /// # Errors
     ///
-    /// When they are not possible.
+    /// Fails if the schedule is invalid.
     pub fn faults(&self) -> Result<Faults, nodes::Error> {
         let duration = self.measure.duration;
         Faults::new(&self.faults, self.nodes.into(), duration).map_err(nodes::Error::Faults)
     }
 }
 
-fn words(text: &str) -> Result<Words, String> {
-    shlex::split(text).map(Words).ok_or_else(|| "a quote is not closed".to_owned())
+fn argv(text: &str) -> Result<Words, String> {
+    shlex::split(text).map(Words).ok_or_else(|| "unterminated quote".to_owned())
 }

@@ -1,4 +1,4 @@
-//! How a target is loaded.
+//! Load generation options.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -9,167 +9,177 @@ use clap::{Args, Parser, ValueEnum};
 use super::{TargetName, WorkloadOptions, cpu_list, positive, share, usage_error_line};
 use crate::pace::{Arrivals, Pace};
 
-/// How to load a target.
+/// Options that control the load on a target.
 #[derive(Clone, Debug, Args)]
 pub struct MeasureOptions {
-    /// What to ask.
+    /// The workload.
     #[command(flatten)]
     pub workload: WorkloadOptions,
-    /// Connections, of all load threads together.
+    /// Total number of connections across all load threads.
     #[arg(long, short = 'c', default_value_t = 50, value_parser = positive)]
     pub connections: usize,
-    /// Requests on their way at once on each connection. A closed loop sends them as one batch and
-    /// waits for all replies; in an open loop requests beyond it wait, and their wait counts.
+    /// Maximum requests in flight per connection. A closed loop sends them as one batch and waits
+    /// for all replies. An open loop queues further requests and includes the queueing time in
+    /// their latency.
     #[arg(long, short = 'P', default_value_t = 1, value_parser = positive)]
     pub pipeline: usize,
-    /// Load threads.
+    /// Number of load threads.
     #[arg(long, default_value_t = 1, value_parser = positive)]
     pub threads: usize,
-    /// CPUs to pin load threads to, as in `1` or `1,3-4`. Default: those that the server is not
-    /// pinned to, where that can be told.
+    /// CPUs to pin the load threads to, such as `1` or `1,3-4`. Default: the CPUs that the server
+    /// is not pinned to, if they can be determined.
     #[arg(long, value_name = "LIST", value_parser = cpu_list)]
     pub client_cpus: Option<CpuList>,
-    /// Open loop: start this many requests a second, whatever the target does, and measure
-    /// latencies from the intended starts. Default: closed loop.
+    /// Run an open loop: start this many requests per second regardless of replies, and measure
+    /// latency from each intended start time to avoid coordinated omission. Default: closed loop.
     #[arg(long, value_parser = rate)]
     pub rate: Option<f64>,
-    /// How the requests of an open loop are spaced.
+    /// Arrival process of an open loop.
     #[arg(long, value_enum, default_value_t = Arrivals::Poisson)]
     pub arrivals: Arrivals,
     /// Write all keys before measuring (once per target).
     #[arg(long)]
     pub load: bool,
-    /// Run this long before measuring.
+    /// Warm-up time before the measurement.
     #[arg(long, default_value = "1s", value_parser = humantime::parse_duration)]
     pub warmup: Duration,
-    /// Measure this long.
+    /// Duration of the measurement.
     #[arg(long, default_value = "10s", value_parser = humantime::parse_duration, conflicts_with = "requests")]
     pub duration: Duration,
-    /// Measure this many requests.
+    /// Measure a fixed number of requests.
     #[arg(long, short = 'n', value_parser = clap::value_parser!(u64).range(1..))]
     pub requests: Option<u64>,
-    /// Give up when no reply arrives for this long.
+    /// Abort the run if no reply arrives for this long.
     #[arg(long, default_value = "10s", value_parser = humantime::parse_duration)]
     pub reply_timeout: Duration,
-    /// Give up a connection whose oldest request is older than this: its requests count as
-    /// unanswered, and another server of the address takes its place. Default: no such limit.
+    /// Close a connection whose oldest request exceeds this age. Its requests count as unanswered,
+    /// and it is replaced by a connection to another of the target's servers. Default: no timeout.
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub request_timeout: Option<Duration>,
-    /// Go on for this long trying to reach servers that are gone.
+    /// Keep trying to reconnect to unreachable servers for this long.
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]
     pub reconnect_for: Duration,
-    /// Fail when more than this share of the requests is refused or stays unanswered.
+    /// Fail if more than this fraction of the requests is rejected or unanswered.
     #[arg(long, value_name = "SHARE", default_value_t = 0.01, value_parser = share)]
     pub errors_max: f64,
     /// Report the server's resident memory before and after --load, and the overhead per key.
     #[arg(long, requires = "load")]
     pub report_rss: bool,
-    /// Open this many idle connections first, and report the server's memory for each.
+    /// Open this many idle connections first, and report the server's memory per connection.
     #[arg(long, value_name = "COUNT")]
     pub idle_connections: Option<usize>,
-    /// Let the `gridkv-bench agent` at this address send the load in place of this program. May be repeated: connections
-    /// and rate are divided among the agents, and each has --threads.
+    /// Generate the load with the `gridkv-bench agent` at this address instead of locally. May be
+    /// repeated: connections and rate are divided among the agents, and each runs --threads
+    /// threads.
     #[arg(long = "agent", value_name = "HOST:PORT", conflicts_with = "client_cpus")]
     pub agents: Vec<String>,
-    /// How to load an engine in this process.
+    /// Options for an in-process engine.
     #[command(flatten)]
     pub engine: EngineOptions,
 }
 
-/// How an engine in this process is opened and called.
+/// Options for opening and calling an in-process engine.
 #[derive(Clone, Debug, Args)]
 pub struct EngineOptions {
-    /// in-core, embedded: cores of the engine.
+    /// in-core, embedded: number of engine cores.
     #[arg(long, default_value_t = 1, value_parser = positive, conflicts_with = "cpus")]
     pub cores: usize,
-    /// in-core, embedded: the CPUs of the engine's cores, as in `0` or `0,2-3`.
+    /// in-core, embedded: CPUs for the engine's cores, such as `0` or `0,2-3`.
     #[arg(long, value_name = "LIST", value_parser = cpu_list)]
     pub cpus: Option<CpuList>,
-    /// in-core, embedded: an option of the engine, as in `idle=poll` or `data={dir}` for a new
+    /// in-core, embedded: an engine option, such as `idle=poll`, or `data={dir}` for a new
     /// directory. May be repeated.
     #[arg(long = "engine", value_name = "NAME=VALUE", value_parser = engine_option)]
     pub settings: Vec<EngineSetting>,
-    /// in-core: requests made together; more than one are read by `get_many`.
+    /// in-core: requests per batch. Batches of more than one are read with `get_many`.
     #[arg(long, default_value_t = 1, value_parser = positive)]
     pub batch: usize,
-    /// in-core, embedded: time each write of --load, to find the longest while the store grows.
+    /// in-core, embedded: time each write of --load to find the maximum latency while the store
+    /// grows.
     #[arg(long, requires = "load")]
     pub growth: bool,
-    /// embedded: how threads call the engine. `async` and `batch` have --pipeline requests on their
-    /// way at once.
+    /// embedded: the API that the threads use. `async` and `batch` keep --pipeline requests in
+    /// flight.
     #[arg(long, value_enum, default_value_t = CallStyle::Blocking)]
     pub calls: CallStyle,
-    /// Where `{dir}` is made: see --dir.
+    /// The parent directory of `{dir}`; see --dir.
     #[arg(skip)]
     pub directory: Option<PathBuf>,
 }
 
-/// How threads call an embedded engine.
+/// The API through which threads call an embedded engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum CallStyle {
-    /// One call at a time.
+    /// One blocking call at a time.
     Blocking,
-    /// Futures, awaited together.
+    /// Futures, awaited concurrently.
     Async,
     /// One batch at a time.
     Batch,
 }
 
-/// An option of the engine.
+/// An engine option.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EngineSetting {
-    /// Its name in the configuration file.
+    /// The option's name in the configuration file.
     pub name: String,
-    /// Its value.
+    /// The option's value.
     pub value: String,
 }
 
 impl MeasureOptions {
-    /// Closed or open loop.
+    /// Returns the pacing mode: closed or open loop.
     #[must_use]
     pub fn pace(&self) -> Pace {
         self.rate.map_or(Pace::Closed, |rate| Pace::Open { rate, arrivals: self.arrivals })
     }
 
-    /// Whether `target` can be loaded like this.
+    /// Checks that `target` supports these options.
     ///
     /// # Errors
     ///
-    /// A sentence, if it cannot.
+    /// Returns a message that names the unsupported option.
     pub fn check(&self, target: &TargetName) -> Result<(), String> {
         let is_resp = matches!(target, TargetName::Remote(_));
         let wrong = match target {
-            TargetName::InCore if self.rate.is_some() => "has no open loop: leave out --rate",
+            TargetName::InCore if self.rate.is_some() => {
+                "does not support an open loop: omit --rate"
+            }
             TargetName::Embedded if self.calls_one_by_one() && self.pipeline > 1 => {
                 "makes one blocking call at a time: --pipeline needs --calls async or batch"
             }
-            _ if self.idle_connections.is_some() && !is_resp => "has no --idle-connections",
-            _ if !self.agents.is_empty() && !is_resp => "has no --agent",
-            _ if self.engine.growth && is_resp => "has no --growth",
+            _ if self.idle_connections.is_some() && !is_resp => {
+                "does not support --idle-connections"
+            }
+            _ if !self.agents.is_empty() && !is_resp => "does not support --agent",
+            _ if self.engine.growth && is_resp => "does not support --growth",
             _ => return Ok(()),
         };
         Err(format!("{target} {wrong}"))
     }
 
-    /// Whether the knee of `target` can be searched like this.
+    /// Checks that these options allow a saturation point search on `target`.
     ///
     /// # Errors
     ///
-    /// A sentence, if it cannot.
+    /// Returns a message if the target has no open loop or the options fix the rate or request
+    /// count.
     pub fn check_search(&self, target: &TargetName) -> Result<(), String> {
         if *target == TargetName::InCore {
-            return Err(format!("{target} has no open loop, and so no knee"));
+            return Err(format!(
+                "{target} does not support an open loop, which a saturation point search needs"
+            ));
         }
         if self.rate.is_some() || self.requests.is_some() {
             return Err(
-                "the rate is searched, in runs of a --duration: leave out --rate and --requests"
+                "the search sets the rate and runs for --duration: omit --rate and --requests"
                     .to_owned(),
             );
         }
         Ok(())
     }
 
-    /// A command line with which an agent sends the same load.
+    /// Returns the arguments that make an agent generate the same load.
     pub(crate) fn arguments(&self) -> Vec<String> {
         let time = |it: Duration| format!("{}ns", it.as_nanos());
         let options = [
@@ -190,7 +200,7 @@ impl MeasureOptions {
         given.chain(self.workload.arguments()).collect()
     }
 
-    /// Reads these options alone, as the command line does.
+    /// Parses these options from `arguments`, without a subcommand.
     pub(crate) fn from_arguments(arguments: &[String]) -> Result<Self, String> {
         #[derive(Parser)]
         #[command(no_binary_name = true)]
@@ -208,7 +218,8 @@ impl MeasureOptions {
     }
 }
 
-/// A set of CPUs. A name of its own, as a bare set would read as a repeated option.
+/// A set of CPUs. This is a newtype because clap would treat a bare collection as a repeated
+/// option.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CpuList(pub BTreeSet<usize>);
 
@@ -220,6 +231,6 @@ fn engine_option(text: &str) -> Result<EngineSetting, String> {
 pub(super) fn rate(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(rate) if (0.001..=1e9).contains(&rate) => Ok(rate),
-        _ => Err("expected requests a second, from 0.001 to 1e9".to_owned()),
+        _ => Err("expected requests per second, from 0.001 to 1e9".to_owned()),
     }
 }

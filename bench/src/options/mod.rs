@@ -33,41 +33,45 @@ use crate::proc::parse_cpu_list;
 use crate::server::{CommandTemplate, TargetTemplate};
 use crate::target::Likeness;
 
-/// Loads key-value stores and reports what it measured.
+/// A load generator and benchmark harness for key-value stores.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "gridkv-bench", version, about)]
 pub struct Cli {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// What to do.
+/// The subcommands.
 #[derive(Clone, Debug, Subcommand)]
 pub enum Command {
-    /// Find how many requests a second a Redis, Valkey or GridKV holds in time, as a node or a cluster.
+    /// Find the maximum throughput within a latency bound for a Redis, Valkey or GridKV node or
+    /// cluster.
     Capacity(CapacityOptions),
-    /// Find the options of GridKV for a workload on this machine, and write them with their evidence.
+    /// Find the best GridKV options for a workload on this machine, and write them with the
+    /// supporting results.
     Tune(TuneOptions),
-    /// Load one target and report rate, latencies, errors and the server's CPU time.
+    /// Measure the throughput, latency, errors and server CPU time of one target.
     Run(RunOptions),
-    /// Load two targets in turn (A B A B ...) and report the ratios, and whether they differ from 1; or compare two saved
-    /// reports.
+    /// Measure two targets alternately (A B A B ...) and report the ratios and their significance,
+    /// or compare two saved reports.
     Compare(CompareOptions),
-    /// Start a cluster on this machine, load it, do things to its nodes, and report what that did.
+    /// Start a local cluster, inject faults under load, and report their effects.
     Cluster(ClusterOptions),
-    /// Serve RESP and do nothing, to find out what this program can do and what it sees.
+    /// Run a no-op RESP server, to measure the limits and accuracy of the load generator.
     Respond(RespondOptions),
-    /// Load one target with other values of one or two knobs, in rounds, and name the best.
+    /// Measure one target over the values of one or two parameters (knobs), and report the best
+    /// combination.
     Sweep(SweepOptions),
-    /// Measure the transports between nodes, or show what a running node and its peers say to each other.
+    /// Measure the inter-node transports, or monitor the traffic between a running node and its
+    /// peers.
     Transport(TransportOptions),
-    /// Send load from this machine for a gridkv-bench on another one: see --agent.
+    /// Generate load from this machine on behalf of a remote gridkv-bench; see --agent.
     Agent(AgentOptions),
 }
 
 impl Command {
-    /// How it loads its targets, and where its report goes; `None` if it has no such options.
+    /// Returns the load and output options, or `None` if the subcommand has none.
     pub fn options(&mut self) -> Option<(&mut MeasureOptions, &OutputOptions)> {
         match self {
             Self::Capacity(it) => Some((&mut it.measure, &it.output)),
@@ -80,39 +84,40 @@ impl Command {
         }
     }
 
-    /// Samples the server of `--like`, and reads the command line `words` again with the options that it lacks.
+    /// Samples the `--like` server and parses `argv` again, adding the sampled values for options
+    /// that the user did not give.
     ///
     /// # Errors
     ///
-    /// A sentence, when that server cannot be sampled.
-    pub fn with_likeness(mut self, words: &[String]) -> Result<Self, String> {
+    /// Returns a message if the server cannot be sampled.
+    pub fn with_likeness(mut self, argv: &[String]) -> Result<Self, String> {
         let Some(like) = self.options().and_then(|it| it.0.workload.like.clone()) else {
             return Ok(self);
         };
         let TargetName::Remote(url) = &like else {
-            return Err(format!("--like {like}: a server is needed"));
+            return Err(format!("--like {like}: expected the address of a server"));
         };
         let likeness = Likeness::sample(url).map_err(|failure| format!("--like: {failure}"))?;
         let matches =
-            Cli::command().try_get_matches_from(words).map_err(|error| usage_error_line(&error))?;
-        let (_, matches) = matches.subcommand().expect("it was parsed before");
+            Cli::command().try_get_matches_from(argv).map_err(|error| usage_error_line(&error))?;
+        let (_, matches) = matches.subcommand().expect("the command line was already parsed once");
         let is_given = |name: &&str| matches.value_source(name) == Some(ValueSource::CommandLine);
         let lacking = likeness
             .arguments()
             .into_iter()
             .filter(|it| !it.0.iter().any(is_given))
             .flat_map(|it| it.1);
-        let words = words.iter().cloned().chain(lacking);
-        let mut command = Cli::try_parse_from(words)
+        let argv = argv.iter().cloned().chain(lacking);
+        let mut command = Cli::try_parse_from(argv)
             .map_err(|error| format!("--like: {}", usage_error_line(&error)))?
             .command;
-        let (measure, _) = command.options().expect("it had them before");
+        let (measure, _) = command.options().expect("the subcommand is unchanged");
         measure.workload.likeness = Some(format!("like {like}: {}", likeness.describe()));
         Ok(command)
     }
 }
 
-/// What is wrong with a command line, without the usage.
+/// Formats a command-line error on one line, without the usage text.
 #[must_use]
 pub fn usage_error_line(error: &clap::Error) -> String {
     let text = error.to_string();
@@ -123,24 +128,25 @@ pub fn usage_error_line(error: &clap::Error) -> String {
 /// Options of `run`.
 #[derive(Clone, Debug, Args)]
 pub struct RunOptions {
-    /// What to load: resp://HOST:PORT, `in-core` or `embedded`. With --cmd it may have the
-    /// placeholders of the command, and `auto` is resp://127.0.0.1:{port}.
+    /// The target: resp://HOST:PORT, `in-core` or `embedded`. With --cmd it may use the command's
+    /// placeholders, and `auto` means resp://127.0.0.1:{port}.
     #[arg(default_value = "auto")]
     pub target: TargetTemplate,
-    /// Start this server first, and stop it in the end: a command line in which {port} is a free
-    /// port and {dir} a new directory. May be repeated for servers of several processes.
+    /// Start this server before the run and stop it afterwards. In the command line, {port} expands
+    /// to a free port and {dir} to a new directory. May be repeated for multi-process servers.
     #[arg(long = "cmd", value_name = "TEMPLATE")]
     pub commands: Vec<CommandTemplate>,
-    /// How often to measure. More than once gives intervals, which a baseline for `compare` needs.
+    /// Number of runs. More than one yields confidence intervals, which a baseline for `compare`
+    /// needs.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub rounds: u32,
-    /// How to start it.
+    /// Server startup options.
     #[command(flatten)]
     pub server: ServerOptions,
-    /// How to load it.
+    /// Load generation options.
     #[command(flatten)]
     pub measure: MeasureOptions,
-    /// Where the report goes.
+    /// Report output options.
     #[command(flatten)]
     pub output: OutputOptions,
 }
@@ -148,49 +154,50 @@ pub struct RunOptions {
 /// Options of `compare`.
 #[derive(Clone, Debug, Args)]
 pub struct CompareOptions {
-    /// The first target: ratios are of this one to the other. With --a-cmd it may have the
-    /// placeholders of the command, and `auto` is resp://127.0.0.1:{port}. Or OLD.json NEW.json, saved by `run` or
-    /// `capacity`: then ratios are of the new to the old.
+    /// The first target; ratios are A/B. With --a-cmd it may use the command's placeholders, and
+    /// `auto` means resp://127.0.0.1:{port}. Alternatively, give OLD.json NEW.json as saved by
+    /// `run` or `capacity`; ratios are then NEW/OLD.
     #[arg(default_value = "auto")]
     pub a: Compared,
-    /// The second target, likewise.
+    /// The second target, in the same form.
     #[arg(default_value = "auto")]
     pub b: Compared,
-    /// Start this server for A, and stop it in the end: a command line in which {port} is a free
-    /// port and {dir} a new directory. May be repeated for servers of several processes.
+    /// Start this server for A and stop it afterwards. In the command line, {port} expands to a
+    /// free port and {dir} to a new directory. May be repeated for multi-process servers.
     #[arg(long = "a-cmd", value_name = "TEMPLATE")]
     pub a_commands: Vec<CommandTemplate>,
-    /// The same for B.
+    /// Like --a-cmd, for B.
     #[arg(long = "b-cmd", value_name = "TEMPLATE")]
     pub b_commands: Vec<CommandTemplate>,
-    /// How to start them.
+    /// Server startup options.
     #[command(flatten)]
     pub server: ServerOptions,
-    /// What the first target is called in the report. Default: what its server says.
+    /// Display name of the first target. Default: the name that the server reports.
     #[arg(long, value_name = "NAME")]
     pub a_name: Option<String>,
-    /// What the second target is called.
+    /// Display name of the second target.
     #[arg(long, value_name = "NAME")]
     pub b_name: Option<String>,
-    /// How often to run both, at least 5 times: fewer do not tell a difference from noise.
+    /// Number of A/B pairs of runs. At least 5 are needed to distinguish a difference from noise.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(5..))]
     pub pairs: u32,
-    /// Whether knees are compared; a bound says so, too.
+    /// Selects a comparison of saturation points. A latency bound implies it.
     #[command(flatten)]
     pub knee: KneeOption,
-    /// The bound on latencies; a search for a knee is refused without one.
+    /// The latency bound, which a saturation point search requires.
     #[command(flatten)]
     pub search: SearchOptions,
-    /// How to load them.
+    /// Load generation options.
     #[command(flatten)]
     pub measure: MeasureOptions,
-    /// Where the report goes.
+    /// Report output options.
     #[command(flatten)]
     pub output: OutputOptions,
 }
 
 impl CompareOptions {
-    /// Whether knees are compared in place of single runs: a bound alone asks for that, unlike in `sweep`.
+    /// Returns true if saturation points are compared instead of single runs. Unlike in `sweep`, a
+    /// latency bound alone implies this.
     #[must_use]
     pub const fn has_knees(&self) -> bool {
         self.knee.knee.is_some() || self.search.p99.is_some() || self.search.bound.is_some()
@@ -223,7 +230,7 @@ impl Compared {
         match self {
             Self::Target(target) => Ok(target.clone()),
             Self::File(_) => {
-                Err("a report is compared with another one: save that by `run --rounds 5 --json`"
+                Err("a report can only be compared with a report: save one with `run --rounds 5 --json`"
                     .to_owned())
             }
         }
@@ -231,13 +238,13 @@ impl Compared {
 }
 
 fn cpu_list(text: &str) -> Result<CpuList, String> {
-    parse_cpu_list(text).map(CpuList).ok_or_else(|| "expected CPUs as in 1,3-4".to_owned())
+    parse_cpu_list(text).map(CpuList).ok_or_else(|| "expected a CPU list such as 1,3-4".to_owned())
 }
 
 fn positive(text: &str) -> Result<usize, String> {
     match text.parse() {
         Ok(number) if number > 0 => Ok(number),
-        _ => Err("expected a whole number above 0".to_owned()),
+        _ => Err("expected a positive integer".to_owned()),
     }
 }
 
@@ -248,7 +255,7 @@ fn share(text: &str) -> Result<f64, String> {
     }
 }
 
-/// The options of a run against `target`, for tests.
+/// Parses the options of a run against `target`, for tests.
 #[cfg(test)]
 pub(crate) fn parse_measure(target: &str, line: &str) -> MeasureOptions {
     let arguments = ["gridkv-bench", "run", target].into_iter();
@@ -327,10 +334,10 @@ mod tests {
     #[test]
     fn unknown_option_lists_the_known_ones() {
         let error = parse("--workload ycsb-g").unwrap_err();
-        assert!(error.contains("there are ycsb-a, ycsb-b"), "{error}");
+        assert!(error.contains("expected one of ycsb-a, ycsb-b"), "{error}");
         let mix = |line| parse(line).unwrap().measure.workload.workload().unwrap_err();
-        assert!(mix("--mix get=0.5,fly=0.5").contains("there are get, set"));
-        assert!(mix("--mix get=0").contains("not all are 0"));
+        assert!(mix("--mix get=0.5,fly=0.5").contains("expected get, set"));
+        assert!(mix("--mix get=0").contains("at least one must be positive"));
         assert_eq!(mix("--command x=PING"), "--command x is not part of --mix");
     }
 
@@ -365,9 +372,9 @@ mod tests {
         let (in_core, embedded) = (TargetName::InCore, TargetName::Embedded);
         let resp = TargetName::Remote("resp://host:1".to_owned());
         for (line, target, expected) in [
-            ("--rate 5", &in_core, "in-core has no open loop: leave out --rate"),
-            ("--idle-connections 5", &embedded, "embedded has no --idle-connections"),
-            ("--load --growth", &resp, "resp://host:1 has no --growth"),
+            ("--rate 5", &in_core, "in-core does not support an open loop: omit --rate"),
+            ("--idle-connections 5", &embedded, "embedded does not support --idle-connections"),
+            ("--load --growth", &resp, "resp://host:1 does not support --growth"),
         ] {
             let check = parse(line).unwrap().measure.check(target);
             assert_eq!(check, Err(expected.to_owned()));
@@ -405,6 +412,6 @@ mod tests {
         }
         let options = parse("--keys 1000 --key-size 6").unwrap();
         let sentence = options.measure.workload.workload().unwrap_err();
-        assert_eq!(sentence, "--key-size 6 has digits for 100 keys, not for 1000");
+        assert_eq!(sentence, "--key-size 6 allows only 100 keys, but --keys is 1000");
     }
 }

@@ -1,4 +1,4 @@
-//! Where a report goes.
+//! Report output options.
 
 use std::net::SocketAddr;
 
@@ -6,35 +6,38 @@ use clap::Args;
 
 use crate::threshold::Threshold;
 
-/// Where a report goes, beside the table on standard output.
+/// Report outputs in addition to the table on standard output.
 #[derive(Clone, Debug, Args)]
 pub struct OutputOptions {
-    /// Write the report as JSON to this file; `-` for standard output, in place of the table.
+    /// Write the report as JSON to this file. `-` writes it to standard output instead of the
+    /// table.
     #[arg(long, value_name = "FILE")]
     pub json: Option<String>,
-    /// Write the report to this file as a page for a browser, with plots; it needs nothing else.
+    /// Write the report to this file as a self-contained HTML page with plots.
     #[arg(long, value_name = "FILE")]
     pub html: Option<String>,
-    /// Append the report to this file, as a section of Markdown.
+    /// Append the report to this file as a Markdown section.
     #[arg(long, value_name = "FILE")]
     pub markdown: Option<String>,
-    /// Write a row for each measurement to this file, as CSV.
+    /// Write one CSV row per measurement to this file.
     #[arg(long, value_name = "FILE")]
     pub csv: Option<String>,
-    /// Serve the figures to Prometheus at this address while they are measured.
+    /// Serve live Prometheus metrics at this address during the benchmark.
     #[arg(long, value_name = "IP:PORT")]
     pub prometheus: Option<SocketAddr>,
-    /// End with status 3 if this holds for the whole interval of rate, p50, p99, p99.9 or cpu, as in 'p99>5ms'. In a
-    /// comparison it is about ratios, as in 'rate<0.95'; in a sweep about the best point, and otherwise about the first
-    /// target. May be repeated.
+    /// Exit with status 3 if the condition holds over the whole confidence interval of rate, p50,
+    /// p99, p99.9 or cpu, such as 'p99>5ms'. It applies to the ratios in a comparison
+    /// ('rate<0.95'), to the best point in a sweep, and otherwise to the first target. May be
+    /// repeated.
     #[arg(long, value_name = "CONDITION")]
     pub fail_if: Vec<Threshold>,
-    /// The title of a page or a section. Default for a page: what was done to what.
+    /// Title of the HTML page or Markdown section. Default for a page: derived from the command and
+    /// its targets.
     #[arg(long, value_name = "TEXT")]
     pub title: Option<String>,
-    /// Write all latencies to this file, in the form that plotters of HdrHistogram read, in
-    /// microseconds. Two targets get `.a` and `.b` before the file's extension, more get numbers. The runs of a
-    /// search are left out.
+    /// Write the latency distribution to this file in HdrHistogram's plotting format, in
+    /// microseconds. With two targets, `.a` and `.b` are inserted before the extension; with more,
+    /// a number. The runs of a search are excluded.
     #[arg(long, value_name = "FILE")]
     pub hgrm: Option<String>,
 }

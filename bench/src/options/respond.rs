@@ -1,4 +1,4 @@
-//! The responder and the agent, which serve until they are ended.
+//! Options of `respond` and `agent`, which serve until they are terminated.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,19 +10,19 @@ use crate::responder::Stall;
 /// Options of `respond`.
 #[derive(Clone, Debug, Args)]
 pub struct RespondOptions {
-    /// Where to listen.
+    /// Address to listen on.
     #[arg(long, default_value = "127.0.0.1:7390")]
     pub listen: SocketAddr,
-    /// Serve nobody for this long, once.
+    /// Stall all connections once, for this long.
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     pub stall: Option<Duration>,
-    /// How long after the first request the stall begins.
+    /// Delay from the first request to the start of the stall.
     #[arg(long, value_name = "TIME", default_value = "2s", value_parser = humantime::parse_duration, requires = "stall")]
     pub stall_after: Duration,
 }
 
 impl RespondOptions {
-    /// The stall they ask for.
+    /// Returns the configured stall, if any.
     #[must_use]
     pub fn stall(&self) -> Option<Stall> {
         self.stall.map(|length| Stall { after: self.stall_after, length })
@@ -32,10 +32,11 @@ impl RespondOptions {
 /// Options of `agent`.
 #[derive(Clone, Debug, Args)]
 pub struct AgentOptions {
-    /// Where to take orders, from those who have the same GRIDKV_BENCH_TOKEN. They are not encrypted.
+    /// Address on which to accept jobs. Controllers must have the same GRIDKV_BENCH_TOKEN. Traffic
+    /// is not encrypted.
     #[arg(long, default_value = "127.0.0.1:7391")]
     pub listen: SocketAddr,
-    /// Serve this machine's figures to Prometheus at this address.
+    /// Serve this agent's Prometheus metrics at this address.
     #[arg(long, value_name = "IP:PORT")]
     pub prometheus: Option<SocketAddr>,
 }

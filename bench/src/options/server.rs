@@ -1,4 +1,4 @@
-//! How servers are started.
+//! Server startup options.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,18 +7,18 @@ use clap::Args;
 
 use super::{CpuList, cpu_list};
 
-/// How servers are started.
+/// Options for the servers that the benchmark starts.
 #[derive(Clone, Debug, Args)]
 pub struct ServerOptions {
-    /// CPUs to pin started servers to, as in `0` or `0,2-3`. Default: those that this program may
-    /// run on.
+    /// CPUs to pin started servers to, such as `0` or `0,2-3`. Default: all CPUs available to
+    /// gridkv-bench.
     #[arg(long, value_name = "LIST", value_parser = cpu_list)]
     pub server_cpus: Option<CpuList>,
-    /// Where the directories of started servers are made. Default: the system's temporary
-    /// directory.
+    /// Parent directory for the data directories of started servers. Default: the system's
+    /// temporary directory.
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
-    /// Give up when a started server does not serve within this time.
+    /// Fail if a started server is not ready within this time.
     #[arg(long, default_value = "30s", value_parser = humantime::parse_duration)]
     pub server_start_timeout: Duration,
 }

@@ -1,4 +1,4 @@
-//! The names of targets.
+//! Parsing of target names, and masking of passwords for display.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,16 +6,16 @@ use std::str::FromStr;
 /// A target.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TargetName {
-    /// Servers, by a URL: `resp://`, `resps://`, `unix://` or `memcached://`.
+    /// Servers given by a URL: `resp://`, `resps://`, `unix://` or `memcached://`.
     Remote(String),
-    /// An engine in this process, loaded from its own cores.
+    /// An in-process engine, with the load generated on its own cores.
     InCore,
-    /// An engine in this process, called by other threads.
+    /// An in-process engine, called from other threads.
     Embedded,
 }
 
 impl TargetName {
-    /// Whether it is a server with RESP and without TLS.
+    /// Returns true for a RESP server without TLS.
     #[must_use]
     pub fn is_plain_resp(&self) -> bool {
         let schemes = ["resp://", "unix://"];
@@ -30,7 +30,9 @@ impl FromStr for TargetName {
 
     fn from_str(text: &str) -> Result<Self, String> {
         if text.split_once('?').is_some_and(|it| it.1.contains('@')) {
-            return Err("give a password with a `?` in GRIDKV_BENCH_PASSWORD".to_owned());
+            return Err(
+                "a password that contains `?` must be given in GRIDKV_BENCH_PASSWORD".to_owned()
+            );
         }
         if let Some(url) = of_redis(text) {
             return Ok(Self::Remote(url?));
@@ -49,7 +51,8 @@ impl FromStr for TargetName {
     }
 }
 
-/// The forms of other clients in ours: `HOST:PORT`, and `redis://USER:PASSWORD@HOST/0` with or without its port.
+/// Converts the address forms of Redis clients to a `resp://` or `resps://` URL: `HOST:PORT`, and
+/// `redis://USER:PASSWORD@HOST/0` with an optional port.
 fn of_redis(text: &str) -> Option<Result<String, String>> {
     let has_port = |it: &str| it.rsplit_once(':').is_some_and(|it| it.1.parse::<u16>().is_ok());
     let (scheme, rest) = match text.split_once("://") {
@@ -62,13 +65,15 @@ fn of_redis(text: &str) -> Option<Result<String, String>> {
     let (user, rest) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));
     let (servers, database) = rest.split_once('/').unwrap_or((rest, ""));
     if !["", "0"].contains(&database) {
-        return Some(Err("only database 0 is loaded".to_owned()));
+        return Some(Err("only database 0 is supported".to_owned()));
     }
     let with_port = |it: &str| if has_port(it) { it.to_owned() } else { format!("{it}:6379") };
     let servers: Vec<String> = servers.split(',').map(with_port).collect();
     let user = percent_encoding::percent_decode_str(user).decode_utf8_lossy();
     if user.contains('?') {
-        return Some(Err("give a password with a `?` in GRIDKV_BENCH_PASSWORD".to_owned()));
+        return Some(Err(
+            "a password that contains `?` must be given in GRIDKV_BENCH_PASSWORD".to_owned()
+        ));
     }
     Some(Ok(format!("{scheme}://{user}{}{query}", servers.join(","))))
 }
@@ -83,7 +88,7 @@ impl fmt::Display for TargetName {
     }
 }
 
-/// A text in which `***` replaces the passwords of URLs.
+/// Replaces the passwords of URLs in `text` with `***`.
 #[must_use]
 pub fn without_password(text: &str) -> String {
     let mut shown = String::new();
@@ -91,7 +96,7 @@ pub fn without_password(text: &str) -> String {
     while let Some((before, after)) = rest.split_once("://") {
         shown.push_str(before);
         shown.push_str("://");
-        // A password may have any letter, so too much is hidden rather than too little.
+        // A password may contain any character, so err on the side of masking too much.
         let end = after.find("://");
         let (servers, tail) = after.split_at(end.unwrap_or(after.len()));
         match servers.rsplit_once('@') {
@@ -107,19 +112,19 @@ pub fn without_password(text: &str) -> String {
     shown
 }
 
-/// The words of a command line with `***` for passwords: in URLs, behind options and variables that are named like one, and
-/// in words that are command lines themselves.
+/// Replaces the passwords in a command line with `***`: in URLs, in the values of options and
+/// variables with password-like names, and in nested command lines.
 #[must_use]
-pub fn without_passwords(words: &[String]) -> Vec<String> {
+pub fn without_passwords(argv: &[String]) -> Vec<String> {
     let is_secret = |name: &str| {
         let name = name.to_lowercase();
         name == "-a"
             || ["pass", "password", "auth", "secret", "token"].iter().any(|it| name.ends_with(it))
     };
     let mask = |(index, word): (usize, &String)| {
-        let before = index.checked_sub(1).map_or("", |it| words[it].as_str());
-        // A rule of Redis' users gives a password as `>secret`.
-        let is_rule = word.starts_with('>') && words[..index].iter().any(|it| it == "--user");
+        let before = index.checked_sub(1).map_or("", |it| argv[it].as_str());
+        // A Redis ACL rule gives a password as `>secret`.
+        let is_rule = word.starts_with('>') && argv[..index].iter().any(|it| it == "--user");
         if (before.starts_with('-') && is_secret(before)) || is_rule {
             return "***".to_owned();
         }
@@ -138,19 +143,19 @@ pub fn without_passwords(words: &[String]) -> Vec<String> {
             without_password(&format!("{prefix}{}", join(&masked)))
         }
     };
-    words.iter().enumerate().map(mask).collect()
+    argv.iter().enumerate().map(mask).collect()
 }
 
-/// Words as a line for a shell.
+/// Joins arguments into a shell command line, quoting them where necessary.
 #[must_use]
-pub fn join(words: &[String]) -> String {
+pub fn join(argv: &[String]) -> String {
     let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_=:,./@+{}".contains(it);
     let quoted = |word: &String| match word.as_str() {
         "***" => word.clone(),
         _ if !word.is_empty() && word.chars().all(is_plain) => word.clone(),
         _ => shlex::try_quote(word).map_or_else(|_| word.clone(), String::from),
     };
-    words.iter().map(quoted).collect::<Vec<_>>().join(" ")
+    argv.iter().map(quoted).collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The transports between nodes.
+//! Options of `transport`, which benchmarks the inter-node transports.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,37 +8,39 @@ use clap::Args;
 /// Options of `transport`.
 #[derive(Clone, Debug, Args)]
 pub struct TransportOptions {
-    /// What to measure, each with an address of this machine: tcp://127.0.0.1:0, tls://..., quic://...
-    /// Port 0 is any free one.
+    /// The transports to measure, each with a local address: tcp://127.0.0.1:0, tls://...,
+    /// quic://... Port 0 selects a free port.
     #[arg(value_name = "NAME://ADDR", value_parser = target, required_unless_present = "monitor")]
     pub targets: Vec<TransportTarget>,
-    /// Show instead what a node and its peers say to each other, from the metrics at its admin address. A node with a
-    /// password takes that of its default user from `GRIDKV_BENCH_PASSWORD`.
+    /// Instead, monitor the traffic between a node and its peers, using the metrics at its admin
+    /// address. If the node requires authentication, put the default user's password in
+    /// `GRIDKV_BENCH_PASSWORD`.
     #[arg(long, value_name = "ADMIN_ADDR", conflicts_with = "targets")]
     pub monitor: Option<SocketAddr>,
-    /// Sizes of messages, in bytes.
+    /// Message sizes in bytes.
     #[arg(long, value_delimiter = ',', default_value = "64,1024,16384,262144,1048576", value_parser = super::positive)]
     pub sizes: Vec<usize>,
-    /// How long each figure is measured, or the interval between two views.
+    /// Duration of each measurement, or the refresh interval of --monitor.
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = humantime::parse_duration)]
     pub duration: Duration,
-    /// How often all targets are measured, in turn.
+    /// Number of rounds. Each transport is measured once per round.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
     pub rounds: u32,
 }
 
-/// A transport at an address.
+/// A transport and its address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransportTarget {
-    /// Its name.
+    /// The transport's name.
     pub name: String,
-    /// Where both ends are.
+    /// The local address used by both ends.
     pub address: SocketAddr,
 }
 
 fn target(text: &str) -> Result<TransportTarget, String> {
     let (name, address) = text.split_once("://").ok_or("expected NAME://HOST:PORT")?;
-    let address = address.parse().map_err(|_| format!("{address} is no address with a port"))?;
+    let address =
+        address.parse().map_err(|_| format!("invalid address {address}: expected IP:PORT"))?;
     Ok(TransportTarget { name: name.to_owned(), address })
 }
 

@@ -1,4 +1,4 @@
-//! What is asked of a target.
+//! Workload options.
 
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
@@ -12,116 +12,121 @@ use crate::workload::{
     CommandTemplate, Mix, Operation, PRESET_NAMES, Preset, ROW_BYTES, Sizes, Trace, Workload,
 };
 
-/// Bytes of a value, unless a workload or an option says otherwise.
+/// The default value size in bytes, unless a preset or an option overrides it.
 const VALUE_BYTES: usize = 64;
 
-/// What to ask.
+/// Options that define the workload.
 #[derive(Clone, Debug, Args)]
 pub struct WorkloadOptions {
-    /// A workload by name: ycsb-a (half reads, half writes), ycsb-b (95 % reads), ycsb-c (reads),
-    /// ycsb-d (reads of the latest, insertions), ycsb-e (scans, insertions), ycsb-f (reads,
-    /// read-modify-writes), with values of 1000 B. Other options go before what it says.
+    /// A preset workload with values of 1000 B: ycsb-a (50 % reads, 50 % writes), ycsb-b (95 %
+    /// reads), ycsb-c (read-only), ycsb-d (reads of the latest keys, inserts), ycsb-e (scans,
+    /// inserts) or ycsb-f (reads, read-modify-writes). Other options override the preset.
     #[arg(long, value_name = "NAME", value_parser = preset)]
     pub workload: Option<Preset>,
-    /// How many keys there are.
+    /// Number of keys.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=1 << 48))]
     pub keys: u64,
-    /// Bytes of each key, `key:` and digits: as in `16`, or a distribution as of --value-size.
+    /// Key size in bytes, including the `key:` prefix: a number such as `16`, or a distribution as
+    /// for --value-size.
     #[arg(long, value_name = "BYTES", default_value = "16", value_parser = key_sizes)]
     pub key_size: Sizes,
-    /// Bytes of each value: `64`; `16-1024` for sizes drawn evenly from a range; `64:90,4096:10` for
-    /// some sizes with their shares; `lognormal:MEDIAN:SIGMA:MAX`. Default: 64.
+    /// Value size in bytes: `64`; `16-1024` for a uniform range; `64:90,4096:10` for weighted
+    /// sizes; or `lognormal:MEDIAN:SIGMA:MAX`. Default: 64.
     #[arg(long, value_name = "BYTES")]
     pub value_size: Option<Sizes>,
-    /// Draw every byte of every value for it alone, so that neither compression nor deduplication
-    /// finds anything. Default: values are cut from a pool of 1 MiB of random bytes.
+    /// Generate fresh random bytes for every value, to defeat compression and deduplication.
+    /// Default: values are slices of a 1 MiB pool of random bytes.
     #[arg(long)]
     pub distinct: bool,
-    /// The share of reads; the other requests write. Default: 0.5.
+    /// Fraction of requests that are reads; the rest are writes. Default: 0.5.
     #[arg(long, value_parser = share)]
     pub reads: Option<f64>,
-    /// Weights of operations, as in `get=0.95,set=0.05` or `get=90,incr=5,push=5`: get, set, insert,
-    /// scan, rmw (read-modify-write), del, exists, incr, append, and those of --command.
+    /// Operation weights, such as `get=0.95,set=0.05` or `get=90,incr=5,push=5`. Operations: get,
+    /// set, insert, scan, rmw (read-modify-write), del, exists, incr, append, and any defined by
+    /// --command.
     #[arg(long, value_name = "NAME=SHARE,...", conflicts_with = "reads")]
     pub mix: Option<String>,
-    /// A command of your own for --mix, as in `push=LPUSH {key} {value}`. May be repeated.
+    /// Define a custom operation for --mix, such as `push=LPUSH {key} {value}`. May be repeated.
     #[arg(long = "command", value_name = "NAME=COMMAND", value_parser = CommandTemplate::parse)]
     pub own_commands: Vec<CommandTemplate>,
-    /// How requests spread over keys. Default: uniform.
+    /// Distribution of requests over keys. Default: uniform.
     #[arg(long, value_enum)]
     pub distribution: Option<DistributionName>,
-    /// The exponent of --distribution zipfian and latest.
+    /// Exponent for --distribution zipfian and latest.
     #[arg(long, default_value_t = 0.99, value_parser = inner_share)]
     pub zipf_theta: f64,
-    /// --distribution hotspot and exponential: the share of the keys that are hot or young.
+    /// For --distribution hotspot and exponential: the fraction of keys that are hot or recent.
     #[arg(long, default_value_t = 0.2, value_parser = inner_share)]
     pub hot_keys: f64,
-    /// --distribution hotspot and exponential: the share of the requests that go to them.
+    /// For --distribution hotspot and exponential: the fraction of requests that go to the hot or
+    /// recent keys.
     #[arg(long, default_value_t = 0.8, value_parser = inner_share)]
     pub hot_requests: f64,
-    /// Rows of a scan, each number alike, as in `10` or `1-100`.
+    /// Rows per scan, fixed or uniform over a range, such as `10` or `1-100`.
     #[arg(long, value_name = "COUNT", default_value = "1-100", value_parser = rows)]
     pub scan_rows: (u32, u32),
-    /// How long what is written lives, as in `60s` or `30s-90s`. Default: for ever.
+    /// Time to live of written keys, such as `60s` or `30s-90s`. Default: no expiry.
     #[arg(long, value_name = "TIME", value_parser = times)]
     pub ttl: Option<TimeRange>,
-    /// What all randomness derives from.
+    /// Seed for all random choices.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// How many runs have gone before; agents are told that.
+    /// Number of preceding runs. Passed to agents.
     #[arg(long, default_value_t = 0, hide = true)]
     pub run_number: u32,
-    /// Take the mix, the sizes, and the numbers of keys and connections from this running server or cluster, as far as
-    /// no option gives them. It is only read, for some seconds, and no value is fetched.
+    /// Derive the mix, the sizes and the key and connection counts from this running server or
+    /// cluster, unless other options set them. Sampling is read-only, takes a few seconds and
+    /// fetches no values.
     #[arg(long, value_name = "URL", conflicts_with = "replay")]
     pub like: Option<super::TargetName>,
-    /// What --like has found, in words.
+    /// A description of the workload that --like sampled.
     #[arg(skip)]
     pub likeness: Option<String>,
-    /// Send the requests of this file: the output of MONITOR, an append-only file, or a CSV with the columns key, op and
-    /// size, or only keys. Of a dump (RDB) the keys and sizes are taken. May be repeated.
+    /// Replay the requests in this file: MONITOR output, an append-only file, or a CSV with the
+    /// columns key, op and size, or with keys only. An RDB dump supplies keys and sizes. May be
+    /// repeated.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["workload", "keys", "key_size"])]
     pub replay: Vec<PathBuf>,
-    /// The files of --replay, which all copies of these options read once.
+    /// The parsed --replay files. They are read once and shared by all clones of these options.
     #[arg(skip)]
     trace: Arc<OnceLock<Result<Arc<Trace>, String>>>,
 }
 
-/// A time, or from one time to another.
+/// A range of durations. Both ends are equal for a fixed duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeRange(pub Duration, pub Duration);
 
-/// How requests spread over keys.
+/// The distribution of requests over keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum DistributionName {
-    /// Every key alike.
+    /// All keys are equally likely.
     Uniform,
-    /// A few keys often, scattered over all.
+    /// A few hot keys, scattered over the key range.
     Zipfian,
-    /// The newest keys often, by the same law.
+    /// Zipfian by age: the newest keys are the hottest.
     Latest,
-    /// Some of the keys often, evenly.
+    /// A fixed set of hot keys, accessed uniformly.
     Hotspot,
-    /// The newest keys often, with exponentially fewer requests for older ones.
+    /// The newest keys are the hottest, and the probability decays exponentially with age.
     Exponential,
 }
 
 impl WorkloadOptions {
-    /// The workload that the options describe.
+    /// Builds the workload that the options describe.
     ///
     /// # Errors
     ///
-    /// A sentence, if the options contradict each other.
+    /// Returns a message if the options conflict.
     pub fn workload(&self) -> Result<Workload, String> {
         let key_count_max = KeyBuffer::key_count_max(self.key_size.min());
         if self.keys > key_count_max {
             return Err(format!(
-                "--key-size {} has digits for {key_count_max} keys, not for {}",
+                "--key-size {} allows only {key_count_max} keys, but --keys is {}",
                 self.key_size, self.keys
             ));
         }
         if self.own_commands.len() > 100 {
-            return Err("there are more than 100 times --command".to_owned());
+            return Err("--command can be given at most 100 times".to_owned());
         }
         let preset = self.workload.as_ref();
         let mix = match (&self.mix, self.reads, preset) {
@@ -163,19 +168,20 @@ impl WorkloadOptions {
         let trace = self.trace.get_or_init(|| Trace::read(&self.replay).map(Arc::new)).clone()?;
         if let Some(mix) = trace.mix() {
             if self.mix.is_some() || self.reads.is_some() {
-                return Err("--replay: the files name the operations: leave out --mix and --reads"
-                    .to_owned());
+                return Err(
+                    "--replay: the files define the operations: omit --mix and --reads".to_owned()
+                );
             }
             (workload.mix, workload.commands) = (mix, trace.commands());
         }
         if workload.mix.has(Operation::Scan) || workload.mix.has(Operation::Insert) {
-            return Err("--replay has no scans or insertions: its keys have no numbers".to_owned());
+            return Err("--replay cannot scan or insert: its keys are not numbered".to_owned());
         }
         let (key_count, origin) = (trace.loaded_count(), Some(trace.describe()));
         Ok(Workload { key_count, origin, trace: Some(trace), ..workload })
     }
 
-    /// A command line that gives the same workload.
+    /// Returns the arguments that reproduce this workload.
     pub(super) fn arguments(&self) -> Vec<String> {
         let TimeRange(min, max) = self.ttl.unwrap_or(TimeRange(Duration::ZERO, Duration::ZERO));
         let is_made_up = self.replay.is_empty();
@@ -224,7 +230,8 @@ impl WorkloadOptions {
         for part in text.split(',') {
             let (name, weight) =
                 part.split_once('=').ok_or("--mix: expected NAME=SHARE,NAME=SHARE")?;
-            let weight = weight.parse().map_err(|_| format!("--mix: {weight:?} is no share"))?;
+            let weight =
+                weight.parse().map_err(|_| format!("--mix: {weight:?} is not a number"))?;
             let named = Operation::NAMED.iter().find(|it| it.1 == name).map(|it| it.0);
             let own = || {
                 let index = self.own_commands.iter().position(|it| it.name == name)?;
@@ -233,7 +240,7 @@ impl WorkloadOptions {
             let operation = named.or_else(own).ok_or_else(|| {
                 let known = Operation::NAMED.map(|it| it.1).join(", ");
                 format!(
-                    "--mix: unknown operation {name:?}: there are {known}, and those of --command"
+                    "--mix: unknown operation {name:?}: expected {known}, or a name from --command"
                 )
             })?;
             weights.push((operation, weight));
@@ -244,13 +251,13 @@ impl WorkloadOptions {
 
 fn preset(text: &str) -> Result<Preset, String> {
     Preset::named(text)
-        .ok_or_else(|| format!("unknown workload: there are {}", PRESET_NAMES.join(", ")))
+        .ok_or_else(|| format!("unknown workload: expected one of {}", PRESET_NAMES.join(", ")))
 }
 
 fn key_sizes(text: &str) -> Result<Sizes, String> {
     let sizes: Sizes = text.parse()?;
     if sizes.max() > 64 << 10 {
-        return Err("a key has at most 65536 bytes".to_owned());
+        return Err("the maximum key size is 65536 bytes".to_owned());
     }
     Ok(sizes)
 }
@@ -266,7 +273,7 @@ fn rows(text: &str) -> Result<(u32, u32), String> {
     let (min, max) = text.split_once('-').unwrap_or((text, text));
     match (positive(min), positive(max)) {
         (Ok(min), Ok(max)) if min <= max && max <= 10_000 => Ok((min as u32, max as u32)),
-        _ => Err("expected a number of rows as in 10 or 1-100, at most 10000".to_owned()),
+        _ => Err("expected a row count such as 10 or 1-100, at most 10000".to_owned()),
     }
 }
 
@@ -276,6 +283,6 @@ fn times(text: &str) -> Result<TimeRange, String> {
         (Ok(min), Ok(max)) if min <= max && min >= Duration::from_millis(1) => {
             Ok(TimeRange(min, max))
         }
-        _ => Err("expected a time as in 60s or 30s-90s, of a millisecond at least".to_owned()),
+        _ => Err("expected a duration such as 60s or 30s-90s, at least 1ms".to_owned()),
     }
 }

@@ -1,4 +1,4 @@
-//! Measurements as rows of CSV.
+//! CSV output, with one row per measurement.
 
 use std::io;
 use std::path::Path;
@@ -20,7 +20,7 @@ const HEADER: [&str; 11] = [
     "server_cpu_us_per_request",
 ];
 
-/// Writes the runs of each target. A figure that was not measured is empty.
+/// Writes the runs of each target. Values that were not measured are left empty.
 pub(super) fn write(path: &Path, targets: &[(&str, &[Figures])]) -> io::Result<()> {
     let mut file = csv::Writer::from_path(path)?;
     file.write_record(HEADER)?;

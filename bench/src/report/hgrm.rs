@@ -1,4 +1,4 @@
-//! Percentiles in the text format `.hgrm`, which the plotters of HdrHistogram read.
+//! Percentile output in the `.hgrm` text format, which HdrHistogram plotters read.
 //!
 //! ```text
 //!        Value     Percentile TotalCount 1/(1-Percentile)
@@ -11,24 +11,24 @@
 //! #[Buckets =           32, SubBuckets     =         2048]
 //! ```
 //!
-//! This is exactly what `outputPercentileDistribution` of the Java library prints: five lines for
-//! each halving of the distance to 100 %, as many decimals as the histogram keeps digits, and no
+//! The output matches `outputPercentileDistribution` in the Java library exactly: five lines per
+//! halving of the distance to 100 %, one decimal per significant digit of the histogram, and no
 //! last column where it would be infinite.
 
 use std::fmt::Write as _;
 
 use hdrhistogram::Histogram;
 
-/// Nanoseconds in a unit of the column `Value`, if that shows microseconds, as is usual here.
+/// The divisor that converts nanoseconds to microseconds, the usual unit of the `Value` column.
 pub const MICROSECONDS: f64 = 1e3;
 
-/// Nanoseconds in a unit of the column `Value`, if that shows milliseconds.
+/// The divisor that converts nanoseconds to milliseconds.
 pub const MILLISECONDS: f64 = 1e6;
 
-/// Lines for each halving of the distance to 100 %.
+/// Lines per halving of the distance to 100 %.
 const TICKS_PER_HALF_DISTANCE: f64 = 5.0;
 
-/// The percentiles as text. Values are divided by `unit`: see [`MICROSECONDS`].
+/// Formats the percentile distribution. Values are divided by `unit`; see [`MICROSECONDS`].
 #[must_use]
 pub fn text(nanoseconds: &Histogram<u64>, unit: f64) -> String {
     let mut text = format!(
@@ -54,8 +54,8 @@ fn lines(text: &mut String, nanoseconds: &Histogram<u64>, unit: f64) {
     };
     let total = nanoseconds.len();
     let mut count = 0;
-    // In per cent, as in the Java library: tenths of 100 are exact, tenths of 1 are not. The
-    // quantile iterator of this library misses 0.3 and 0.75.
+    // Count in percent, as the Java library does: tenths of 100 are exact in floating point, but
+    // tenths of 1 are not. The quantile iterator of the `hdrhistogram` crate misses 0.3 and 0.75.
     let mut percent = 0.0;
     for step in nanoseconds.iter_recorded() {
         count += step.count_at_value();
@@ -70,7 +70,7 @@ fn lines(text: &mut String, nanoseconds: &Histogram<u64>, unit: f64) {
     line(nanoseconds.max(), 100.0, total);
 }
 
-/// The percentage after `percent`: the closer to 100, the smaller the steps.
+/// Returns the next percentile to print. The steps shrink towards 100.
 fn next(percent: f64) -> f64 {
     let halvings = (100.0 / (100.0 - percent)).log2().floor();
     percent + 100.0 / (TICKS_PER_HALF_DISTANCE * (halvings + 1.0).exp2())
@@ -78,8 +78,7 @@ fn next(percent: f64) -> f64 {
 
 fn footer(text: &mut String, nanoseconds: &Histogram<u64>, unit: f64) {
     let digits = usize::from(nanoseconds.sigfig());
-    // This number of slots is needed to tell values apart that have twice as many digits as are
-    // kept.
+    // The sub-bucket count: the smallest power of two that is at least `2 * 10^digits`.
     let slot_count = (2 * 10_u64.pow(u32::from(nanoseconds.sigfig()))).next_power_of_two();
     writeln!(
         text,
@@ -95,7 +94,7 @@ fn footer(text: &mut String, nanoseconds: &Histogram<u64>, unit: f64) {
     .expect(INFALLIBLE);
 }
 
-const INFALLIBLE: &str = "a string takes any text";
+const INFALLIBLE: &str = "writing to a String cannot fail";
 
 #[cfg(test)]
 mod tests {

@@ -1,10 +1,10 @@
-//! The report of each command.
+//! The report type of each command.
 
 use serde::Serialize;
 
 use super::html::Page;
 use super::{Figures, Report, Setting, pages};
-use crate::cluster::Done;
+use crate::cluster::InjectedFault;
 use crate::cluster::effects::Effect;
 use crate::rounds::knee::Bound;
 use crate::rounds::{Row, rate_ratio};
@@ -18,28 +18,30 @@ use crate::tune::{Look, Loss, Trial};
 /// The report of `run`.
 #[derive(Clone, Debug, Serialize)]
 pub struct RunReport {
-    /// The workload, the machine and the time.
+    /// The experimental setup.
     #[serde(flatten)]
     pub setting: Setting,
-    /// The reason why it ended early, if it did.
+    /// The reason why the benchmark stopped early, if it did.
     pub partial: Option<String>,
-    /// The target, with all of its rounds.
+    /// The target and all its rounds.
     #[serde(flatten)]
     pub row: Row,
-    /// The round with the median rate; the last one, if that is partial.
+    /// The run with the median throughput, or the last run if that is partial.
     pub figures: Figures,
 }
 
 impl RunReport {
-    /// The report of a row with at least one run.
+    /// Builds the report. `row` must have at least one run.
     pub(crate) fn new(setting: Setting, row: Row, partial: Option<String>) -> Self {
         let last = row.runs.last().filter(|it| it.partial.is_some());
-        let figures = last.or_else(|| median_run(&row.runs)).expect("there is a run").clone();
+        let figures =
+            last.or_else(|| median_run(&row.runs)).expect("the row has at least one run").clone();
         Self { setting, partial, row, figures }
     }
 }
 
-/// The run whose rate is the median: the lower of two.
+/// Returns the run with the median throughput. For an even count, returns the lower of the middle
+/// two.
 pub(super) fn median_run(runs: &[Figures]) -> Option<&Figures> {
     let mut sorted: Vec<&Figures> = runs.iter().collect();
     sorted.sort_by(|a, b| a.rate.unwrap_or(0.0).total_cmp(&b.rate.unwrap_or(0.0)));
@@ -49,23 +51,24 @@ pub(super) fn median_run(runs: &[Figures]) -> Option<&Figures> {
 /// The report of `compare`.
 #[derive(Clone, Debug, Serialize)]
 pub struct CompareReport {
-    /// The workload, the machine and the time.
+    /// The experimental setup.
     #[serde(flatten)]
     pub setting: Setting,
-    /// The runs, and their summary.
+    /// The runs and their summary.
     pub comparison: Comparison,
 }
 
-/// Two targets that were measured in turn.
+/// The results of two targets measured in interleaved runs.
 #[derive(Clone, Debug, Serialize)]
 pub struct Comparison {
-    /// The reason why it ended early, if it did. The last pair may then lack its second half.
+    /// The reason why the comparison stopped early, if it did. The last pair may then be
+    /// incomplete.
     pub partial: Option<String>,
     /// The first target.
     pub a: Row,
-    /// The second.
+    /// The second target.
     pub b: Row,
-    /// The first divided by the second, within pairs. The intervals hold for all figures together.
+    /// The paired ratios A/B. The confidence intervals hold jointly for all metrics.
     pub ratios: Summary<Ratio>,
 }
 
@@ -82,36 +85,36 @@ pub struct BaselineReport {
     pub schema: &'static str,
     /// The command line.
     pub command: String,
-    /// The new file and the old one.
+    /// The names of the new and the old file.
     pub names: [String; 2],
-    /// Their figures.
+    /// The mean results of the new and the old report.
     pub means: [Summary<Estimate>; 2],
-    /// The new divided by the old.
+    /// The ratios new/old.
     pub ratios: Summary<Ratio>,
-    /// What was not the same for both, such as `workload`.
+    /// The conditions that differ between the reports, such as `workload`.
     pub changes: Vec<String>,
 }
 
-/// The report of `sweep`, `capacity`, and `compare` of knees.
+/// The report of `sweep`, `capacity`, or a `compare` of saturation points.
 #[derive(Clone, Debug, Serialize)]
 pub struct SweepReport {
-    /// The workload, the machine and the time.
+    /// The experimental setup.
     #[serde(flatten)]
     pub setting: Setting,
     /// The knobs that were varied.
     pub knobs: Vec<KnobReport>,
-    /// What is in time, if that was said.
+    /// The latency bound, if one was given.
     pub bound: Option<Bound>,
-    /// The reason why it ended early, if it did.
+    /// The reason why the benchmark stopped early, if it did.
     pub partial: Option<String>,
-    /// The points, or the targets.
+    /// One row per point of the sweep, or per target.
     pub rows: Vec<Row>,
-    /// The indexes of the best rows, which are not told apart; the cheapest first.
+    /// The indexes of the best rows, which do not differ significantly, ordered by CPU cost.
     pub best: Vec<usize>,
 }
 
 impl SweepReport {
-    /// The bound, if knees were searched.
+    /// Returns the latency bound if the report is of saturation point searches.
     pub(super) fn knee_bound(&self) -> Option<Bound> {
         let is_search =
             self.setting.load.pace == "open" && self.setting.load.offered_rate.is_none();
@@ -122,9 +125,9 @@ impl SweepReport {
 /// A knob that was varied.
 #[derive(Clone, Debug, Serialize)]
 pub struct KnobReport {
-    /// Its name.
+    /// The knob's name.
     pub name: String,
-    /// Its values.
+    /// The values that were measured.
     pub values: Vec<String>,
 }
 
@@ -137,29 +140,30 @@ impl KnobReport {
 /// The report of `tune`.
 #[derive(Clone, Debug, Serialize)]
 pub struct TuneReport {
-    /// The knees of the finalists, and after them those of the rivals. Only finalists are among the best.
+    /// The saturation points of the finalists, followed by those of the competitors. Only finalists
+    /// can be among the best.
     #[serde(flatten)]
     pub finals: SweepReport,
     /// The number of finalists.
     pub finalist_count: usize,
-    /// The options of the winner; `None` if no finalist is in time at any rate.
+    /// The winner's options, or `None` if no finalist meets the latency bound at any rate.
     pub chosen: Option<Values>,
     /// Each option that was tried.
     pub trials: Vec<Trial>,
-    /// What a power failure may take.
+    /// The acceptable data loss on power failure.
     pub loss: Loss,
-    /// The requests per second that are needed.
+    /// The required throughput in requests per second.
     pub need: Option<f64>,
-    /// The machine at rest.
+    /// Measurements of the idle machine.
     pub look: Look,
-    /// The rate of the load against a server that does nothing.
+    /// The load generator's throughput against a no-op server.
     pub generator_rate: Option<f64>,
-    /// The number of CPUs that cores could use.
+    /// The number of CPUs available to the server's cores.
     pub server_cpu_count: usize,
 }
 
 impl TuneReport {
-    /// The chosen options with their evidence, as a piece of `node.toml`.
+    /// Formats the chosen options and their supporting results as a fragment of `node.toml`.
     #[must_use]
     pub fn toml(&self) -> Option<String> {
         pages::tune::toml(self)
@@ -169,16 +173,16 @@ impl TuneReport {
 /// The report of `cluster`.
 #[derive(Clone, Debug, Serialize)]
 pub struct ClusterReport {
-    /// The workload, the machine and the time.
+    /// The experimental setup.
     #[serde(flatten)]
     pub setting: Setting,
     /// Number of nodes.
     pub nodes: u8,
-    /// Number of copies of each key.
+    /// The replication factor.
     pub replicas: u8,
     /// The consistency level, if the option was given.
     pub consistency: Option<String>,
-    /// Options of all nodes.
+    /// Additional options passed to all nodes.
     pub node_options: Vec<String>,
     /// The nodes' addresses.
     pub target: String,
@@ -186,8 +190,8 @@ pub struct ClusterReport {
     pub preparation: Preparation,
     /// The measurement.
     pub figures: Figures,
-    /// The faults.
-    pub events: Vec<Done>,
+    /// The injected faults.
+    pub events: Vec<InjectedFault>,
     /// The effects of the faults on the load.
     pub effects: Vec<Effect>,
 }
@@ -274,7 +278,7 @@ impl Report for SweepReport {
     }
 
     fn failure(&self) -> Option<String> {
-        // A value of a knob may be refused, but a target that was named has to be there.
+        // A sweep tolerates a rejected knob value, but every named target must be measured.
         let refused =
             self.rows.iter().find_map(|it| it.refusal.clone()).filter(|_| self.knobs.is_empty());
         let errors =
@@ -284,13 +288,13 @@ impl Report for SweepReport {
         let late = self
             .bound
             .filter(|_| has_none)
-            .map(|bound| format!("no rate was held within a {bound}"));
+            .map(|bound| format!("no rate could be sustained within a {bound}"));
         self.partial.clone().or(refused).or_else(errors).or(late)
     }
 
     fn judged(&self, is_ratio: bool) -> Summary<Estimate> {
         if is_ratio {
-            // Other figures are those at two different rates.
+            // Compare only throughput: the other metrics were measured at different rates.
             let are_exact =
                 self.rows.iter().all(|it| it.whole_means().rate.is_some() && !it.is_lower_bound());
             let rate = rate_ratio(&self.rows, 0, 1).filter(|_| are_exact).map(|it| it.estimate);
@@ -315,7 +319,7 @@ impl Report for TuneReport {
         self.finals
             .partial
             .clone()
-            .or_else(|| late.map(|bound| format!("no rate was held within a {bound}")))
+            .or_else(|| late.map(|bound| format!("no rate could be sustained within a {bound}")))
     }
 
     fn judged(&self, _: bool) -> Summary<Estimate> {

@@ -1,4 +1,5 @@
-//! A page as a section of a Markdown file, such as that of `bench/results.sh`: without plots and details.
+//! Renders a page as a Markdown section without plots or detail tables, as used by
+//! `bench/results.sh`.
 
 use super::html::{NoteKind, Page, Section, Table};
 

@@ -1,6 +1,7 @@
-//! What a reader must know beside the figures: one list for terminal, page and JSON.
+//! Caveats and warnings that accompany the results. The terminal, HTML and JSON outputs share one
+//! list.
 //!
-//! A finding that holds for several runs of a report is one note.
+//! A finding that applies to several runs of a report becomes a single note.
 
 use clap::ValueEnum;
 use serde::Serialize;
@@ -11,28 +12,28 @@ use super::{Figures, Setting};
 use crate::rounds::Row;
 use crate::statistics::Spread;
 
-/// If load threads of a closed loop are busy for more than this share of the time, the measurement
-/// may show the generator's speed.
+/// If the load threads of a closed loop are busy for more than this fraction of the time, the
+/// generator may be the bottleneck.
 const BUSY_SHARE_MAX: f64 = 0.95;
 
-/// If threads had no CPU for more than this share of the time in which they could run, other programs
-/// disturb.
+/// If threads wait for a CPU for more than this fraction of the time, other processes are
+/// interfering.
 const WAIT_SHARE_MAX: f64 = 0.05;
 
-/// Threads of an open loop that always have work, and send a tenth of their requests later than this,
-/// are too slow themselves: with a slow target they would sleep.
+/// An open-loop generator is the bottleneck if its threads are always busy and its p90 send delay
+/// exceeds this many microseconds. A slow target would leave the threads idle instead.
 const LATE_US_MAX: f64 = 100.0;
 
-/// Below this many seconds, CPU time in steps of a clock tick has less than two digits.
+/// Below this many seconds, CPU time counted in clock ticks has fewer than two significant digits.
 const CPU_SECONDS_MIN: f64 = 0.5;
 
-/// Largest number of targets that a note names.
+/// Maximum number of targets listed in a note.
 const NAMES_MAX: usize = 4;
 
-/// What a note is about, for programs. `bench/README.md` lists them.
+/// The machine-readable code of a note. `bench/README.md` lists the codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ValueEnum)]
 #[serde(rename_all = "snake_case")]
-#[expect(missing_docs, reason = "the texts of the notes say it")]
+#[expect(missing_docs, reason = "the text of each note explains its code")]
 pub enum Code {
     Partial,
     TooManyErrors,
@@ -58,7 +59,7 @@ pub enum Code {
 }
 
 impl Code {
-    /// A note with this code.
+    /// Creates a note with this code.
     #[must_use]
     pub fn note(self, text: impl Into<String>) -> Note {
         let kind = match self {
@@ -87,7 +88,7 @@ impl Code {
     }
 }
 
-/// A finding about one run: a text that is the same for all runs, and a detail that differs.
+/// A finding about one run: a note that is common to all affected runs, and a run-specific detail.
 struct Finding {
     note: Note,
     detail: Option<String>,
@@ -97,10 +98,10 @@ fn finding(code: Code, text: &str, detail: Option<String>) -> Finding {
     Finding { note: code.note(text), detail }
 }
 
-/// The name of a target with a finding, and its detail.
+/// The name of a target to which a finding applies, and the detail for that target.
 type Place<'a> = (&'a str, Option<String>);
 
-/// The notes of all runs, the worst first.
+/// Collects the notes of all runs, most severe first.
 pub(super) fn of(setting: &Setting, partial: Option<&String>, rows: &[&Row]) -> Vec<Note> {
     let mut notes: Vec<Note> = partial.map(|it| Code::Partial.note(it)).into_iter().collect();
     let mut gathered: Vec<(Note, Vec<Place<'_>>)> = Vec::new();
@@ -127,19 +128,19 @@ pub(super) fn of(setting: &Setting, partial: Option<&String>, rows: &[&Row]) -> 
     notes.extend(machine(rows));
     if setting.load.pace == "closed" {
         notes.push(Code::ClosedLoop.note(
-            "A closed loop sends nothing while the target stalls, so its latencies hide stalls. For latencies use --rate, or `capacity`.",
+            "A closed loop sends nothing while the target stalls, so its latencies understate stalls (coordinated omission). To measure latency, use --rate or `capacity`.",
         ));
     }
     if cfg!(debug_assertions) {
-        let text = "This program was built without optimization: it and an engine in it are far slower than a release build.";
+        let text = "This is a debug build: the load generator and any in-process engine are far slower than in a release build.";
         notes.push(Code::DebugBuild.note(text));
     }
     notes.sort_by_key(|it| it.kind);
     notes
 }
 
-/// One line about other programs, by the median run. Threads of the load and of the server know how long they have waited
-/// for a CPU.
+/// Reports interference from other processes, based on the median run queue wait of the load and
+/// server threads.
 fn machine(rows: &[&Row]) -> Option<Note> {
     let waited = |run: &Figures| {
         let of_server = run
@@ -152,13 +153,14 @@ fn machine(rows: &[&Row]) -> Option<Note> {
     Some(if share > WAIT_SHARE_MAX {
         let waits = format!("threads waited for a CPU for {:.0} % of their time", share * 100.0);
         Code::MachineDisturbed
-            .note(format!("Disturbed: {waits}. Ratios hold, single figures do not."))
+            .note(format!("Noisy: {waits}. Ratios are valid, absolute results are not."))
     } else {
-        Code::MachineQuiet.note("Quiet: threads seldom waited for a CPU.")
+        Code::MachineQuiet.note("Quiet: threads rarely waited for a CPU.")
     })
 }
 
-/// A text with the names of its targets, unless it holds for all, and with their first details.
+/// Appends the affected targets and their details to `text`. Names without details are omitted if
+/// the finding applies to all targets.
 fn with_places(text: String, places: &[Place<'_>], row_count: usize) -> String {
     let words = places.iter().filter_map(|(name, detail)| match detail {
         None if places.len() == row_count => None,
@@ -178,11 +180,11 @@ fn with_places(text: String, places: &[Place<'_>], row_count: usize) -> String {
 fn findings(setting: &Setting, row: &Row) -> Vec<Finding> {
     let mut found = Vec::new();
     if row.is_lower_bound() {
-        let text = "The load was at its own limit, so the target may hold more. More --threads on CPUs of their own, or --agent, tell.";
+        let text = "The load generator was saturated, so the target may sustain more. To find out, add --threads on dedicated CPUs, or use --agent.";
         found.push(finding(Code::GeneratorLimit, text, None));
     }
     for run in &row.runs {
-        // A search goes on until requests fail, and reports that with the knee.
+        // A search deliberately raises the rate until it fails, and reports that with its result.
         if row.searches.is_empty() {
             found.extend(errors(setting, run));
             found.extend(generator(run));
@@ -196,56 +198,57 @@ fn findings(setting: &Setting, row: &Row) -> Vec<Finding> {
 
 fn errors(setting: &Setting, run: &Figures) -> impl Iterator<Item = Finding> {
     let failed = run.too_many_errors(setting.load.errors_max).map(|detail| {
-        let text = "More requests failed than are allowed to: the figures are not to be relied on.";
+        let text = "The error rate exceeded the limit, so the results are unreliable.";
         finding(Code::TooManyErrors, text, Some(detail))
     });
     let unsent = (run.errors.unsent > 0).then(|| {
-        let text = "Requests were due and never sent, as the target was behind; how long they waited is among the latencies.";
+        let text = "Some requests were due but never sent because the target was overloaded. Their waiting time is included in the latencies.";
         finding(Code::Unsent, text, Some(format!("{} requests", run.errors.unsent)))
     });
     failed.into_iter().chain(unsent)
 }
 
-/// Whether the measurement shows the generator's speed.
+/// Detects that the load generator, rather than the target, was the bottleneck.
 fn generator(run: &Figures) -> Option<Finding> {
-    // Threads that call an engine in this process do its work, too.
+    // Threads that call an in-process engine also do the engine's work, so they are expected to be
+    // busy.
     let generator = run
         .generator
         .as_ref()
         .filter(|it| it.busy_share > BUSY_SHARE_MAX && run.engine_cpus.is_empty())?;
     let Some(delay) = &run.send_delay else {
-        let text = "The load threads were busy nearly all the time: they, and not the target, may be what was measured. \
-                    More --threads on CPUs of their own tell.";
+        let text = "The load threads were busy nearly all the time, so they may be the bottleneck rather than the target. \
+                    To find out, add --threads on dedicated CPUs.";
         return Some(finding(
             Code::GeneratorLimit,
             text,
             Some(format!("{:.0} % busy", generator.busy_share * 100.0)),
         ));
     };
-    let text = "The load threads were busy all the time and sent late: latencies are partly their own. More --threads on \
-                CPUs of their own help.";
-    let detail = format!("one request in ten {} late or more", time(delay.p90_us));
+    let text = "The load threads were saturated and sent requests late, which inflates the latencies. Add --threads on \
+                dedicated CPUs.";
+    let detail = format!("p90 send delay {}", time(delay.p90_us));
     (delay.p90_us > LATE_US_MAX).then(|| finding(Code::GeneratorLimit, text, Some(detail)))
 }
 
-/// Who else was on the CPUs.
+/// Reports other work that shared the machine or its CPUs with the target.
 fn neighbours(setting: &Setting, run: &Figures) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(rival) = &run.rival {
         let text = format!(
-            "{} did not rest while another target was measured. Let this program start it, or stop it meanwhile.",
+            "{} was not idle while another target was measured. Start it with --cmd, or stop it during the benchmark.",
             rival.name
         );
         found.push(finding(
             Code::RivalBusy,
             &text,
-            Some(format!("{} CPUs busy beside it", digits(rival.cpus_busy))),
+            Some(format!("it used {} CPUs", digits(rival.cpus_busy))),
         ));
     }
     if !run.engine_cpus.is_empty() {
         found.push(finding(
             Code::InProcess,
-            "The engine ran in this process: no socket, no protocol, no network.",
+            "The engine ran in-process, so the results include no socket, protocol or network overhead.",
             None,
         ));
     }
@@ -256,24 +259,24 @@ fn neighbours(setting: &Setting, run: &Figures) -> Vec<Finding> {
     let busy = server.cpus_busy.unwrap_or(0.0).ceil().max(1.0);
     if !shared.is_empty() {
         let text =
-            "Load threads and server were pinned to the same CPUs: each took from the other.";
+            "The load threads and the server were pinned to the same CPUs and competed for them.";
         found.push(finding(
             Code::SharedCpus,
             text,
             Some(format!("CPU {}", super::words::list(shared))),
         ));
     } else if is_free && generator.threads as f64 + busy >= setting.machine.cpu_count as f64 {
-        let text = "Load threads and server may have shared a CPU: --client-cpus and --server-cpus keep them apart.";
+        let text = "The load threads and the server may have shared a CPU. Separate them with --client-cpus and --server-cpus.";
         found.push(finding(Code::SharedCpus, text, None));
     }
-    let text = "Client and server were on one machine: they shared its caches and its memory, and no network was between them.";
+    let text = "Client and server ran on one machine: they shared its caches and memory, and there was no network between them.";
     found.push(finding(Code::OneMachine, text, None));
     found
 }
 
 fn missing(setting: &Setting, row: &Row, run: &Figures) -> Option<Finding> {
     let workload = &setting.workload;
-    // Commands of other types find nothing until one of them has written.
+    // Custom commands on other data types miss until one of them has written the key.
     let is_unsure = |it: &super::OperationShare| it.operation == "del" || it.command.is_some();
     let (code, text) = if workload.ttl_seconds.is_some()
         || workload.is_replayed
@@ -281,17 +284,17 @@ fn missing(setting: &Setting, row: &Row, run: &Figures) -> Option<Finding> {
     {
         (
             Code::KeysGoAway,
-            "Some requests found no key, as keys expire, are deleted, or are not written yet.",
+            "Some requests found no key because keys expire, are deleted or have not been written yet.",
         )
     } else if row.preparation.loading.is_some() {
         (
             Code::MissingKeys,
-            "Requests found no key although all were loaded: the target does not keep them, or no longer.",
+            "Some requests found no key although all were loaded: the target has evicted or lost keys.",
         )
     } else {
         (
             Code::MissingKeys,
-            "Requests found no key, which costs a target less than to find one. Was --load left out?",
+            "Some requests found no key, and a miss is cheaper than a hit. Was --load omitted?",
         )
     };
     let detail =
@@ -299,7 +302,7 @@ fn missing(setting: &Setting, row: &Row, run: &Figures) -> Option<Finding> {
     (run.missing_keys > 0).then(|| finding(code, text, Some(detail)))
 }
 
-/// The precision of the figures.
+/// Reports limits on the precision of the results.
 fn precision(run: &Figures) -> impl Iterator<Item = Finding> {
     let sampled = (run.latency_stride > 1).then(|| {
         finding(Code::Sampled, &format!("One request in {} was timed.", run.latency_stride), None)
@@ -307,11 +310,11 @@ fn precision(run: &Figures) -> impl Iterator<Item = Finding> {
     let cpu = match run.server.as_ref().map(|it| it.cpus_busy.unwrap_or(0.0) * run.seconds) {
         None if run.engine_cpus.is_empty() => Some(finding(
             Code::NoCpuTime,
-            "The server's CPU time was not measured: its process is not to be seen here, or gone.",
+            "The server's CPU time was not measured: its process is not visible from here or has exited.",
             None,
         )),
         Some(..CPU_SECONDS_MIN) => {
-            let text = "There was little CPU time: its parts in the program and in the kernel, which are counted in ticks, are coarse.";
+            let text = "The server used little CPU time, so the split into user and system time, which is counted in clock ticks, is coarse.";
             Some(finding(Code::CoarseCpuTime, text, None))
         }
         _ => None,

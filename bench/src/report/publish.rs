@@ -1,4 +1,4 @@
-//! Writes reports to all requested places.
+//! Writes a report to the requested outputs.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -14,20 +14,22 @@ use crate::summary::Summary;
 
 /// The result of a command.
 pub trait Report: Serialize {
-    /// The report for people: terminal, browser and Markdown show it.
+    /// Builds the human-readable report, from which the terminal, HTML and Markdown outputs are
+    /// rendered.
     fn page(&self) -> Page;
 
-    /// All measurements, by the name of their target.
+    /// Returns all measurements, grouped by target name.
     fn runs(&self) -> Vec<(&str, &[Figures])>;
 
-    /// Why the measurements are incomplete or not reliable.
+    /// Returns the reason why the measurements are incomplete or unreliable, if they are.
     fn failure(&self) -> Option<String>;
 
-    /// The figures that `--fail-if` is about: ratios, if it is a comparison.
+    /// Returns the metrics against which `--fail-if` is evaluated. For a comparison, these are
+    /// ratios.
     fn judged(&self, is_ratio: bool) -> Summary<Estimate>;
 }
 
-/// A report with its answer and its notes, as JSON.
+/// The JSON form of a report, including its summary sentences and notes.
 #[derive(Serialize)]
 pub(super) struct Noted<'a, R> {
     answer: &'a [String],
@@ -42,12 +44,12 @@ impl<'a, R: Report> Noted<'a, R> {
     }
 }
 
-/// Writes a report to all places that the options name: a table to standard output, unless JSON
-/// takes its place there, and files.
+/// Writes a report to the files named in `output`, and prints it on standard output unless JSON is
+/// written there instead.
 ///
 /// # Errors
 ///
-/// When writing fails.
+/// Fails if an output cannot be written.
 pub fn publish(output: &OutputOptions, report: &impl Report) -> io::Result<()> {
     let mut page = report.page();
     page.title = output.title.clone().unwrap_or(page.title);
@@ -84,11 +86,11 @@ pub fn publish(output: &OutputOptions, report: &impl Report) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes something as JSON to a file, or to standard output for `-`.
+/// Writes `report` as JSON to a file, or to standard output if `path` is `-`.
 ///
 /// # Errors
 ///
-/// When writing fails.
+/// Fails if the output cannot be written.
 pub fn write_json(path: &str, report: &impl Serialize) -> io::Result<()> {
     let mut text = serde_json::to_string_pretty(report)?;
     text.push('\n');
@@ -99,14 +101,14 @@ pub fn write_json(path: &str, report: &impl Serialize) -> io::Result<()> {
 ///
 /// # Errors
 ///
-/// When it is closed.
+/// Fails if standard output is closed.
 pub fn print(text: &str) -> io::Result<()> {
     io::stdout().lock().write_all(text.as_bytes())
 }
 
-/// Prints the reason why there is no report, or an incomplete one, on standard error.
+/// Prints an error message on standard error.
 pub fn print_failure(failure: &str) {
-    // If standard error is closed, there is no place to report it.
+    // The error cannot be reported if standard error is closed.
     let _ = writeln!(io::stderr(), "gridkv-bench: {failure}");
 }
 
@@ -121,7 +123,7 @@ fn append(path: &Path, text: &str) -> io::Result<()> {
     written.map_err(|error| io::Error::other(format!("{}: {error}", path.display())))
 }
 
-/// `x.hgrm` of side `a` is `x.a.hgrm`.
+/// Inserts `side` before the extension: `x.hgrm` becomes `x.a.hgrm` for side `a`.
 fn with_side(path: &Path, side: &str) -> PathBuf {
     if side.is_empty() {
         return path.to_owned();

@@ -1,4 +1,4 @@
-//! Figures in rows, for several pages.
+//! Tables shared by several pages.
 
 use super::html::Table;
 use super::units::{count, digits, or_absent, time};
@@ -14,14 +14,14 @@ pub(super) fn table(
 ) -> Table {
     let mut header: Vec<String> = header.iter().map(|it| (*it).to_owned()).collect();
     let mut rows: Vec<Vec<String>> = rows.into_iter().collect();
-    // A last column without any words needs no title.
+    // Drop the last column if all its cells are empty.
     if !rows.is_empty() && rows.iter().all(|it| it.last().is_some_and(String::is_empty)) {
         rows.iter_mut().chain([&mut header]).for_each(|it| drop(it.pop()));
     }
     Table { caption: caption.to_owned(), header, rows }
 }
 
-/// How a figure is written.
+/// Returns the formatter for a metric.
 pub(super) fn format_of(figure: Figure) -> fn(f64) -> String {
     if figure == Figure::Rate { digits } else { time }
 }
@@ -31,7 +31,7 @@ pub(super) fn latencies(run: &Figures) -> Table {
     let operations = run.operations.iter().map(|it| (it.operation.as_str(), Some(&it.latency)));
     let summaries =
         [(all, run.latency.as_ref()), ("service", run.latency_service.as_ref())].into_iter();
-    let summaries = summaries.chain(operations).chain([("sent late by", run.send_delay.as_ref())]);
+    let summaries = summaries.chain(operations).chain([("send delay", run.send_delay.as_ref())]);
     let row = |(name, summary): (&str, Option<&LatencySummary>)| {
         let it = summary?;
         let times =
@@ -46,7 +46,7 @@ pub(super) fn latencies(run: &Figures) -> Table {
     )
 }
 
-/// Each measurement of each row.
+/// Builds a table with one line per run of each row.
 pub(super) fn runs(rows: &[&Row]) -> Table {
     let cells = |name: String, run: &Figures| {
         let figures = Figure::ALL.map(|it| or_absent(it.of(run), format_of(it)));
@@ -62,8 +62,8 @@ pub(super) fn runs(rows: &[&Row]) -> Table {
         row.runs.iter().zip(1..).map(|(run, number)| cells(format!("{}, {number}", row.name), run))
     });
     table(
-        "Each run",
-        &["run", "offered", "req/s", "p50", "p99", "p99.9", "CPU", "load busy", "errors"],
+        "All runs",
+        &["run", "offered", "req/s", "p50", "p99", "p99.9", "CPU", "generator busy", "errors"],
         all,
     )
 }

@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::html::NoteKind;
 use super::*;
-use crate::cluster::{Done, effects};
+use crate::cluster::{InjectedFault, effects};
 use crate::keys::Distribution;
 use crate::proc::CpuTime;
 use crate::record::Sample;
@@ -127,7 +127,7 @@ fn preparation() -> Preparation {
     }
 }
 
-/// A row whose rounds have these rates, and 20 errors each.
+/// Builds a row with one round per entry of `rates`, each with 20 errors.
 fn row(name: &str, rates: &[f64]) -> Row {
     let run = Figures::new(&measurement());
     let runs: Vec<Figures> =
@@ -146,7 +146,7 @@ fn terminal(report: &impl Report) -> String {
     text::render(&report.page())
 }
 
-/// Paths of all fields, those of array elements once.
+/// Collects the paths of all JSON fields. The elements of an array share one path.
 fn paths(value: &Value, prefix: &str, found: &mut BTreeSet<String>) {
     match value {
         Value::Object(fields) => {
@@ -163,7 +163,7 @@ fn paths(value: &Value, prefix: &str, found: &mut BTreeSet<String>) {
     }
 }
 
-/// Figures are counted per answered request and rates without errors.
+/// CPU cost is per reply, including errors, whereas throughput counts only successes.
 #[test]
 fn figures_count_only_answered_requests() {
     let figures = Figures::new(&measurement());
@@ -189,7 +189,8 @@ fn unmeasured_figures_are_absent() {
     }
 }
 
-/// Overhead is growth beyond the payload of a target that was empty.
+/// Overhead is the memory growth beyond the payload. It is reported unless the target already had
+/// keys.
 #[test]
 fn overhead_is_growth_beyond_the_payload() {
     let overhead = |was_empty| {
@@ -213,7 +214,7 @@ fn form_of_the_json_is_stable() {
     assert_fields(&capacity_report(), "sweep_fields.txt");
 }
 
-/// Compares the fields of a report with a file. With `UPDATE_EXPECT=1` the file is written anew
+/// Compares a report's fields with a golden file. With `UPDATE_EXPECT=1`, rewrites the file
 /// instead.
 fn assert_fields(report: &impl Report, file: &str) {
     let path = format!("{}/src/report/{file}", env!("CARGO_MANIFEST_DIR"));
@@ -235,7 +236,7 @@ fn every_code_of_notes_is_documented() {
     }
 }
 
-/// A comparison with a side that always has the rate 1.
+/// Builds a comparison in which side B always has a throughput of 1.
 fn compare_report(rates: &[f64]) -> CompareReport {
     let comparison =
         Comparison::new(row("GridKV", rates), row("Valkey", &vec![1.0; rates.len()]), None);
@@ -247,21 +248,22 @@ fn comparison_begins_with_what_it_can_tell() {
     let first_line =
         |rates: &[f64]| terminal(&compare_report(rates)).lines().next().unwrap().to_owned();
     let higher = first_line(&[1.14, 1.16, 1.15, 1.15, 1.15]);
-    assert_eq!(higher, "GridKV answers 1.15 times as many requests as Valkey (1.14 to 1.16).");
-    // One row alone would call this a difference: it is 3.4 standard errors.
+    assert_eq!(higher, "GridKV achieves 1.15 times the throughput of Valkey (1.14 to 1.16).");
+    // At 3.4 standard errors, this would be significant without the correction for multiple
+    // metrics.
     assert!(
         first_line(&[1.02, 1.08, 1.05, 1.09, 1.02])
-            .starts_with("No difference in rate is shown between GridKV and Valkey")
+            .starts_with("No significant difference in throughput between GridKV and Valkey")
     );
-    assert!(first_line(&[2.0]).ends_with("that may be noise."));
-    assert_eq!(first_line(&[]), "GridKV and Valkey have no rates to compare.");
+    assert!(first_line(&[2.0]).ends_with("a single run may be noise."));
+    assert_eq!(first_line(&[]), "GridKV and Valkey have no throughput results to compare.");
 }
 
 #[test]
 fn run_begins_with_rate_and_errors() {
     let text = terminal(&run_report());
-    let expected = "Valkey answered 40.0 requests a second, with ERRORS: 20 refused.\n\
-                    Half of them took at most 50.0 us, and 99 % at most 100 us.\n";
+    let expected = "Valkey served 40.0 requests per second, with ERRORS: 20 refused.\n\
+                    Latency was 50.0 us at p50 and 100 us at p99.\n";
     assert!(text.starts_with(expected), "{text}");
     for line in [
         "\nfirst error   OOM\n",
@@ -321,20 +323,20 @@ fn capacity_begins_with_the_number() {
     let mut report = capacity_report();
     assert_eq!(
         report.page().answer,
-        ["Valkey holds 61,000 requests a second (58,600 to 63,500) within a p99 of 2.00 ms."]
+        ["Valkey sustains 61,000 requests per second (58,600 to 63,500) within a p99 of 2.00 ms."]
     );
     report.rows[0]
         .searches
         .iter_mut()
         .flat_map(|it| &mut it.failing)
         .for_each(|it| it.is_generator_late = true);
-    assert!(report.page().answer[0].starts_with("Valkey holds at least 61,000"));
+    assert!(report.page().answer[0].starts_with("Valkey sustains at least 61,000"));
     report.rows[0].rounds.push(Summary::default());
-    assert!(report.page().answer[0].ends_with("and no rate at all in 1 of 4 rounds."));
+    assert!(report.page().answer[0].ends_with("and no rate passed in 1 of 4 rounds."));
     assert_eq!(report.judged(false), Summary::default(), "no condition passes on the lucky rounds");
     (report.rows[0].means, report.best) = (Summary::default(), Vec::new());
     assert!(report.page().answer[0].ends_with(
-        "no rate within a p99 of 2.00 ms: even at 1,050 requests a second it is 9.00 ms."
+        "no rate within a p99 of 2.00 ms: even at 1,050 requests per second the latency is 9.00 ms."
     ));
     assert!(report.failure().is_some());
 }
@@ -376,7 +378,7 @@ fn legend_names_percentiles_beside_a_fixed_knob() {
 #[test]
 fn form_of_json_of_cluster_is_stable() {
     let figures = Figures::new(&measurement());
-    let events = vec![Done { at_seconds: 1.0, what: "kill node 2".to_owned() }];
+    let events = vec![InjectedFault { at_seconds: 1.0, what: "kill node 2".to_owned() }];
     let report = ClusterReport {
         setting: setting(),
         nodes: 3,
@@ -392,7 +394,7 @@ fn form_of_json_of_cluster_is_stable() {
     assert_fields(&report, "cluster_fields.txt");
 }
 
-/// The codes of the notes about the machine, and of warnings.
+/// Returns the codes of the report's machine notes and warnings.
 fn warnings(report: &impl Report) -> Vec<Code> {
     let notes = report
         .page()
@@ -447,7 +449,7 @@ fn each_distortion_has_one_note() {
     }
 }
 
-/// An open loop polls and warns only when it sends late.
+/// An open loop polls, so being busy is normal. The warning also requires late sends.
 #[test]
 fn open_loop_warns_only_when_late() {
     for (p90_us, expected) in [(50.0, &[][..]), (150.0, &[Code::GeneratorLimit])] {
@@ -465,12 +467,12 @@ fn missing_keys_are_reported_with_their_cause() {
     report.row.runs[0].missing_keys = 20;
     assert!(terminal(&report).contains("although all were loaded"));
     report.row.preparation = Preparation::default();
-    assert!(terminal(&report).contains("Was --load left out?"));
+    assert!(terminal(&report).contains("Was --load omitted?"));
     report.setting.workload.mix[0].operation = "del".to_owned();
     assert_eq!(warnings(&report), []);
 }
 
-/// No line but the command is wider than a terminal.
+/// Every line except the command fits in a terminal.
 #[test]
 fn report_fits_the_terminal() {
     let mut report = compare_report(&[1.0; 5]);

@@ -1,11 +1,11 @@
-//! A page for a terminal: the answer first, and no plots or details.
+//! Renders a page for a terminal: the summary first, without plots or detail tables.
 
 use super::html::{NoteKind, Page, Section, Table};
 
-/// Width of the name at the start of a line.
+/// Width of the label column.
 const NAME_LEN: usize = 13;
 
-/// Longest line of words.
+/// Maximum length of a line of text.
 const LINE_LEN: usize = 108;
 
 pub(super) fn render(page: &Page) -> String {
@@ -39,7 +39,7 @@ pub(super) fn render(page: &Page) -> String {
     );
     lines.push(format!("{:NAME_LEN$} {}", "command", page.command));
     lines.dedup_by(|a, b| a.is_empty() && b.is_empty());
-    // The texts of servers must not steer the terminal.
+    // Text from a server must not be able to inject terminal control sequences.
     lines.iter().map(|it| it.replace(char::is_control, "?") + "\n").collect()
 }
 
@@ -50,7 +50,8 @@ fn named(name: &str, text: &str) -> impl Iterator<Item = String> {
         .map(|(name, line)| format!("{name:NAME_LEN$} {line}"))
 }
 
-/// Rows with columns as wide as their longest cell. Words at their ends are aligned to the left.
+/// Formats a table with each column as wide as its longest cell. The first and the verdict columns
+/// are left-aligned.
 fn grid(table: &Table) -> impl Iterator<Item = String> {
     let rows = || std::iter::once(&table.header).chain(&table.rows);
     let width = move |column: usize| {
@@ -69,7 +70,7 @@ fn grid(table: &Table) -> impl Iterator<Item = String> {
     })
 }
 
-/// Breaks a text into lines of at most `len` letters; longer words are not broken.
+/// Wraps text to lines of at most `len` bytes. Longer words are not split.
 fn broken(text: &str, len: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {

@@ -1,13 +1,14 @@
-//! Figures as people read them: three digits, separators, and a unit that fits.
+//! Formats numbers for display: three significant digits, thousands separators and a suitable unit.
 
 use crate::statistics::Estimate;
 
-/// Stands for a figure that was not measured.
+/// Placeholder for a value that was not measured.
 pub(crate) const ABSENT: &str = "-";
 
-/// Three digits, as more would be noise: `0.123`, `12.3`, `479,000`.
+/// Formats a value with three significant digits, since more would be noise: `0.123`, `12.3`,
+/// `479,000`.
 pub(crate) fn digits(figure: f64) -> String {
-    // Rounding may carry into a further digit, so it comes first.
+    // Round first, because rounding may carry into another digit.
     let rounded: f64 = format!("{figure:.2e}").parse().unwrap_or(figure);
     match rounded.abs() {
         0.0 => "0".to_owned(),
@@ -19,7 +20,7 @@ pub(crate) fn digits(figure: f64) -> String {
     }
 }
 
-/// All digits: `1,234,567`.
+/// Formats an integer exactly: `1,234,567`.
 pub(crate) fn count(number: u64) -> String {
     if number < 1000 {
         number.to_string()
@@ -28,7 +29,7 @@ pub(crate) fn count(number: u64) -> String {
     }
 }
 
-/// A time that is given in microseconds.
+/// Formats a duration given in microseconds.
 pub(crate) fn time(micros: f64) -> String {
     match micros {
         ..999.5 => format!("{} us", digits(micros)),
@@ -46,7 +47,7 @@ pub(crate) fn bytes(count: u64) -> String {
     )
 }
 
-/// A share from 0 to 1, without zeros at its end: `50 %`, `0.25 %`.
+/// Formats a fraction from 0 to 1 as a percentage without trailing zeros: `50 %`, `0.25 %`.
 pub(crate) fn percent(share: f64) -> String {
     let text = digits(share * 100.0);
     format!(
@@ -55,22 +56,23 @@ pub(crate) fn percent(share: f64) -> String {
     )
 }
 
-/// A ratio: `0.75`, `1.15`, `12.3`.
+/// Formats a ratio: `0.75`, `1.15`, `12.3`.
 pub(crate) fn times(ratio: f64) -> String {
     if (0.1..1.0).contains(&ratio) { format!("{ratio:.2}") } else { digits(ratio) }
 }
 
-/// The ends of an interval, if there is one: `58,000 to 64,000`.
+/// Formats the confidence interval, if the estimate has one: `58,000 to 64,000`.
 pub(crate) fn interval(estimate: Estimate, format: fn(f64) -> String) -> Option<String> {
     estimate.interval().map(|(low, high)| format!("{} to {}", format(low), format(high)))
 }
 
-/// A mean with its interval: `61,000 (58,000 to 64,000)`.
+/// Formats a mean with its confidence interval: `61,000 (58,000 to 64,000)`.
 pub(crate) fn estimate(estimate: Estimate, format: fn(f64) -> String) -> String {
     format!("{}{}", format(estimate.mean), bracket(estimate, format))
 }
 
-/// The interval in brackets after a blank; nothing if there is none.
+/// Formats the confidence interval in parentheses after a space. Returns an empty string if the
+/// estimate has none.
 pub(crate) fn bracket(estimate: Estimate, format: fn(f64) -> String) -> String {
     interval(estimate, format).map(|it| format!(" ({it})")).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! Facts in words.
+//! Formats the setup and costs of a run as name-value pairs (facts).
 
 use std::collections::BTreeSet;
 
@@ -15,12 +15,12 @@ pub(super) fn fact(name: &str, text: impl Into<String>) -> Fact {
     (name.to_owned(), text.into())
 }
 
-/// A number with its noun: `1 thread`, `2 threads`.
+/// Formats a count with a pluralized noun: `1 thread`, `2 threads`.
 pub(super) fn counted(number: usize, noun: &str) -> String {
     format!("{} {noun}{}", count(number as u64), if number == 1 { "" } else { "s" })
 }
 
-/// Facts about the load and the machine.
+/// Describes the workload, the load and the machine.
 pub(super) fn setting(setting: &Setting, knobs: &[KnobReport]) -> Vec<Fact> {
     let Setting { machine, workload, load, date, .. } = setting;
     let host = format!(
@@ -44,7 +44,7 @@ pub(super) fn setting(setting: &Setting, knobs: &[KnobReport]) -> Vec<Fact> {
         Some(format!("warm-up {} s", load.warmup_seconds)),
     ];
     let load = parts.into_iter().flatten().collect::<Vec<_>>().join(", ");
-    let origin = workload.origin.iter().map(|it| fact("taken from", it));
+    let origin = workload.origin.iter().map(|it| fact("derived from", it));
     [fact("workload", workload_words(workload, knobs))]
         .into_iter()
         .chain(origin)
@@ -68,13 +68,13 @@ fn workload_words(workload: &WorkloadReport, knobs: &[KnobReport]) -> String {
         (!workload.is_replayed)
             .then(|| format!("{keys} of {} B, {}", workload.key_bytes, workload.distribution)),
         is_fixed("value-size").then(|| format!("{distinct}values of {} B", workload.value_bytes)),
-        workload.ttl_seconds.map(|it| format!("written for {} to {} s", it.0, it.1)),
+        workload.ttl_seconds.map(|it| format!("TTL of {} to {} s", it.0, it.1)),
         Some(format!("seed {}", workload.seed)),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
-/// A target: its address, what was loaded, and where it ran.
+/// Describes a target: its address, the keys loaded and its CPU placement.
 pub(super) fn target(
     name: &str,
     address: &str,
@@ -85,7 +85,7 @@ pub(super) fn target(
         Some(if name == address { name.to_owned() } else { format!("{name} at {address}") }),
         preparation
             .primaries
-            .map(|it| format!("a cluster of {it} primaries, followed by their slots")),
+            .map(|it| format!("a cluster of {it} primaries, with requests routed by slot")),
         preparation
             .loading
             .as_ref()
@@ -98,12 +98,12 @@ pub(super) fn target(
     fact("target", parts.into_iter().flatten().collect::<Vec<_>>().join("; "))
 }
 
-/// What was asked about the memory of a target.
+/// Describes the memory and growth measurements that were requested.
 pub(super) fn memory(preparation: &Preparation) -> Vec<Fact> {
     let mut facts = Vec::new();
     if let Some(memory) = preparation.loading.as_ref().and_then(|it| it.memory.as_ref()) {
         let overhead = memory.overhead_bytes_per_key.map_or_else(
-            || "overhead not told: the target was not empty".to_owned(),
+            || "overhead unknown: the target was not empty".to_owned(),
             |it| format!("{} B overhead per key", digits(it)),
         );
         let [before, after, payload] =
@@ -126,15 +126,15 @@ pub(super) fn memory(preparation: &Preparation) -> Vec<Fact> {
     }
     if let Some(idle) = &preparation.idle_connections {
         let each = idle.bytes_per_connection.map_or_else(
-            || "memory cannot be told".to_owned(),
-            |it| format!("{} B resident for each", digits(it)),
+            || "memory usage unknown".to_owned(),
+            |it| format!("{} B resident per connection", digits(it)),
         );
         facts.push(fact("idle", format!("{}, {each}", counted(idle.connections, "connection"))));
     }
     facts
 }
 
-/// The requests of a run, and their cost for server and generator.
+/// Describes the request count of a run and the CPU usage of the server and the generator.
 pub(super) fn costs(run: &Figures) -> Vec<Fact> {
     let mut facts =
         vec![fact("requests", format!("{} in {}", count(run.requests), time(run.seconds * 1e6)))];
@@ -149,7 +149,7 @@ pub(super) fn costs(run: &Figures) -> Vec<Fact> {
             [server.cpu_us_per_request, server.user_us_per_request, server.system_us_per_request]
                 .map(|it| or_absent(it, time));
         let text = format!(
-            "{all} a request (user {user}, system {system}), {} CPUs busy",
+            "{all} per request (user {user}, system {system}), {} CPUs busy",
             or_absent(server.cpus_busy, digits)
         );
         facts.push(fact(if server.includes_callers { "process CPU" } else { "server CPU" }, text));
@@ -162,7 +162,7 @@ pub(super) fn costs(run: &Figures) -> Vec<Fact> {
     facts
 }
 
-/// The errors of some runs: the kinds that occurred, or `none`.
+/// Summarizes the errors of `runs` by kind, or returns `none`.
 pub(super) fn errors<'a>(runs: impl IntoIterator<Item = &'a Figures>) -> String {
     let mut sum = Errors::default();
     runs.into_iter().for_each(|it| sum.add(&it.errors));
@@ -177,7 +177,7 @@ pub(super) fn errors<'a>(runs: impl IntoIterator<Item = &'a Figures>) -> String 
     if found.is_empty() { "none".to_owned() } else { found.join(", ") }
 }
 
-/// Values of knobs, as in `pipeline=8 threads=2`.
+/// Formats knob values, such as `pipeline=8 threads=2`.
 pub(crate) fn knobs(values: &Values) -> String {
     values.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
 }

@@ -1,19 +1,21 @@
-//! The search for the knee: the highest rate at which a target still answers in time.
+//! The search for the saturation point (knee): the highest rate at which a target meets a latency
+//! bound.
 //!
-//! A [`Knee`] is a leaf without I/O: [`Knee::next`] returns the rate to offer, and
-//! [`Knee::on_point`] takes its result.
+//! A [`Knee`] is a state machine without I/O. [`Knee::next`] returns the rate to offer, and
+//! [`Knee::on_point`] takes the result.
 //!
-//! 1. Go up from the first rate until one fails, or down until one passes, in steps that grow.
-//! 2. Halve the bracket between the two on the logarithm, until it is as narrow as the precision.
+//! 1. From the initial rate, step up until a rate fails or down until one passes, with growing
+//!    steps.
+//! 2. Bisect the resulting bracket on a logarithmic scale until it is as narrow as the precision.
 //!
-//! A rate that fails narrowly is offered again at once, and only counts as failed when it fails twice: otherwise a short
-//! disturbance of the machine would end the search far below the knee. What luck is left shows in the interval of several
-//! searches.
+//! A rate that fails narrowly is retried immediately and counts as failed only if it fails twice.
+//! Otherwise brief interference on the machine would end the search far below the saturation point.
+//! The remaining randomness shows up in the confidence interval across searches.
 //!
 //! # Invariants
 //!
-//! - The knee is a rate that passed, and the reported failing rate is above it.
-//! - A search ends: rates are bounded, and each step widens or narrows the bracket.
+//! - The saturation point is a rate that passed, and the reported failing rate is higher.
+//! - A search terminates: rates are bounded, and each step widens or narrows the bracket.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,34 +23,35 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-/// The highest rate that is offered.
+/// The maximum rate to offer.
 const RATE_MAX: f64 = 1e9;
 
-/// The search gives up below this share of its first rate.
+/// The search stops below this fraction of its initial rate.
 const START_SHARE_MIN: f64 = 1.0 / 64.0;
 
-/// The largest factor between two rates.
+/// The maximum factor between consecutive rates.
 const STEP_MAX: f64 = 4.0;
 
-/// A target that achieves less than this share of a rate has not failed by bad luck.
+/// A target that achieves less than this fraction of the offered rate is overloaded, so the rate is
+/// not retried.
 const OVERLOADED_SHARE: f64 = 0.8;
 
-/// A rate passes only if at least this share of it was achieved. Random arrivals may vary by this
-/// number of standard deviations in addition.
+/// A rate passes only if at least this fraction of it was achieved, with a tolerance of
+/// `ARRIVAL_DEVIATIONS` standard deviations for random arrivals.
 const ACHIEVED_SHARE_MIN: f64 = 0.99;
 const ARRIVAL_DEVIATIONS: f64 = 4.0;
 
-/// What "in time" means: a percentile of the latencies is at most this long.
+/// A latency bound: the maximum allowed latency at a given percentile.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct Bound {
-    /// The percentile, above 0 and up to 100.
+    /// The percentile, above 0 and at most 100.
     pub percentile: f64,
-    /// The longest latency, in microseconds.
+    /// The maximum latency, in microseconds.
     pub latency_us: f64,
 }
 
 impl Bound {
-    /// A bound of `time` on a percentile.
+    /// Creates a bound of `time` at `percentile`.
     #[must_use]
     pub fn new(percentile: f64, time: Duration) -> Self {
         Self { percentile, latency_us: time.as_secs_f64() * 1e6 }
@@ -69,7 +72,7 @@ impl FromStr for Bound {
         };
         text.split_once('=')
             .and_then(parse)
-            .ok_or("expected a percentile and a time, as in p99.9=5ms")
+            .ok_or("expected a percentile and a duration, such as p99.9=5ms")
     }
 }
 
@@ -79,22 +82,22 @@ impl fmt::Display for Bound {
     }
 }
 
-/// The result of one rate.
+/// The result of offering one rate.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Point {
-    /// Requests per second that should start.
+    /// The offered load, in requests per second.
     pub offered: f64,
-    /// Requests per second that were answered.
+    /// The achieved throughput, in requests per second.
     pub achieved: f64,
-    /// Length of the measurement.
+    /// Duration of the measurement.
     pub seconds: f64,
-    /// Response time at the percentile of the bound; `None` without any answer.
+    /// Response time at the bound's percentile, or `None` if no latency was recorded.
     pub latency_us: Option<f64>,
-    /// Number of requests that failed, without unsent ones.
+    /// Number of failed requests, excluding unsent ones.
     pub failed: u64,
-    /// Number of requests that were due and not sent.
+    /// Number of requests that were due but not sent.
     pub unsent: u64,
-    /// Whether the generator was at its limit, so that a failure says nothing about the target.
+    /// True if the generator was saturated, in which case a failure says nothing about the target.
     pub is_generator_late: bool,
 }
 
@@ -104,11 +107,11 @@ pub struct Point {
 pub enum Reason {
     /// Requests failed.
     Errors,
-    /// Requests were due and not sent.
+    /// Requests were due but not sent.
     Unsent,
-    /// Fewer requests were answered than offered.
+    /// Throughput fell short of the offered load.
     Rate,
-    /// The latencies were too long.
+    /// Latency exceeded the bound.
     Latency,
 }
 
@@ -117,9 +120,9 @@ pub enum Reason {
 pub struct Outcome {
     /// The highest rate that passed.
     pub knee: Option<Point>,
-    /// The lowest one above it that failed.
+    /// The lowest higher rate that failed.
     pub failing: Option<Point>,
-    /// The reason why that failed.
+    /// The reason why `failing` failed.
     pub reason: Option<Reason>,
 }
 
@@ -127,30 +130,31 @@ pub struct Outcome {
 #[derive(Debug)]
 pub struct Knee {
     bound: Bound,
-    /// Largest width of the final bracket, as a ratio above 1.
+    /// Maximum width of the final bracket, as the ratio of its ends.
     width: f64,
-    /// The factor to the next rate, while there is no bracket.
+    /// The factor between consecutive rates until a bracket is found.
     step: f64,
     rate_min: f64,
     rate: Option<f64>,
-    /// Whether the present rate has already failed once.
+    /// True if the current rate has already failed once.
     is_second_try: bool,
     outcome: Outcome,
 }
 
 impl Knee {
-    /// Begins a search at the rate `start`. The knee is expected within the share `doubt` of that, and is found to within the
-    /// share `precision`.
+    /// Starts a search at the rate `start`. `doubt` is the expected relative distance from `start`
+    /// to the saturation point, and `precision` is the relative precision of the result.
     ///
     /// # Panics
     ///
-    /// When an argument is not positive.
+    /// Panics if `start`, `doubt` or `precision` is not positive.
     #[must_use]
     pub fn new(bound: Bound, start: f64, doubt: f64, precision: f64) -> Self {
         assert!(start > 0.0 && doubt > 0.0 && precision > 0.0);
         Self {
             bound,
-            // A bracket of exactly the precision is narrow enough, however it was rounded.
+            // Add a little slack, so that rounding cannot reject a bracket of exactly the
+            // precision.
             width: 1.0 + precision * 1.001,
             step: 1.0 + doubt,
             rate_min: start * START_SHARE_MIN,
@@ -160,13 +164,13 @@ impl Knee {
         }
     }
 
-    /// The next rate to offer; `None` at the end.
+    /// Returns the next rate to offer, or `None` if the search is complete.
     #[must_use]
     pub const fn next(&self) -> Option<f64> {
         self.rate
     }
 
-    /// Takes the result of the rate that [`Self::next`] has returned.
+    /// Processes the result of the rate that [`Self::next`] returned.
     pub fn on_point(&mut self, point: Point) {
         let reason = self.reason(&point);
         let is_narrow = point.achieved >= point.offered * OVERLOADED_SHARE;
@@ -185,7 +189,7 @@ impl Knee {
         self.step = self.step.powi(2).min(STEP_MAX);
     }
 
-    /// The result.
+    /// Returns the result of the search.
     #[must_use]
     pub fn into_outcome(self) -> Outcome {
         self.outcome

@@ -1,8 +1,8 @@
-//! Contenders that take turns, round after round, and which of them are the best.
+//! Measures contenders in interleaved rounds and ranks them.
 //!
-//! A disturbance of the machine that lasts a minute affects the runs of a round alike, so contenders are compared within
-//! rounds. A turn is one run, or one search for the [`knee`]. Nothing here does I/O: measurements are handed in by a
-//! [`Measure`].
+//! Interference that lasts a minute affects all runs of a round about equally, so contenders are
+//! compared within rounds. In each round, a contender gets one run or one search for the saturation
+//! point ([`knee`]). This module performs no I/O; measurements come from a [`Measure`].
 
 pub mod knee;
 #[cfg(test)]
@@ -19,26 +19,28 @@ use crate::statistics::{Estimate, Ratio, Verdict};
 use crate::summary::{Figure, Summary};
 use crate::target::Preparation;
 
-/// The first search begins at this share of the rate of a closed loop, and doubts it by this share.
+/// The first search starts at this fraction of the closed-loop throughput, with the following
+/// relative uncertainty.
 const START_SHARE: f64 = 0.75;
 const START_DOUBT: f64 = 0.25;
 
-/// A contender for which no rate has passed in this many searches is not searched again.
+/// A contender is no longer searched after this many searches in which no rate passed.
 const FRUITLESS_COUNT_MAX: usize = 2;
 
-/// The shares of the knee at which a curve is measured, beside the rates of the searches.
+/// Fractions of the saturation point at which the latency curve gets additional points.
 const CURVE_SHARES: [f64; 5] = [0.1, 0.25, 0.5, 0.75, 1.5];
 
-/// A generator is at its limit if it works or waits for a CPU for more than this share of its time, and still sends late.
+/// A generator is saturated if it is running or runnable for more than this fraction of the time
+/// and still sends late.
 const AWAKE_SHARE_MAX: f64 = 0.95;
 
-/// Takes measurements.
+/// A source of measurements.
 pub trait Measure {
-    /// Measures a contender once; with `rate` in an open loop.
+    /// Measures a contender once, in an open loop if `rate` is given.
     ///
     /// # Errors
     ///
-    /// A sentence, when it cannot be measured.
+    /// Returns a message if the contender cannot be measured.
     fn measure(&mut self, contender: usize, rate: Option<f64>) -> Result<Figures, String>;
 }
 
@@ -48,58 +50,60 @@ impl Measure for Arena {
     }
 }
 
-/// What is done in a turn.
+/// The measurement procedure that is applied to a contender in each round.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Turn {
-    /// The latency that a contender has to keep.
+    /// The latency bound that a contender must meet.
     pub bound: Option<Bound>,
-    /// The search for the highest rate that keeps the bound, in place of a single run.
+    /// If set, search for the highest rate that meets the bound instead of doing a single run.
     pub search: Option<Search>,
 }
 
-/// How a knee is searched.
+/// The parameters of a saturation point search.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Search {
-    /// The first rate; by default a closed loop tells it.
+    /// The initial rate. By default it is derived from a closed-loop run.
     pub start: Option<f64>,
-    /// The width of the final bracket, as a share.
+    /// The relative width of the final bracket.
     pub precision: f64,
 }
 
 /// The results of one contender.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Row {
-    /// Its number in the [`Arena`].
+    /// The contender's index in the [`Arena`].
     #[serde(skip)]
     pub contender: usize,
-    /// What it is called.
+    /// The display name.
     pub name: String,
-    /// The values of its knobs.
+    /// The knob values.
     pub knobs: Values,
-    /// Its address.
+    /// The target's address.
     pub target: String,
-    /// The results of its preparation.
+    /// The results of the preparation phase.
     pub preparation: Preparation,
-    /// Why it could not be measured at all.
+    /// The reason why the contender could not be measured at all, if any.
     pub refusal: Option<String>,
-    /// Its figures in each round. Where a knee is searched, they are those at the knee, and absent if no rate passed.
+    /// The results of each round. For a search, these are the results at the saturation point, or
+    /// empty if no rate passed.
     pub rounds: Vec<Summary>,
-    /// Their means. The interval of a knee reaches up to that of the lowest rates that failed.
+    /// The means over the rounds. The confidence interval of a saturation point is extended upwards
+    /// to cover that of the lowest failing rates.
     pub means: Summary<Estimate>,
-    /// The searches, one in each round.
+    /// The searches, one per round.
     pub searches: Vec<Outcome>,
     /// All measurements, in order.
     pub runs: Vec<Figures>,
 }
 
 impl Row {
-    /// A contender that was not measured yet.
+    /// Creates an empty row for a contender.
     #[must_use]
     pub fn new(contender: usize) -> Self {
         Self { contender, ..Self::default() }
     }
 
-    /// Takes the name, and what else the arena knows of it.
+    /// Copies the contender's name, address, preparation and knobs from the arena.
     pub fn describe(&mut self, arena: &Arena) {
         let entry = arena.entry(self.contender).cloned().unwrap_or_default();
         (self.name, self.target, self.preparation) =
@@ -107,20 +111,22 @@ impl Row {
         self.knobs = arena.contender(self.contender).knobs.clone();
     }
 
-    /// Whether the generator, and not the contender, has ended most searches.
+    /// Returns true if most searches were limited by the generator rather than by the contender.
     #[must_use]
     pub fn is_lower_bound(&self) -> bool {
         let is_open = |it: &&Outcome| it.failing.as_ref().is_none_or(|it| it.is_generator_late);
         self.searches.iter().filter(is_open).count() * 2 > self.searches.len()
     }
 
-    /// Its means, or nothing if a round had no rate: the others would flatter it.
+    /// Returns the means, or an empty summary if any round has no throughput result, because the
+    /// remaining rounds would bias them upwards.
     #[must_use]
     pub fn whole_means(&self) -> Summary<Estimate> {
         if self.rounds.iter().all(|it| it.rate.is_some()) { self.means } else { Summary::default() }
     }
 
-    /// Whether it has a rate in most rounds, without errors and within the bound. A search has seen to both.
+    /// Returns true if the row has a throughput result in most rounds, had no errors and meets the
+    /// bound. A search has already enforced the last two conditions.
     #[must_use]
     pub fn is_fit(&self, bound: Option<Bound>) -> bool {
         let has_failed =
@@ -150,7 +156,7 @@ impl Row {
         Ok(())
     }
 
-    /// Measures once. A run that ends early is kept, and is an error.
+    /// Measures once. A run that stops early is recorded, but returns an error.
     fn run(
         &mut self,
         measure: &mut impl Measure,
@@ -160,13 +166,14 @@ impl Row {
         let mut figures = measure.measure(self.contender, rate)?;
         figures.bounded_us =
             bound.and_then(|it| figures.latencies.as_ref()?.percentile_us(it.percentile));
-        // A search has hundreds of runs, and a histogram a quarter of a megabyte.
+        // Drop the histogram: a search makes hundreds of runs, and each histogram takes about 250
+        // KB.
         if rate.is_some() {
             figures.latencies = None;
         }
         let partial = figures.partial.clone();
         self.runs.push(figures);
-        partial.map_or_else(|| Ok(self.runs.last().expect("it was pushed")), Err)
+        partial.map_or_else(|| Ok(self.runs.last().expect("a run was just pushed")), Err)
     }
 
     fn search(
@@ -177,7 +184,8 @@ impl Row {
     ) -> Result<Summary, String> {
         let (start, doubt) = match (self.means.rate, search.start) {
             (Some(known), _) => {
-                // Each round tries other rates, or all would find the same one and claim to be exact.
+                // Vary the initial rate between rounds. Otherwise every round would find the same
+                // rate, and the confidence interval would be misleadingly narrow.
                 let shift = (self.rounds.len() as f64 * 0.618).fract() - 0.5;
                 (known.mean * (1.0 + search.precision).powf(shift), search.precision)
             }
@@ -186,9 +194,7 @@ impl Row {
             (None, None) => {
                 let closed = self.run(measure, None, None)?;
                 let refusal = || {
-                    closed
-                        .too_many_errors(0.0)
-                        .unwrap_or_else(|| "no request was answered".to_owned())
+                    closed.too_many_errors(0.0).unwrap_or_else(|| "no request completed".to_owned())
                 };
                 (closed.rate.filter(|it| *it > 0.0).ok_or_else(refusal)? * START_SHARE, START_DOUBT)
             }
@@ -206,12 +212,13 @@ impl Row {
     }
 }
 
-/// Gives each row one turn, beginning with row `first`. One that cannot be measured at all is marked, and left out from then
-/// on.
+/// Measures each row once, starting with row `first`. A row that cannot be measured at all is
+/// marked as refused and skipped from then on.
 ///
 /// # Errors
 ///
-/// A sentence, when one fails later, all are refused, or the user ends the program. The rows keep what was measured.
+/// Returns a message if a row fails after an earlier run, all rows are refused, or the benchmark is
+/// interrupted. The rows keep their results so far.
 pub fn take_round(
     measure: &mut impl Measure,
     rows: &mut [&mut Row],
@@ -234,11 +241,11 @@ pub fn take_round(
     }
 }
 
-/// Measures each row at rates far from its knee, so that its latency can be drawn over the rate.
+/// Measures each row at rates far from its saturation point, to complete its latency curve.
 ///
 /// # Errors
 ///
-/// As [`take_round`].
+/// Fails like [`take_round`].
 pub fn complete_curves(
     measure: &mut impl Measure,
     rows: &mut [Row],
@@ -254,8 +261,8 @@ pub fn complete_curves(
     Ok(())
 }
 
-/// The row with the highest rate among those that are fit, and all that are not told apart from it. The one that takes the
-/// least CPU time for a request comes first.
+/// Returns the eligible row with the highest throughput and all that do not differ significantly
+/// from it, ordered by CPU time per request.
 #[must_use]
 pub fn best(rows: &[Row], bound: Option<Bound>) -> Vec<usize> {
     let mean =
@@ -271,7 +278,8 @@ pub fn best(rows: &[Row], bound: Option<Bound>) -> Vec<usize> {
     fit
 }
 
-/// The rate of one row divided by that of another, as one of the ratios of all rows to that other.
+/// Returns the throughput ratio of row `index` to row `other`. The confidence interval is corrected
+/// for comparing every row with `other`.
 #[must_use]
 pub fn rate_ratio(rows: &[Row], index: usize, other: usize) -> Option<Ratio> {
     let family = rows.iter().filter(|it| it.means.rate.is_some()).count().saturating_sub(1);
@@ -280,14 +288,14 @@ pub fn rate_ratio(rows: &[Row], index: usize, other: usize) -> Option<Ratio> {
 
 fn point(offered: f64, figures: &Figures, bound: Bound) -> Point {
     let errors = &figures.errors;
-    // A thread that always has work, and still sends a tenth of its requests late by half of the bound, is too slow itself or
-    // kept from its CPU.
+    // A load thread that is never idle and whose p90 send delay exceeds half the bound is either
+    // too slow or starved of CPU.
     let is_awake = figures
         .generator
         .as_ref()
         .is_some_and(|it| it.busy_share + it.starved_share > AWAKE_SHARE_MAX);
     let is_late = figures.send_delay.as_ref().is_some_and(|it| it.p90_us > bound.latency_us / 2.0);
-    // The threads that call an engine wait for it without sleeping.
+    // Threads that call an in-process engine busy-wait for it, so they always look busy.
     let is_separate = figures.server.as_ref().is_none_or(|it| !it.includes_callers);
     Point {
         offered,

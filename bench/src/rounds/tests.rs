@@ -1,4 +1,4 @@
-//! Rounds on modelled servers.
+//! Tests of rounds against simulated servers.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const BOUND: Bound = Bound { percentile: 99.0, latency_us: 2000.0 };
 
 #[derive(Clone, Copy)]
 struct Server {
-    /// Requests a second; 0 refuses to start.
+    /// Requests per second. A server with capacity 0 fails to start.
     capacity: f64,
     latency_us: u64,
     cpu_us: f64,
@@ -22,13 +22,13 @@ struct Server {
 
 const USUAL: Server = Server { capacity: 50_000.0, latency_us: 100, cpu_us: 5.0 };
 
-/// Servers on a machine whose speed changes by up to `noise` from run to run.
+/// Simulated servers on a machine whose speed varies by up to `noise` between runs.
 struct Model {
     servers: Vec<Server>,
     noise: f64,
     rng: Rng,
     order: Vec<usize>,
-    /// Figures in time and late, by server: making them takes long.
+    /// Precomputed results per server, below and above its capacity. Building them is slow.
     figures: Vec<[Figures; 2]>,
 }
 

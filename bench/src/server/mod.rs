@@ -1,19 +1,19 @@
-//! Servers that this program starts and stops.
+//! Starts and stops the servers under test.
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`template`] | a command line with placeholders |
-//! | [`process`] | one process and its children, from start to end |
-//! | [`orphans`] | processes that servers leave outside of their process groups |
-//! | [`side`] | one side of a measurement: a target, and the processes that serve it |
+//! | [`template`] | command lines with placeholders |
+//! | [`process`] | the lifecycle of one process and its children |
+//! | [`orphans`] | cleanup of processes that leave a server's process group |
+//! | [`side`] | one side of a measurement: a target and the processes that serve it |
 //!
 //! # Invariants
 //!
-//! - A started process is stopped and waited for when its [`Running`] is dropped, and so on every
-//!   way out of the program except `SIGKILL`.
-//! - Processes are ended by their process group, so that the children of a server end with it.
-//!   Processes that leave the group are killed as orphans. A server that makes itself a daemon is
-//!   refused, as it ends at once.
+//! - A started process is stopped and reaped when its [`Running`] is dropped, and therefore on
+//!   every exit path except `SIGKILL`.
+//! - Signals go to the process group, so a server's children exit with it. Processes that leave the
+//!   group are killed as orphans. A server that daemonizes is rejected, because its initial process
+//!   exits immediately.
 
 pub mod orphans;
 pub mod process;
@@ -29,80 +29,82 @@ pub use template::{CommandTemplate, TargetTemplate};
 /// The values of placeholders, by name.
 pub type Values = BTreeMap<String, String>;
 
-/// The reason why servers could not be started. No process is left behind.
+/// An error in starting servers. No process is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A command line or a target has an unknown placeholder.
-    #[error("`{text}` has the placeholder {{{name}}}; known are {known}")]
+    #[error("`{text}` has the unknown placeholder {{{name}}}; expected {known}")]
     Placeholder {
-        /// The text with the placeholder.
+        /// The text that contains the placeholder.
         text: String,
-        /// Its name.
+        /// The placeholder's name.
         name: String,
         /// The known placeholders.
         known: String,
     },
-    /// A target is invalid after its placeholders were filled in.
-    #[error("{text} is no target: {why}")]
+    /// A target is invalid after placeholder substitution.
+    #[error("invalid target {text}: {why}")]
     Target {
         /// The target.
         text: String,
-        /// The problem.
+        /// The parse error.
         why: String,
     },
-    /// There is neither a command that starts a server nor a target.
-    #[error("nothing to load{side}: name a target, or a command that starts one ({option})")]
+    /// Neither a target nor a server command was given.
+    #[error(
+        "no target given{side}: specify an address, or a command that starts a server ({option})"
+    )]
     Nothing {
-        /// The name of the side, after a blank; empty if there is only one.
+        /// The name of the side with a leading space, or empty for a single side.
         side: &'static str,
         /// The option that takes a command.
         option: &'static str,
     },
-    /// The target is in this process, so no command can serve it.
-    #[error("{target} is in this process: it takes no command to start a server")]
+    /// A server command was given for an in-process target.
+    #[error("{target} runs in-process and takes no server command")]
     InProcess {
         /// The target.
         target: String,
     },
-    /// The system could not provide a port, directory or file.
+    /// A port, directory or file could not be allocated.
     #[error("cannot prepare to start a server: {context}: {source}")]
     Prepare {
         /// The operation that failed.
         context: String,
-        /// The system's error.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// The command cannot be run.
+    /// The command could not be executed.
     #[error("cannot start `{command}`: {source}")]
     Spawn {
         /// The command line.
         command: String,
-        /// The system's error.
+        /// The I/O error.
         source: std::io::Error,
     },
-    /// The process ended before it served.
-    #[error("`{command}` ended before it was ready ({status}); {output}")]
+    /// The process exited before it was ready.
+    #[error("`{command}` exited before it was ready ({status}); {output}")]
     Exited {
         /// The command line.
         command: String,
-        /// Its exit status.
+        /// The exit status.
         status: std::process::ExitStatus,
-        /// The end of its output.
+        /// The last lines of the process's output.
         output: String,
     },
-    /// The process does not serve.
+    /// The process did not become ready in time.
     #[error("`{command}` was not ready within {seconds} s: {why}; {output}")]
     NotReady {
         /// The command line.
         command: String,
-        /// The time that was waited, in seconds.
+        /// The timeout that expired, in seconds.
         seconds: f64,
-        /// The missing condition.
+        /// The error of the last readiness probe.
         why: String,
-        /// The end of its output.
+        /// The last lines of the process's output.
         output: String,
     },
-    /// The user has ended the program.
+    /// The benchmark was interrupted by a signal.
     #[error("{}", crate::interrupt::REASON)]
     Interrupted,
 }

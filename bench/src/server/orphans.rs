@@ -1,9 +1,8 @@
-//! Ends processes that servers leave outside of their process groups, because they make themselves
-//! daemons.
+//! Kills processes that leave a server's process group by daemonizing.
 //!
-//! Such a process loses its parent, and the system makes it a child of this program, which has
-//! asked for that. So children that this program has not started itself were left by servers, and
-//! they are ended when a server is stopped.
+//! The benchmark registers as a child subreaper, so the kernel reparents such a process to it. Any
+//! child that the benchmark did not start itself must therefore have come from a server, and is
+//! killed when a server is stopped.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,22 +14,22 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, set_child_subreaper, waitpid};
 
-/// Time for the system to end killed processes.
+/// How long to wait for killed processes to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(5);
 
 static IS_ADOPTING: AtomicBool = AtomicBool::new(false);
 
-/// The processes that this program has started itself and not stopped yet.
+/// The processes that the benchmark has started and not yet stopped.
 static OWN: Mutex<BTreeSet<i32>> = Mutex::new(BTreeSet::new());
 
-/// Asks the system for all orphans among the descendants of this program. All other children must
-/// be started as a [`Process`](super::Process) from then on.
+/// Makes this process a child subreaper, so that it inherits orphaned descendants. From then on,
+/// every child must be started as a [`Process`](super::Process).
 ///
 /// # Errors
 ///
-/// When the system refuses.
+/// Fails if `prctl` does.
 pub fn adopt() -> io::Result<()> {
     set_child_subreaper(Some(rustix::process::getpid()))?;
     IS_ADOPTING.store(true, Ordering::Relaxed);
@@ -38,12 +37,12 @@ pub fn adopt() -> io::Result<()> {
 }
 
 pub(super) fn keep(process: Pid) {
-    OWN.lock().expect("nobody panics with it").insert(process.as_raw_pid());
+    OWN.lock().expect("the lock is not poisoned").insert(process.as_raw_pid());
 }
 
-/// Forgets a process that has ended, and ends all orphans.
+/// Unregisters a process that has exited, and kills all orphans.
 pub(super) fn release(process: Pid) {
-    OWN.lock().expect("nobody panics with it").remove(&process.as_raw_pid());
+    OWN.lock().expect("the lock is not poisoned").remove(&process.as_raw_pid());
     if !IS_ADOPTING.load(Ordering::Relaxed) {
         return;
     }
@@ -51,7 +50,7 @@ pub(super) fn release(process: Pid) {
     loop {
         let orphans = orphans();
         for orphan in &orphans {
-            // Fails if it has ended meanwhile. Its own children are handled next.
+            // The orphan may already have exited. Its children are handled in the next pass.
             let _ = kill_process(*orphan, Signal::KILL);
             let _ = waitpid(Some(*orphan), WaitOptions::NOHANG);
         }
@@ -63,7 +62,7 @@ pub(super) fn release(process: Pid) {
 }
 
 fn orphans() -> Vec<Pid> {
-    let own = OWN.lock().expect("nobody panics with it");
+    let own = OWN.lock().expect("the lock is not poisoned");
     let this = rustix::process::getpid().as_raw_pid();
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
     let orphan = |entry: fs::DirEntry| {
@@ -74,7 +73,7 @@ fn orphans() -> Vec<Pid> {
     entries.flatten().filter_map(orphan).collect()
 }
 
-/// The parent in a text of `/proc/<pid>/stat`: it follows the name and the state.
+/// Parses the parent PID from `/proc/<pid>/stat`, where it follows the name and the state.
 fn parent(stat: &str) -> Option<i32> {
     stat.rsplit_once(')')?.1.split_ascii_whitespace().nth(1)?.parse().ok()
 }

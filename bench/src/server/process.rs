@@ -1,8 +1,8 @@
-//! One process and its children.
+//! A server process and its children.
 //!
-//! A process begins its own process group. So a signal to this program's group, as sent by a
-//! terminal, does not reach it, and its children can be ended with it. Its standard output and error
-//! go to a file, from which errors quote.
+//! Each process gets its own process group. A signal that the terminal sends to the benchmark's
+//! group therefore does not reach it, and its children can be signaled together with it. Its
+//! standard output and error go to a file, which error messages quote.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -19,19 +19,19 @@ use rustix::thread::{CpuSet, sched_setaffinity};
 use super::{Error, orphans};
 use crate::options::{join, without_passwords};
 
-/// Time for a server to end by itself.
+/// How long to wait for a graceful shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Time for the system to end killed processes.
+/// How long to wait for killed processes to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Number of lines of output that an error quotes.
+/// Number of output lines that an error message quotes.
 const QUOTED_LINES: usize = 3;
 const QUOTED_BYTES: u64 = 1000;
 
-/// A process that runs or has ended. Dropping it stops it and waits for its end.
+/// A running or exited process. Dropping it stops the process and waits for it to exit.
 #[derive(Debug)]
 pub struct Process {
     command: String,
@@ -39,27 +39,27 @@ pub struct Process {
     group: Pid,
     output: PathBuf,
     status: Option<ExitStatus>,
-    /// Whether it was asked to end. Some servers end at once when asked a second time, without
-    /// their final work.
+    /// True once `SIGTERM` has been sent. Some servers skip their graceful shutdown on a second
+    /// one.
     is_asked: bool,
 }
 
 impl Process {
-    /// Runs `words` on `cpus`, or anywhere when there are none, with its output in the file
-    /// `output`.
+    /// Runs the command `argv`, pinned to `cpus` unless that is empty, and redirects its output to
+    /// the file `output`.
     ///
     /// # Errors
     ///
-    /// When it cannot be started. Nothing runs then.
-    pub fn start(words: &[String], output: PathBuf, cpus: &BTreeSet<usize>) -> Result<Self, Error> {
-        let command = join(&without_passwords(words));
+    /// Fails if the process cannot be started. Nothing is left running.
+    pub fn start(argv: &[String], output: PathBuf, cpus: &BTreeSet<usize>) -> Result<Self, Error> {
+        let command = join(&without_passwords(argv));
         let prepare = |source| Error::Prepare { context: output.display().to_string(), source };
         let out = File::create(&output).map_err(prepare)?;
         let error = out.try_clone().map_err(prepare)?;
-        let mut process = Command::new(&words[0]);
-        process.args(&words[1..]).process_group(0);
+        let mut process = Command::new(&argv[0]);
+        process.args(&argv[1..]).process_group(0);
         process.stdin(Stdio::null()).stdout(out).stderr(error);
-        // A process inherits the CPUs of the thread that starts it.
+        // A process inherits the CPU affinity of the thread that spawns it.
         let spawned = thread::scope(|scope| {
             let start = || {
                 pin(cpus)?;
@@ -73,13 +73,13 @@ impl Process {
         Ok(Self { command, child, group, output, status: None, is_asked: false })
     }
 
-    /// Its command line.
+    /// Returns the command line, with passwords masked.
     #[must_use]
     pub fn command(&self) -> &str {
         &self.command
     }
 
-    /// Its exit status, if it has ended.
+    /// Returns the exit status if the process has exited.
     pub fn status(&mut self) -> Option<ExitStatus> {
         if self.status.is_none() {
             self.status = self.child.try_wait().ok().flatten();
@@ -87,31 +87,31 @@ impl Process {
         self.status
     }
 
-    /// The last lines of its output, on one line.
+    /// Returns the last lines of the process's output, joined into one line.
     #[must_use]
     pub fn last_words(&self) -> String {
         match tail(&self.output) {
-            Ok(text) if !text.is_empty() => format!("it said: {text}"),
-            _ => "it said nothing".to_owned(),
+            Ok(text) if !text.is_empty() => format!("last output: {text}"),
+            _ => "no output".to_owned(),
         }
     }
 
-    /// Sends a signal to it and its children.
+    /// Sends a signal to the process group.
     pub fn send(&mut self, signal: Signal) {
         self.signal(signal);
     }
 
-    /// Asks it and its children to end, without waiting.
+    /// Sends `SIGTERM` to the process group once, without waiting.
     pub fn ask_to_stop(&mut self) {
         if !self.is_asked {
             self.is_asked = true;
             self.signal(Signal::TERM);
-            // It may stand still.
+            // The process may be suspended.
             self.signal(Signal::CONT);
         }
     }
 
-    /// Ends it and its children: asks first, and kills them if that takes too long.
+    /// Stops the process group with `SIGTERM`, followed by `SIGKILL` after a timeout.
     pub fn stop(&mut self) {
         self.stop_within(STOP_TIMEOUT);
     }
@@ -120,7 +120,7 @@ impl Process {
         self.ask_to_stop();
         if !self.await_end(timeout) {
             self.signal(Signal::KILL);
-            // A process that survives this hangs in the system, so that waiting longer would not
+            // A process that survives `SIGKILL` is stuck in the kernel, so waiting longer would not
             // help.
             self.await_end(KILL_TIMEOUT);
         }
@@ -128,7 +128,7 @@ impl Process {
 
     fn signal(&mut self, signal: Signal) {
         if !self.has_ended() {
-            // Fails if the last one has ended meanwhile, as intended.
+            // This fails harmlessly if the last process has just exited.
             let _ = kill_process_group(self.group, signal);
         }
     }
@@ -144,8 +144,8 @@ impl Process {
         true
     }
 
-    /// Whether all processes of its group have ended. Until then the system does not reuse the
-    /// number of the group.
+    /// Returns true if every process of the group has exited. Until then, the kernel does not reuse
+    /// the group ID.
     fn has_ended(&mut self) -> bool {
         self.status().is_some() && !has_member(self.group)
     }
@@ -168,8 +168,7 @@ fn pin(cpus: &BTreeSet<usize>) -> io::Result<()> {
         .map_err(|error| io::Error::other(format!("--server-cpus: {}", io::Error::from(error))))
 }
 
-/// Whether a process of the group lives. A process that has ended but was not waited for does not
-/// count.
+/// Returns true if the group has a live process. Zombies do not count.
 fn has_member(group: Pid) -> bool {
     let Ok(entries) = fs::read_dir("/proc") else { return false };
     entries.flatten().any(|entry| {
@@ -178,7 +177,7 @@ fn has_member(group: Pid) -> bool {
     })
 }
 
-/// Reads a text of `/proc/<pid>/stat`: the state follows the name, then parent and group.
+/// Parses `/proc/<pid>/stat`, in which the name is followed by the state, the parent and the group.
 fn is_live_member(stat: &str, group: Pid) -> Option<bool> {
     let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
     let (state, _parent) = (fields.next()?, fields.next()?);
@@ -211,15 +210,15 @@ mod tests {
         assert_eq!(is_live_member("", group), None);
     }
 
-    /// Runs a script that writes numbers of processes to a file and then a line to its output, and
-    /// stops it once it has. Returns those processes.
+    /// Runs a script that writes PIDs to a file and then prints a line, and stops it once the line
+    /// appears. Returns the PIDs.
     fn run_and_stop(script: &str) -> Vec<i32> {
         let directory = tempfile::tempdir().unwrap();
         let (pids, output) = (directory.path().join("pids"), directory.path().join("output"));
-        let words = ["sh", "-c", script, "sh", pids.to_str().unwrap()].map(str::to_owned);
-        let mut process = Process::start(&words, output, &BTreeSet::new()).unwrap();
+        let argv = ["sh", "-c", script, "sh", pids.to_str().unwrap()].map(str::to_owned);
+        let mut process = Process::start(&argv, output, &BTreeSet::new()).unwrap();
         let deadline = Instant::now() + Duration::from_secs(20);
-        while process.last_words() == "it said nothing" {
+        while process.last_words() == "no output" {
             assert!(Instant::now() < deadline);
             thread::sleep(LOOK_INTERVAL);
         }
@@ -229,7 +228,7 @@ mod tests {
         pids.split_ascii_whitespace().map(|it| it.parse().unwrap()).collect()
     }
 
-    /// A zombie does not count.
+    /// Returns true if the process exists and is not a zombie.
     fn lives(process: i32) -> bool {
         let stat = fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
         stat.rsplit_once(')').is_some_and(|it| !it.1.trim_start().starts_with(['Z', 'X']))
@@ -249,7 +248,7 @@ mod tests {
         let pids = run_and_stop(script);
         assert_eq!(pids.len(), 2);
         assert!(!pids.iter().any(|&it| lives(it)));
-        // Also if the process had ended by itself before.
+        // The same holds if the parent has already exited.
         let pids = run_and_stop("sleep 100 & echo $! > $1; echo ready");
         assert_eq!(pids.len(), 1);
         assert!(!lives(pids[0]));
@@ -259,11 +258,11 @@ mod tests {
     fn process_runs_on_cpus_it_is_pinned_to() {
         let directory = tempfile::tempdir().unwrap();
         let output = directory.path().join("output");
-        let words = ["grep", "Cpus_allowed_list", "/proc/self/status"].map(str::to_owned);
-        let mut process = Process::start(&words, output.clone(), &[0].into()).unwrap();
+        let argv = ["grep", "Cpus_allowed_list", "/proc/self/status"].map(str::to_owned);
+        let mut process = Process::start(&argv, output.clone(), &[0].into()).unwrap();
         assert!(process.await_end(Duration::from_secs(20)));
-        assert_eq!(process.last_words(), "it said: Cpus_allowed_list:?0");
-        let nowhere = Process::start(&words, output, &[1000].into());
+        assert_eq!(process.last_words(), "last output: Cpus_allowed_list:?0");
+        let nowhere = Process::start(&argv, output, &[1000].into());
         let error = nowhere.unwrap_err().to_string();
         assert!(error.starts_with("cannot start `grep "), "{error}");
         assert!(error.contains("--server-cpus"), "{error}");

@@ -1,14 +1,14 @@
-//! One side of a measurement: a target, and the processes that serve it.
+//! One side of a measurement: a target and the processes that serve it.
 //!
-//! | placeholder | stands for |
+//! | placeholder | expands to |
 //! |---|---|
-//! | `{port}` | a free port of 127.0.0.1; `{port2}`, `{port3}` and so on for others |
-//! | `{dir}` | a new empty directory, removed in the end; `{dir2}` and so on for others |
-//! | any other | the value of a knob of `sweep` |
+//! | `{port}` | a free port on 127.0.0.1; `{port2}`, `{port3}` and so on give further ports |
+//! | `{dir}` | a new empty directory, removed afterwards; `{dir2}` and so on give further ones |
+//! | any other | the value of a `sweep` knob |
 //!
 //! All commands of a side and its target share these values. A command *serves* on the first port
-//! in it that no earlier command names. It is ready when that port accepts connections; the first
-//! port of a target with RESP must also answer a `PING`, with any reply.
+//! that it mentions and no earlier command does. It is ready when that port accepts connections.
+//! For a RESP target, the first port must also send some reply to a `PING`.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
@@ -26,16 +26,17 @@ use crate::options::{ServerOptions, TargetName};
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Time limit for a server to accept a connection, or to answer it, before the next attempt.
+/// Timeout of one readiness probe, for connecting and for the reply.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Time for processes that have stood still to hear from each other again.
+/// Time for the processes of a multi-process server to reestablish contact after being suspended.
 const REUNION: Duration = Duration::from_millis(500);
 
-/// Longest time from the last byte of a server to its end.
+/// Maximum time between a server's last byte and its exit.
 const DYING_MAX: Duration = Duration::from_secs(2);
 
-/// A target and the commands that serve it; without commands the target must exist already.
+/// A target and the commands that start its servers. Without commands, the target must already be
+/// running.
 #[derive(Clone, Debug)]
 pub struct Side {
     target: TargetTemplate,
@@ -43,12 +44,12 @@ pub struct Side {
 }
 
 impl Side {
-    /// A side with this target and these commands. `side` and `option` are for errors: the name of
-    /// the side, and the option that gives it a command.
+    /// Creates a side. `side` and `option` are used in error messages: the name of the side, and
+    /// the option that supplies its commands.
     ///
     /// # Errors
     ///
-    /// When there is neither a target nor a command, or a command for a target that needs none.
+    /// Fails if neither a target nor a command is given, or if an in-process target has a command.
     pub fn new(
         target: &TargetTemplate,
         commands: &[CommandTemplate],
@@ -69,29 +70,29 @@ impl Side {
         Ok(Self { target: target.clone(), commands: commands.to_vec() })
     }
 
-    /// The program of its first command; `None` if the target exists already.
+    /// Returns the executable of the first command, or `None` if the target is already running.
     #[must_use]
     pub fn program(&self) -> Option<&str> {
         self.commands.first().map(CommandTemplate::program)
     }
 
-    /// The placeholders in its commands.
+    /// Returns the placeholders in the commands.
     #[must_use]
     pub fn command_placeholders(&self) -> BTreeSet<String> {
         self.commands.iter().flat_map(CommandTemplate::placeholders).collect()
     }
 
-    /// The placeholders in its target.
+    /// Returns the placeholders in the target.
     #[must_use]
     pub fn target_placeholders(&self) -> BTreeSet<String> {
         self.target.placeholders()
     }
 
-    /// Fills in all placeholders, those of `knobs` with their values. Nothing is started yet.
+    /// Substitutes all placeholders, taking knob values from `knobs`. Starts nothing.
     ///
     /// # Errors
     ///
-    /// When a placeholder is unknown, a port or a directory is not available, or the target is
+    /// Fails if a placeholder is unknown, a port or directory cannot be allocated, or the target is
     /// invalid.
     pub fn layout(&self, knobs: &Values, options: &ServerOptions) -> Result<Layout, Error> {
         let mut names = self.command_placeholders();
@@ -114,19 +115,19 @@ impl Side {
                 placeholders.contains(name.as_str()) && !named.contains(name.as_str())
             });
             let port = new.next().map(|it| it.1);
-            servers.push(Server { words: command.fill(&values)?, port });
+            servers.push(Server { argv: command.fill(&values)?, port });
             named.extend(placeholders);
         }
         let target = self.target_of(&servers, &values)?;
         Ok(Layout { target, values, servers, directory, options: options.clone() })
     }
 
-    /// The target of a running side, with other values of those `knobs` that its commands do not
-    /// use.
+    /// Returns the target of a running side, substituting new values for the `knobs` that its
+    /// commands do not use.
     ///
     /// # Errors
     ///
-    /// When the target is invalid.
+    /// Fails if the resulting target is invalid.
     pub fn target_with(&self, running: &Running, knobs: &Values) -> Result<TargetName, Error> {
         let mut values = running.values.clone();
         values.extend(knobs.clone());
@@ -149,7 +150,7 @@ impl std::fmt::Display for Side {
     }
 }
 
-/// A side whose placeholders are filled in.
+/// A side whose placeholders have been substituted.
 #[derive(Debug)]
 pub struct Layout {
     target: TargetName,
@@ -161,23 +162,24 @@ pub struct Layout {
 
 #[derive(Debug)]
 struct Server {
-    words: Vec<String>,
-    /// The port on which it serves.
+    argv: Vec<String>,
+    /// The port on which the server listens.
     port: Option<u16>,
 }
 
 impl Layout {
-    /// The target.
+    /// Returns the target.
     #[must_use]
     pub fn target(&self) -> &TargetName {
         &self.target
     }
 
-    /// Starts all processes and waits until they serve.
+    /// Starts all processes and waits until they are ready.
     ///
     /// # Errors
     ///
-    /// When a process cannot be started, ends, or does not serve in time. None is left then.
+    /// Fails if a process cannot be started, exits, or is not ready in time. No process is left
+    /// running.
     pub fn start(self) -> Result<Running, Error> {
         let Self { target, values, servers, directory, .. } = self;
         let mut running =
@@ -186,14 +188,14 @@ impl Layout {
         let cpus = self.options.server_cpus.as_ref().map(|it| it.0.clone()).unwrap_or_default();
         for (index, server) in running.servers.iter().enumerate() {
             let output = directory.path().join(format!("output{}", index + 1));
-            running.processes.push(Process::start(&server.words, output, &cpus)?);
+            running.processes.push(Process::start(&server.argv, output, &cpus)?);
         }
         running.await_ready(self.options.server_start_timeout)?;
         Ok(running)
     }
 }
 
-/// A running side. Dropping it stops its processes, and removes its directory.
+/// A running side. Dropping it stops its processes and removes its directory.
 #[derive(Debug)]
 pub struct Running {
     target: TargetName,
@@ -205,20 +207,20 @@ pub struct Running {
 }
 
 impl Running {
-    /// The target.
+    /// Returns the target.
     #[must_use]
     pub fn target(&self) -> &TargetName {
         &self.target
     }
 
-    /// Lets its processes stand still, so that they take nothing from another side.
+    /// Suspends the processes, so that they do not compete with another side.
     pub fn pause(&mut self) {
         if !std::mem::replace(&mut self.is_paused, true) {
             self.processes.iter_mut().for_each(|it| it.send(Signal::STOP));
         }
     }
 
-    /// Lets its processes go on.
+    /// Resumes the processes.
     pub fn resume(&mut self) {
         if std::mem::take(&mut self.is_paused) {
             self.processes.iter_mut().for_each(|it| it.send(Signal::CONT));
@@ -228,15 +230,16 @@ impl Running {
         }
     }
 
-    /// A description of how one of its processes has ended, if one has.
+    /// Describes the exit status and last output of a process that has exited, if any has.
     pub fn obituary(&mut self) -> Option<String> {
         self.processes.iter_mut().find_map(|process| {
             let status = process.status()?;
-            Some(format!("`{}` ended ({status}); {}", process.command(), process.last_words()))
+            Some(format!("`{}` exited ({status}); {}", process.command(), process.last_words()))
         })
     }
 
-    /// The same after a failure, with a little patience: a process closes its sockets before its end can be seen.
+    /// Like `obituary`, but waits briefly. Use it after a failure, because a process closes its
+    /// sockets before its exit becomes visible.
     pub fn await_obituary(&mut self) -> Option<String> {
         let deadline = Instant::now() + DYING_MAX;
         loop {
@@ -276,7 +279,7 @@ impl Running {
                 thread::sleep(LOOK_INTERVAL);
             }
         }
-        // The port may be served by another program, if this one could not get it.
+        // Another process may be serving the port if this one failed to bind it.
         self.all_live()
     }
 
@@ -296,13 +299,14 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // All at once, so that they end in parallel; each drop waits for its own.
+        // Signal all processes first, so that they shut down in parallel. Each drop then waits for
+        // one.
         self.processes.iter_mut().for_each(Process::ask_to_stop);
         self.processes.clear();
     }
 }
 
-/// Whether `name` is `kind`, or `kind` with a number above 1.
+/// Returns true if `name` is `kind`, optionally followed by a number above 1.
 fn is_numbered(name: &str, kind: &str) -> bool {
     name.strip_prefix(kind).is_some_and(|number| {
         number.is_empty()
@@ -310,7 +314,7 @@ fn is_numbered(name: &str, kind: &str) -> bool {
     })
 }
 
-/// A free port for each of `names`, in their order.
+/// Allocates a free port for each of `names`, in order.
 fn choose_ports<'a>(
     names: impl Iterator<Item = &'a String>,
     values: &mut Values,
@@ -331,7 +335,8 @@ fn directory(options: &ServerOptions) -> Result<TempDir, Error> {
     made.map_err(prepare(&format!("a directory in {}", parent.display())))
 }
 
-/// The CPU time of all processes counts together with that of the loaded one.
+/// Adds `ports` to the target as `peers`, so that the CPU time of all the side's processes is
+/// counted.
 fn with_peers(target: TargetName, ports: impl Iterator<Item = u16>) -> TargetName {
     let peers: Vec<String> = ports.map(|port| format!("127.0.0.1:{port}")).collect();
     match target {
@@ -347,7 +352,7 @@ fn with_peers(target: TargetName, ports: impl Iterator<Item = u16>) -> TargetNam
     }
 }
 
-/// Checks that a port is served.
+/// Checks that a server is ready on `port`.
 fn probe(port: u16, is_resp: bool) -> io::Result<()> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let mut stream = TcpStream::connect_timeout(&address, PROBE_TIMEOUT)?;
@@ -356,7 +361,7 @@ fn probe(port: u16, is_resp: bool) -> io::Result<()> {
     }
     stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
     stream.write_all(b"PING\r\n")?;
-    let no_answer = |error: io::Error| io::Error::other(format!("no answer to a PING ({error})"));
+    let no_answer = |error: io::Error| io::Error::other(format!("no reply to PING ({error})"));
     stream.read_exact(&mut [0]).map_err(no_answer)
 }
 
@@ -398,7 +403,7 @@ mod tests {
             "auto",
             &["a {port} {dir}", "b {port} {port2} {dir}", "c {port}", "d {port3} {dir2}"],
         );
-        let word = |server: usize, word: usize| layout.servers[server].words[word].as_str();
+        let word = |server: usize, word: usize| layout.servers[server].argv[word].as_str();
         assert_eq!(word(0, 1), word(1, 1));
         assert_eq!(word(0, 2), word(1, 3));
         assert_ne!(word(1, 1), word(1, 2));
@@ -424,7 +429,7 @@ mod tests {
     fn side_has_a_target_or_a_command() {
         let error = side("auto", &[]).unwrap_err().to_string();
         let expected =
-            "nothing to load as A: name a target, or a command that starts one (--a-cmd)";
+            "no target given as A: specify an address, or a command that starts a server (--a-cmd)";
         assert_eq!(error, expected);
         assert!(side("in-core", &["x"]).is_err());
         assert!(side("in-core", &[]).is_ok());
@@ -455,8 +460,8 @@ mod tests {
         let patient = ServerOptions { server_start_timeout: Duration::from_secs(20), ..options() };
         let layout = side.layout(&Values::new(), &patient).unwrap();
         let error = layout.start().unwrap_err().to_string();
-        assert!(error.contains("ended before it was ready (exit status: 3)"), "{error}");
-        assert!(error.ends_with("it said: out of luck"), "{error}");
+        assert!(error.contains("exited before it was ready (exit status: 3)"), "{error}");
+        assert!(error.ends_with("last output: out of luck"), "{error}");
     }
 
     #[test]
@@ -466,7 +471,7 @@ mod tests {
         let line = format!("sh -c 'echo $$ > {}; exec sleep 100' {{port}}", file.display());
         let error = layout("auto", &[&line]).start().unwrap_err().to_string();
         assert!(error.contains("was not ready within 0.2 s: port "), "{error}");
-        // On a busy machine it may be stopped before it has written.
+        // On a busy machine, the process may be stopped before it writes the file.
         let process = std::fs::read_to_string(file).ok().and_then(|it| it.trim().parse().ok());
         assert!(process.is_none_or(has_no));
     }

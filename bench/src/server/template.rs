@@ -1,8 +1,8 @@
 //! Command lines and targets with placeholders.
 //!
-//! A placeholder is a name in braces, as in `--port {port}`; other text in braces stays as it is. A
-//! command line is first split into words, like in a shell but without one, and then its
-//! placeholders are filled in, so that their values are never split.
+//! A placeholder is a name in braces, as in `--port {port}`. Other text in braces is left
+//! unchanged. A command line is first split into arguments by shell quoting rules, without running
+//! a shell. Placeholders are substituted afterwards, so their values are never split.
 
 use std::collections::BTreeSet;
 use std::str::FromStr;
@@ -10,27 +10,27 @@ use std::str::FromStr;
 use super::{Error, Values};
 use crate::options::{TargetName, without_password, without_passwords};
 
-/// A command line.
+/// A command line with placeholders.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommandTemplate {
-    words: Vec<String>,
+    argv: Vec<String>,
 }
 
 impl CommandTemplate {
-    /// The command with these words, of which the first is a program.
+    /// Creates a template from its arguments, the first of which is the executable.
     #[must_use]
-    pub fn new(words: Vec<String>) -> Self {
-        assert!(!words.is_empty());
-        Self { words }
+    pub fn new(argv: Vec<String>) -> Self {
+        assert!(!argv.is_empty());
+        Self { argv }
     }
 
-    /// Its words.
+    /// Returns the arguments, starting with the executable.
     #[must_use]
-    pub fn words(&self) -> &[String] {
-        &self.words
+    pub fn argv(&self) -> &[String] {
+        &self.argv
     }
 
-    /// The name of the program, without its directory and without programs that only prepare its start.
+    /// Returns the file name of the executable, skipping wrappers such as `env` and `taskset`.
     #[must_use]
     pub fn program(&self) -> &str {
         let is_wrapping = |word: &str| {
@@ -38,23 +38,23 @@ impl CommandTemplate {
                 || word.contains('=')
                 || word.starts_with(|it: char| it == '-' || it.is_ascii_digit())
         };
-        let word = self.words.iter().find(|it| !is_wrapping(it)).unwrap_or(&self.words[0]);
+        let word = self.argv.iter().find(|it| !is_wrapping(it)).unwrap_or(&self.argv[0]);
         word.rsplit('/').next().unwrap_or(word)
     }
 
-    /// The placeholders in it.
+    /// Returns the names of the placeholders.
     #[must_use]
     pub fn placeholders(&self) -> BTreeSet<String> {
-        self.words.iter().flat_map(|it| placeholders(it)).collect()
+        self.argv.iter().flat_map(|it| placeholders(it)).collect()
     }
 
-    /// The words to run.
+    /// Returns the arguments with all placeholders substituted.
     ///
     /// # Errors
     ///
-    /// When `values` lack a placeholder.
+    /// Fails if a placeholder is missing from `values`.
     pub fn fill(&self, values: &Values) -> Result<Vec<String>, Error> {
-        self.words.iter().map(|it| fill(it, values)).collect()
+        self.argv.iter().map(|it| fill(it, values)).collect()
     }
 }
 
@@ -62,22 +62,22 @@ impl FromStr for CommandTemplate {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let words = shlex::split(text).ok_or("a quote is not closed")?;
-        if words.first().is_none_or(String::is_empty) {
-            return Err("a command line names a program".to_owned());
+        let argv = shlex::split(text).ok_or("unterminated quote")?;
+        if argv.first().is_none_or(String::is_empty) {
+            return Err("the command line must start with an executable".to_owned());
         }
-        Ok(Self { words })
+        Ok(Self { argv })
     }
 }
 
-/// A target that may have placeholders.
+/// A target that may contain placeholders.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TargetTemplate {
-    /// The server that the first command starts, with RESP.
+    /// The RESP server that the first command starts.
     Auto,
-    /// A target.
+    /// A target without placeholders.
     Plain(TargetName),
-    /// A text that becomes a target once its placeholders are filled in.
+    /// A string that is parsed as a target after placeholder substitution.
     Text(String),
 }
 
@@ -85,17 +85,17 @@ impl TargetTemplate {
     /// The text of [`Self::Auto`].
     pub const AUTO: &str = "resp://127.0.0.1:{port}";
 
-    /// The placeholders in it.
+    /// Returns the names of the placeholders.
     #[must_use]
     pub fn placeholders(&self) -> BTreeSet<String> {
         placeholders(self.text())
     }
 
-    /// The target to load.
+    /// Returns the target with all placeholders substituted.
     ///
     /// # Errors
     ///
-    /// When `values` lack a placeholder, or the result is not a valid target.
+    /// Fails if a placeholder is missing from `values` or the result is not a valid target.
     pub fn fill(&self, values: &Values) -> Result<TargetName, Error> {
         if let Self::Plain(target) = self {
             return Ok(target.clone());
@@ -127,7 +127,7 @@ impl FromStr for TargetTemplate {
     }
 }
 
-/// A part of a text.
+/// A segment of a template.
 enum Part<'a> {
     Plain(&'a str),
     Placeholder(&'a str),
@@ -178,7 +178,7 @@ fn fill(text: &str, values: &Values) -> Result<String, Error> {
     Ok(filled)
 }
 
-/// The placeholders that are always known, and those of `values`.
+/// Lists the built-in placeholders and those in `values`, for error messages.
 fn known(values: &Values) -> String {
     let always = ["port", "port2", "port3", "dir", "dir2"].map(|it| format!("{{{it}}}"));
     let others = values.keys().map(|it| format!("{{{it}}}")).filter(|it| !always.contains(it));
@@ -220,7 +220,7 @@ mod tests {
         let command: CommandTemplate = "x --p={prot}".parse().unwrap();
         assert_eq!(
             command.fill(&values()).unwrap_err().to_string(),
-            "`--p={prot}` has the placeholder {prot}; known are {port}, {port2}, {port3}, {dir}, \
+            "`--p={prot}` has the unknown placeholder {prot}; expected {port}, {port2}, {port3}, {dir}, \
              {dir2}, {io-threads} and so on"
         );
     }

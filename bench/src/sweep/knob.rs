@@ -1,13 +1,13 @@
-//! Applies the value of a knob.
+//! Applies knob values to the benchmark options.
 //!
-//! A knob may change more than one thing: `connections` changes those of the client, and a command
-//! line with `{connections}`. A knob without any effect is refused.
+//! A knob may affect several things: `connections` sets the client's connection count and also any
+//! `{connections}` placeholder in a command. A knob that has no effect is rejected.
 
 use std::collections::BTreeSet;
 
 use crate::options::{CallStyle, EngineSetting, MeasureOptions, TargetName};
 
-/// The knobs that change the client.
+/// The knobs that configure the client.
 const CLIENT_KNOBS: [&str; 7] =
     ["pipeline", "connections", "threads", "value-size", "keys", "rate", "batch"];
 
@@ -15,7 +15,7 @@ const CLIENT_KNOBS: [&str; 7] =
 ///
 /// # Errors
 ///
-/// A sentence, if it has none.
+/// Returns a message if it has none.
 pub(super) fn check(
     name: &str,
     target: &TargetName,
@@ -31,15 +31,15 @@ pub(super) fn check(
         _ if placeholders.contains(name) => return Ok(()),
         "pipeline" if !batches => "needs --calls async or batch, or a server",
         "connections" if !is_resp => "needs a server",
-        "threads" if is_in_core => "needs a server, or the target embedded",
-        "rate" if is_in_core => "needs an open loop, which there is not in a core",
-        "batch" if !is_in_core => "needs the target in-core",
+        "threads" if is_in_core => "needs a server, or the embedded target",
+        "rate" if is_in_core => "needs an open loop, which in-core does not support",
+        "batch" if !is_in_core => "needs the in-core target",
         "cores" | "durability" if is_resp => {
             return Err(format!("--knob {name} needs the placeholder {{{name}}} in a command"));
         }
         "cores" if measure.engine.cpus.is_some() => "cannot be used with --cpus",
-        "durability" if !keeps_files => "needs an --engine storage= that keeps files",
-        "consistency" if !is_resp => "needs a server that speaks RESP",
+        "durability" if !keeps_files => "needs a persistent --engine storage=",
+        "consistency" if !is_resp => "needs a RESP server",
         "cores" | "durability" | "consistency" => return Ok(()),
         name if CLIENT_KNOBS.contains(&name) || (!is_resp && is_engine_option(name)) => {
             return Ok(());
@@ -47,24 +47,24 @@ pub(super) fn check(
         _ => {
             let known = CLIENT_KNOBS.join(", ");
             return Err(format!(
-                "unknown knob {name}: known are {known}, cores, durability, consistency, the \
-                 placeholders of a command, and the options of an engine in this process"
+                "unknown knob {name}: expected {known}, cores, durability, consistency, a \
+                 placeholder of a command, or an option of an in-process engine"
             ));
         }
     };
     Err(format!("--knob {name} has no effect on {target}: it {lacks}"))
 }
 
-/// Whether the engine has an option of this name.
+/// Returns true if the engine has an option called `name`.
 fn is_engine_option(name: &str) -> bool {
     gridkv::OPTIONS.iter().any(|it| it.name == name)
 }
 
-/// Applies a knob's value to the options for loading the target, if it affects these.
+/// Applies a knob value to the load options, if the knob affects them.
 ///
 /// # Errors
 ///
-/// A sentence, if the value is not allowed.
+/// Returns a message if the value is invalid.
 pub(crate) fn apply(name: &str, value: &str, measure: &mut MeasureOptions) -> Result<(), String> {
     if is_engine_option(name) && name != "cores" {
         let setting = EngineSetting { name: name.to_owned(), value: value.to_owned() };
@@ -89,7 +89,7 @@ pub(crate) fn apply(name: &str, value: &str, measure: &mut MeasureOptions) -> Re
     Ok(())
 }
 
-/// The target with a level of consistency.
+/// Returns `target` with its consistency level set to `level`.
 pub(crate) fn with_consistency(target: TargetName, level: &str) -> TargetName {
     let TargetName::Remote(text) = target else { return target };
     let (address, query) = text.split_once('?').unwrap_or((&text, ""));
@@ -133,7 +133,7 @@ mod tests {
         assert_eq!(engine.settings[0].value, "commit");
         let error = apply("pipeline", "0", &mut measure).unwrap_err();
         assert!(error.starts_with("--knob pipeline: invalid value '0'"), "{error}");
-        assert!(error.ends_with("expected a whole number above 0"), "{error}");
+        assert!(error.ends_with("expected a positive integer"), "{error}");
     }
 
     #[test]

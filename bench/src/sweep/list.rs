@@ -1,22 +1,22 @@
 //! Parses a knob and its values from the command line.
 //!
-//! | written | values |
+//! | syntax | values |
 //! |---|---|
-//! | `1,2,8` | these |
+//! | `1,2,8` | 1, 2, 8 |
 //! | `1..64*2` | 1, 2, 4 and so on up to 64 |
 //! | `1..10+3` | 1, 4, 7, 10 |
 
 use std::str::FromStr;
 
-/// Largest number of points in a sweep.
+/// Maximum number of points in a sweep.
 pub const POINTS_MAX: usize = 200;
 
-/// A knob: a setting that a sweep varies.
+/// A parameter that a sweep varies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Knob {
-    /// Its name.
+    /// The parameter's name.
     pub name: String,
-    /// Its values, in order.
+    /// The values to measure, in order.
     pub values: Vec<String>,
 }
 
@@ -24,9 +24,10 @@ impl FromStr for Knob {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (name, list) = text.split_once('=').ok_or("expected NAME=LIST, as in pipeline=1,8")?;
+        let (name, list) =
+            text.split_once('=').ok_or("expected NAME=LIST, such as pipeline=1,8")?;
         if name.is_empty() {
-            return Err("a knob has a name".to_owned());
+            return Err("the knob name is missing".to_owned());
         }
         let mut values = Vec::new();
         for item in list.split(',') {
@@ -43,10 +44,11 @@ impl FromStr for Knob {
     }
 }
 
-/// Adds the values of a range that begins at `first`. `rest` has the last value, which is included,
-/// and the step.
+/// Appends the values of a range that starts at `first`. `rest` holds the inclusive upper bound and
+/// the step.
 fn range(first: &str, rest: &str, values: &mut Vec<String>) -> Result<(), String> {
-    let wrong = || format!("{first}..{rest} is no range: expected one as 1..64*2 or 1..10+3");
+    let wrong =
+        || format!("invalid range {first}..{rest}: expected a form such as 1..64*2 or 1..10+3");
     let at = rest.find(['*', '+']).ok_or_else(wrong)?;
     let (last, step) = rest.split_at(at);
     let is_factor = step.starts_with('*');
@@ -56,7 +58,7 @@ fn range(first: &str, rest: &str, values: &mut Vec<String>) -> Result<(), String
         return Err(format!("{first}..{rest} is empty"));
     }
     if step == 0 || (is_factor && (step == 1 || first_value == 0)) {
-        return Err(format!("{first}..{rest} has no end"));
+        return Err(format!("{first}..{rest} never reaches its end"));
     }
     let mut next = Some(first_value);
     while let Some(value) = next.filter(|&it| it <= last) {

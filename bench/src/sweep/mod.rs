@@ -1,11 +1,12 @@
-//! Many contenders in rounds: one target with the values of one or two knobs, or the capacities of several targets.
+//! Measures many contenders in rounds: one target over the values of one or two knobs, or the
+//! capacities of several targets.
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`list`] | a knob and its values, from the command line |
-//! | `knob` | applies the value of a knob |
+//! | [`list`] | parsing of a knob and its values |
+//! | `knob` | applying a knob value |
 //!
-//! All errors of the options are reported before a server is started.
+//! All option errors are reported before any server is started.
 
 pub(crate) mod knob;
 pub mod list;
@@ -20,10 +21,10 @@ use crate::rounds::{Row, Turn, best, complete_curves, take_round};
 use crate::server::{Side, TargetTemplate, Values};
 use crate::text;
 
-/// Contenders that can be measured.
+/// A validated set of contenders, ready to be measured.
 pub struct Plan {
     arena: Arena,
-    /// The kind of each one's target.
+    /// The target of each contender.
     targets: Vec<TargetName>,
     measure: MeasureOptions,
     knobs: Vec<Knob>,
@@ -32,11 +33,11 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// What `sweep` measures.
+    /// Builds the plan for `sweep`.
     ///
     /// # Errors
     ///
-    /// A sentence, if the options do not describe a sweep.
+    /// Returns a message if the options are invalid.
     pub fn of_sweep(options: &SweepOptions) -> Result<Self, String> {
         options.check()?;
         let side = Side::new(&options.target, &options.commands, "", "--cmd").map_err(text)?;
@@ -46,7 +47,7 @@ impl Plan {
         placeholders.extend(side.target_placeholders());
         for Knob { name, .. } in &options.knobs {
             if is_taken(name) {
-                return Err(format!("--knob {name}: {{{name}}} stands for what is chosen anew"));
+                return Err(format!("--knob {name}: {{{name}}} is a reserved placeholder"));
             }
             knob::check(name, &target, &options.measure, &placeholders)?;
         }
@@ -66,11 +67,11 @@ impl Plan {
         })
     }
 
-    /// What `capacity` measures.
+    /// Builds the plan for `capacity`.
     ///
     /// # Errors
     ///
-    /// As [`Plan::of_sweep`].
+    /// Fails like [`Plan::of_sweep`].
     pub fn of_capacity(options: &CapacityOptions) -> Result<Self, String> {
         let existing = options
             .targets
@@ -85,11 +86,11 @@ impl Plan {
         Self::new(arena, &measure, options.search.turn()?, options.rounds)
     }
 
-    /// What `compare --knee` measures.
+    /// Builds the plan for `compare --knee`.
     ///
     /// # Errors
     ///
-    /// As [`Plan::of_sweep`].
+    /// Fails like [`Plan::of_sweep`].
     pub fn of_knees(options: &CompareOptions) -> Result<Self, String> {
         let arena = arena_of(compare::sides(options)?, &options.server, &options.measure)?;
         Self::new(arena, &options.measure, options.knee.turn(&options.search, true)?, options.pairs)
@@ -107,11 +108,12 @@ impl Plan {
         Ok(Self { arena, targets, measure: measure.clone(), knobs: Vec::new(), turn, round_count })
     }
 
-    /// Measures all contenders. Ends early when one fails under way, or the user ends the program.
+    /// Measures all contenders. Stops early if one fails during the sweep or the benchmark is
+    /// interrupted.
     ///
     /// # Errors
     ///
-    /// A sentence, if that happens before there is anything to report.
+    /// Returns a message if that happens before any run has been recorded.
     pub fn run(mut self, command: String) -> Result<SweepReport, String> {
         let mut setting = Setting::of(command, &self.measure, &self.targets)?;
         self.knobs.iter().for_each(|it| setting.load.vary(&it.name));
@@ -139,7 +141,7 @@ impl Plan {
     }
 }
 
-/// All combinations, those of the last knob next to each other.
+/// Returns all combinations of knob values, with the last knob varying fastest.
 fn combine(knobs: &[Knob]) -> Vec<Values> {
     let mut combined = vec![Values::new()];
     for knob in knobs {
@@ -156,7 +158,7 @@ fn combine(knobs: &[Knob]) -> Vec<Values> {
     combined
 }
 
-/// Whether this is the name of a placeholder for a port or a directory.
+/// Returns true if `name` is reserved for a port or directory placeholder.
 fn is_taken(name: &str) -> bool {
     ["port", "dir"].iter().any(|kind| {
         name.strip_prefix(kind).is_some_and(|it| it.chars().all(|it| it.is_ascii_digit()))
@@ -198,16 +200,16 @@ mod tests {
             ("resp://h:1", "nothing to sweep"),
             ("resp://h:1 --knob speed=1", "unknown knob speed"),
             ("resp://h:1 --knob pipeline=1 --knob pipeline=2", "given twice"),
-            ("resp://h:1 --knob keys=1 --knob rate=1 --knob threads=1", "more than two knobs"),
-            ("resp://h:1 --knob keys=1..20+1 --knob threads=1..20+1", "400 points are more"),
-            ("resp://h:1 --knob rate=1 --knee 5ms", "--knee searches the rate"),
+            ("resp://h:1 --knob keys=1 --knob rate=1 --knob threads=1", "at most two knobs"),
+            ("resp://h:1 --knob keys=1..20+1 --knob threads=1..20+1", "the sweep has 400 points"),
+            ("resp://h:1 --knob rate=1 --knee 5ms", "--knee searches over the rate"),
             ("resp://h:1 --knob pipeline=0", "--knob pipeline: invalid value '0'"),
-            ("resp://h:1 --knee", "give a bound"),
-            ("in-core --knee 5ms", "in-core has no open loop"),
+            ("resp://h:1 --knee", "a latency bound is required"),
+            ("in-core --knee 5ms", "in-core does not support an open loop"),
             ("in-core --knob pipeline=1", "--knob pipeline has no effect on in-core"),
-            ("--knob pipeline=1", "nothing to load"),
-            ("--cmd x{port} --knob port=1", "stands for what is chosen anew"),
-            ("resp://h:1 --key-size 6 --knob keys=1000", "--key-size 6 has digits"),
+            ("--knob pipeline=1", "no target given"),
+            ("--cmd x{port} --knob port=1", "is a reserved placeholder"),
+            ("resp://h:1 --key-size 6 --knob keys=1000", "--key-size 6 allows only"),
         ] {
             let refusal = refusal(line);
             assert!(refusal.contains(expected), "{line}: {refusal}");

@@ -1,4 +1,4 @@
-//! Threads of this process that call a store in the same process.
+//! Load threads that call an in-process store.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -13,10 +13,10 @@ use crate::record::{Answer, Recorder, Sample};
 use crate::timeline::{Feed, Timeline};
 use crate::workload::{Generator, Operation, Part, Workload};
 
-/// Interval at which the main thread checks whether the callers are done.
+/// Interval at which the main thread checks whether the callers have finished.
 const WATCH_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A request with its own copies of key and value, which stays valid when the next is drawn.
+/// A request that owns its key and value, so it remains valid after the next request is generated.
 #[derive(Clone, Debug)]
 pub struct OwnedRequest {
     /// The operation.
@@ -27,23 +27,23 @@ pub struct OwnedRequest {
     pub value: Vec<u8>,
     /// The keys of a scan.
     pub rows: Vec<Vec<u8>>,
-    /// Lifetime of the written key; `None` for no expiry.
+    /// Time to live of the written key; `None` for no expiry.
     pub time_to_live: Option<Duration>,
     started_at: Instant,
 }
 
-/// One thread's way to call a store.
+/// A per-thread client of a store.
 pub trait Calls: Send {
-    /// Makes the calls for `requests`, and may take their keys and values. Returns the answers, or
-    /// the store's error texts, in the same order.
+    /// Executes `requests`, and may move their keys and values out. Returns the outcome or the
+    /// store's error message for each, in order.
     fn make(&mut self, requests: &mut [OwnedRequest]) -> Vec<Result<Answer, String>>;
 }
 
-/// Loads a store with one thread for each of `calls`, according to the options.
+/// Applies the configured load to a store, with one thread per element of `calls`.
 ///
 /// # Errors
 ///
-/// When the threads cannot be pinned to `cpus`.
+/// Fails if the threads cannot be pinned to `cpus`.
 pub fn call(
     calls: Vec<Box<dyn Calls>>,
     workload: &Workload,
@@ -105,7 +105,7 @@ pub fn call(
     })
 }
 
-/// Runs all callers, with a thread for each. Also returns the cost for the process.
+/// Runs each caller on its own thread. Also returns the CPU usage of the process.
 fn run(
     callers: Vec<Caller>,
     cpus: &BTreeSet<usize>,
@@ -141,7 +141,7 @@ fn run(
     })
 }
 
-/// CPU time, and waits for a CPU.
+/// CPU time and run queue wait time.
 type ProcessCost = (CpuTime, Duration);
 
 /// A thread that calls a store.
@@ -152,7 +152,7 @@ struct Caller {
     pipeline: usize,
     measure_at: Instant,
     end_at: Option<Instant>,
-    /// Number of requests that are still to be measured.
+    /// Number of requests that remain to be measured.
     left: u64,
     recorder: Recorder,
     batch: Vec<OwnedRequest>,
@@ -204,7 +204,8 @@ impl Caller {
         while self.left > 0
             && let Some(called_at) = self.draw(now)
         {
-            // In an open loop, requests begin when the call is made, later than intended.
+            // In an open loop, the actual start is the time of this call, which is later than the
+            // intended start.
             let answers = self.calls.make(&mut self.batch);
             now = Instant::now();
             for (request, answer) in self.batch.drain(..).zip(answers) {
@@ -233,7 +234,8 @@ impl Caller {
         }
     }
 
-    /// Draws the requests of the next call. Returns its start; `None` at the end of the run.
+    /// Generates the requests of the next call. Returns the call's start time, or `None` at the end
+    /// of the run.
     fn draw(&mut self, mut now: Instant) -> Option<Instant> {
         let is_over = |at: Instant| self.end_at.is_some_and(|end| at >= end);
         let is_over = |at| is_over(at) || crate::interrupt::is_set();
@@ -242,7 +244,7 @@ impl Caller {
             for _ in 0..count {
                 self.batch.push(owned(&mut self.requests, now));
             }
-            // The clock is read after all are drawn, since drawing does not count as latency.
+            // Read the clock afterwards, so that request generation does not count as latency.
             now = Instant::now();
             self.batch.iter_mut().for_each(|it| it.started_at = now);
             if now >= self.measure_at {
@@ -269,7 +271,7 @@ impl Caller {
         Some(now)
     }
 
-    /// Counts the requests that were due and not sent, with their waits so far.
+    /// Records the requests that were due but not sent, with their waiting time so far.
     fn count_unsent(&mut self, now: Instant) {
         let Some(schedule) = &mut self.schedule else { return };
         let end = self.end_at.unwrap_or(now).min(now);

@@ -1,4 +1,4 @@
-//! The engine, called by other threads of the process through its API.
+//! The `embedded` target: an in-process engine, called through its API from other threads.
 
 use std::collections::BTreeSet;
 
@@ -14,13 +14,13 @@ use crate::proc::online_cpus;
 use crate::record::Answer;
 use crate::workload::{Operation, Workload};
 
-/// The target `embedded`.
+/// The `embedded` target.
 pub struct EmbeddedTarget {
     slot: EngineSlot,
 }
 
 impl EmbeddedTarget {
-    /// An engine to be opened by [`Target::prepare`].
+    /// Creates the target. The engine is opened by [`Target::prepare`].
     #[must_use]
     pub fn new(workload: Workload, options: MeasureOptions) -> Self {
         Self { slot: EngineSlot::new(workload, options) }
@@ -32,7 +32,11 @@ impl Target for EmbeddedTarget {
         let (workload, style) = (&self.slot.workload, self.slot.options.engine.calls);
         let refused = workload.mix.parts().iter().find(|it| !is_offered(it.0, style));
         if let Some((operation, _)) = refused {
-            let what = if style == CallStyle::Batch { "its batches have" } else { "its API has" };
+            let what = if style == CallStyle::Batch {
+                "the batch API has"
+            } else {
+                "the embedded API has"
+            };
             return Err(Failure::Unfit {
                 target: "embedded".to_owned(),
                 why: format!("{what} no {}", workload.name_of(*operation)),
@@ -67,7 +71,7 @@ impl Target for EmbeddedTarget {
     }
 }
 
-/// Whether the engine's API supports `operation`.
+/// Returns true if the engine's API supports `operation` in this call style.
 fn is_offered(operation: Operation, style: CallStyle) -> bool {
     match operation {
         Operation::Get
@@ -81,7 +85,7 @@ fn is_offered(operation: Operation, style: CallStyle) -> bool {
     }
 }
 
-/// Makes calls from requests.
+/// Translates requests into engine API calls.
 struct EngineCalls {
     style: CallStyle,
     handle: Handle,
@@ -110,7 +114,7 @@ impl EngineCalls {
         let batch = requests.iter_mut().fold(self.handle.batch(), add);
         let mut results = batch.run_blocking().into_iter();
         let answer = |length| {
-            // The result of a scan is that of its first row, or the first error.
+            // The result of a scan is its first error, or else the result of its first row.
             let mut first = Ok(Answer::Done);
             for (index, result) in results.by_ref().take(length).enumerate() {
                 let result = result.map(answer_of).map_err(|error| error.to_string());
@@ -172,7 +176,7 @@ async fn one(handle: &Handle, request: &mut OwnedRequest) -> Result<Answer, Erro
         Operation::Exists => Ok(found(handle.exists(key).await?)),
         Operation::Increment => handle.increment(key, 1).await.map(|_| Answer::Done),
         Operation::Append | Operation::Command(_) => {
-            unreachable!("refused when the target was prepared")
+            unreachable!("rejected when the target was prepared")
         }
     }
 }

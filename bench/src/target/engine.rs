@@ -1,4 +1,4 @@
-//! An engine in this process, for the targets `in-core` and `embedded`.
+//! The in-process engine used by the `in-core` and `embedded` targets.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -11,17 +11,17 @@ use crate::proc::ServerProcess;
 use crate::record::{Errors, Latencies};
 use crate::workload::{Generator, Workload};
 
-/// How long a closure keeps a core: long compared with the hop to it, and short compared with the
-/// core's periodic work.
+/// The time slice for which a closure occupies a core. It is long compared with the cost of
+/// dispatching to the core, and short compared with the interval of the core's periodic work.
 pub(super) const SLICE: Duration = Duration::from_millis(20);
 
-/// Interval at which the main thread checks whether the shards are done.
+/// Interval at which the main thread checks whether the shards have finished.
 const WATCH_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Number of keys between two readings of the clock while loading.
+/// Number of keys between clock reads during loading.
 const LOADING_STRIDE: u64 = 256;
 
-/// Whether a closure needs its core again.
+/// Indicates whether a closure needs another time slice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Turn {
     Again,
@@ -33,7 +33,7 @@ pub(super) struct EngineSlot {
     pub(super) workload: Workload,
     pub(super) options: MeasureOptions,
     open: Option<OpenEngine>,
-    /// Whether an engine was open in this process before. Its memory is reused.
+    /// True if an engine has been open in this process before, in which case its memory is reused.
     was_open: bool,
 }
 
@@ -42,7 +42,7 @@ impl EngineSlot {
         Self { workload, options, open: None, was_open: false }
     }
 
-    /// Opens an engine, and loads it if requested.
+    /// Opens an engine and, if requested, loads the keys.
     pub(super) fn prepare(&mut self) -> Result<Preparation, Failure> {
         self.rest();
         let engine = OpenEngine::open(&self.options.engine, &self.workload)?;
@@ -56,7 +56,7 @@ impl EngineSlot {
         Ok(Preparation { loading, ..Preparation::default() })
     }
 
-    /// The engine, which is prepared again after a rest.
+    /// Returns the engine, preparing a new one if it has been closed.
     pub(super) fn engine(&mut self) -> Result<&OpenEngine, Failure> {
         if self.open.is_none() {
             self.prepare()?;
@@ -66,7 +66,7 @@ impl EngineSlot {
 
     pub(super) fn rest(&mut self) {
         if let Some(engine) = self.open.take() {
-            // A core that does not end is in the log; the measurements are still valid.
+            // A core that fails to stop is logged, and the measurements remain valid.
             let _ = engine.engine.shutdown();
         }
     }
@@ -75,9 +75,9 @@ impl EngineSlot {
 pub(super) struct OpenEngine {
     engine: Engine,
     pub(super) handle: Handle,
-    /// One key of each shard, through which it is reached.
+    /// One key per shard, used to route closures to that shard.
     shard_keys: Vec<Vec<u8>>,
-    /// What `{dir}` stands for; it is removed after the engine has stopped.
+    /// The directory for `{dir}`. It is removed after the engine has stopped.
     _directory: Option<tempfile::TempDir>,
 }
 
@@ -88,7 +88,7 @@ impl OpenEngine {
             Some(list) => Engine::builder().cpus(list.0.iter().copied().collect::<Vec<_>>()),
             None => Engine::builder().cores(options.cores).pinned(true),
         };
-        // A benchmark of the engine leaves no files, unless it is told to.
+        // Default to memory, so that the benchmark creates files only if configured to.
         builder = builder.storage("memory");
         let needs_directory = options.settings.iter().any(|it| it.value.contains("{dir}"));
         let parent = options.directory.clone().unwrap_or_else(std::env::temp_dir);
@@ -128,8 +128,8 @@ impl OpenEngine {
         self.engine.cpus()
     }
 
-    /// Lends each shard to `work` with its own state, in slices, until that is done. All shards
-    /// work at the same time.
+    /// Runs `work` on each shard with that shard's state, one time slice after another, until it is
+    /// done. The shards run concurrently.
     pub(super) fn on_each_shard<S: Send + 'static>(
         &self,
         states: Vec<S>,
@@ -211,7 +211,8 @@ impl OpenEngine {
     }
 }
 
-/// One shard's part of the load phase: it goes through all keys and writes those that it owns.
+/// One shard's part of the load phase. It iterates over all keys and writes those that the shard
+/// owns.
 struct LoadingShard {
     requests: Generator,
     left: u64,
@@ -222,7 +223,7 @@ struct LoadingShard {
 struct Written {
     latencies: Option<Latencies>,
     errors: Errors,
-    /// A key and value for which the store had no room at the moment.
+    /// A write that was rejected by backpressure and must be retried.
     put_off: Option<(Vec<u8>, Vec<u8>)>,
 }
 
@@ -272,14 +273,14 @@ impl Written {
         }
         match result {
             Ok(()) => {}
-            // The core makes room after this closure has returned.
+            // The core frees space after this closure returns.
             Err(Error::Busy) => self.put_off = Some((key.to_vec(), value.to_vec())),
             Err(error) => self.errors.refuse(&error.to_string()),
         }
     }
 }
 
-/// An error with its causes, in one line.
+/// Formats an error and its chain of causes on one line.
 pub(super) fn with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();

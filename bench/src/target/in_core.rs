@@ -1,10 +1,11 @@
-//! The engine, called from within: the workload runs on the cores, in closures that have their
-//! shard.
+//! The `in-core` target: the workload runs on the engine's cores, in closures with direct access to
+//! their shard.
 //!
-//! This measures the cost of the store alone: no socket, no hop. A request costs about as much as
-//! drawing one. So each shard's requests are drawn beforehand and repeated (inserted keys are only
-//! new in the first round), and one request in [`SAMPLE_STRIDE`] is timed, so that the clock does
-//! not dominate. The latencies include one reading of the clock.
+//! This measures the cost of the store alone, without sockets or cross-thread dispatch. Executing a
+//! request costs about as much as generating one, so each shard's requests are generated in advance
+//! and replayed cyclically. Inserted keys are therefore new only in the first cycle. Only one
+//! request in [`SAMPLE_STRIDE`] is timed, so that clock reads do not dominate. Each latency
+//! includes one clock read.
 
 use std::time::{Duration, Instant};
 
@@ -19,32 +20,32 @@ use crate::record::{Group, Recorder, Sample};
 use crate::timeline::Timeline;
 use crate::workload::{Operation, Part, Workload, stream_rng};
 
-/// Requests drawn beforehand, for each shard; fewer where there are fewer keys.
+/// Maximum number of pregenerated requests per shard. Small key counts use fewer.
 const PREPARED_MAX: u64 = 1 << 21;
 
-/// Smallest number of requests that are drawn beforehand, however few keys there are.
+/// Minimum number of pregenerated requests per shard, regardless of the key count.
 const PREPARED_MIN: u64 = 1 << 12;
 
-/// One request in this many is timed; with batches, one batch in as many batches as contain this
-/// many requests.
+/// The latency sampling interval in requests. With batches, one batch is timed per this many
+/// requests, rounded up to whole batches.
 const SAMPLE_STRIDE: usize = 64;
 
-/// Largest number of bytes of keys that are drawn beforehand.
+/// Maximum total size of the pregenerated keys, in bytes.
 const KEY_BYTES_MAX: usize = 1 << 30;
 
-/// Number of random bytes from which values are cut.
+/// Size of the pool of random bytes from which values are sliced.
 const VALUE_POOL_BYTES: usize = 1 << 16;
 
-/// The random stream of the value pool.
+/// The random number stream of the value pool.
 const VALUE_STREAM: u64 = 1 << 33;
 
-/// The target `in-core`.
+/// The `in-core` target.
 pub struct InCoreTarget {
     slot: EngineSlot,
 }
 
 impl InCoreTarget {
-    /// An engine to be opened by [`Target::prepare`].
+    /// Creates the target. The engine is opened by [`Target::prepare`].
     #[must_use]
     pub fn new(workload: Workload, options: MeasureOptions) -> Self {
         Self { slot: EngineSlot::new(workload, options) }
@@ -56,7 +57,7 @@ impl Target for InCoreTarget {
         let workload = &self.slot.workload;
         let refused = workload.mix.parts().iter().find(|it| !is_offered(it.0));
         if let Some((operation, _)) = refused {
-            let why = format!("a shard has no {}", workload.name_of(*operation));
+            let why = format!("the shard API has no {}", workload.name_of(*operation));
             return Err(Failure::Unfit { target: "in-core".to_owned(), why });
         }
         self.slot.prepare()
@@ -133,7 +134,7 @@ impl Target for InCoreTarget {
     }
 }
 
-/// Whether the API of a shard supports `operation`, for keys that it owns.
+/// Returns true if the shard API supports `operation` on the shard's own keys.
 fn is_offered(operation: Operation) -> bool {
     match operation {
         Operation::Get
@@ -147,7 +148,7 @@ fn is_offered(operation: Operation) -> bool {
     }
 }
 
-/// The requests of one shard, in the order in which they are made.
+/// The pregenerated requests of one shard, in execution order.
 struct Prepared {
     keys: Vec<u8>,
     requests: Vec<PreparedRequest>,
@@ -155,7 +156,7 @@ struct Prepared {
     next: usize,
 }
 
-/// The operation of a request, and the positions of its key and value.
+/// The operation of a request and the offsets of its key and value.
 #[derive(Clone, Copy)]
 struct PreparedRequest {
     operation: Operation,
@@ -177,13 +178,13 @@ impl Prepared {
         let mut drawn =
             workload.requests(Part { index: shard, count: shard_count, in_flight_max: 0 });
         let mut prepared = Self { keys: vec![], requests: vec![], pool, next: 0 };
-        // With very few keys a shard may own none of them.
+        // Bound the attempts: with very few keys, a shard may own none.
         for _ in 0..count.saturating_mul(shard_count * 8) {
             let request = drawn.draw();
             if u64::from(handle.shard_of(request.key)) != shard {
                 continue;
             }
-            // Keys have at most 64 KiB, values and the pool far less than 4 GiB.
+            // Keys are at most 64 KiB, and values and the pool are far below 4 GiB.
             prepared.requests.push(PreparedRequest {
                 operation: request.operation,
                 key_start: prepared.keys.len() as u32,
@@ -219,19 +220,19 @@ impl Prepared {
     }
 }
 
-/// The state of one shard's load, kept from slice to slice.
+/// The state of one shard's load, which persists across time slices.
 struct ShardLoad {
     prepared: Prepared,
     batch: usize,
     measure_at: Instant,
     duration: Duration,
-    /// Number of requests to measure; `None` for a measurement by time.
+    /// Number of requests that remain to be measured; `None` for a timed run.
     left: Option<u64>,
-    /// Start and end of the measurement, once it has begun.
+    /// Start and end of the measurement, once it has started.
     measured: Option<(Instant, Instant)>,
     /// CPU time of the core in measured slices.
     cpu: Duration,
-    /// Time that the core has waited for its CPU in measured slices.
+    /// Run queue wait time of the core in measured slices.
     cpu_wait: Duration,
     recorder: Recorder,
 }
@@ -242,12 +243,12 @@ struct Tally {
     missing: u64,
     refused: u64,
     error: Option<Error>,
-    /// Keeps the compiler from removing reads.
+    /// Prevents the compiler from optimizing the reads away.
     bytes_seen: u64,
 }
 
 impl Tally {
-    /// Reads a part of the value, so that the read counts.
+    /// Reads part of the value, so that the memory access is included in the measurement.
     #[inline]
     fn see(&mut self, value: Option<&[u8]>) {
         match value {
@@ -344,8 +345,8 @@ impl ShardLoad {
         }
     }
 
-    /// Makes [`SAMPLE_STRIDE`] requests or a batch, whichever is more. It times the last request,
-    /// or the last batch.
+    /// Executes [`SAMPLE_STRIDE`] requests, rounded up to whole batches, and times the last request
+    /// or batch.
     fn group(&mut self, shard: &mut Shard, is_measured: bool) -> Instant {
         let mut count = SAMPLE_STRIDE.next_multiple_of(self.batch);
         if let (true, Some(left)) = (is_measured, &mut self.left) {
@@ -411,7 +412,7 @@ mod tests {
         InCoreTarget::new(options.workload.workload().unwrap(), options)
     }
 
-    /// Every request is made on the shard that owns its key.
+    /// Every request runs on the shard that owns its key.
     #[test]
     fn requests_run_on_the_owning_shard() {
         for line in ["-n 10007", "-n 10007 --batch 16", "-n 20011 --engine shards=3 --reads 1"] {

@@ -1,4 +1,4 @@
-//! Targets: stores that are loaded.
+//! Targets: drivers for the stores under test.
 
 pub mod callers;
 mod embedded;
@@ -24,32 +24,32 @@ pub use embedded::EmbeddedTarget;
 pub use in_core::InCoreTarget;
 pub use remote::{Likeness, OnTick, PASSWORD_VARIABLE, Readiness, RemoteTarget, agent};
 
-/// A store that can be loaded.
+/// A store that can be benchmarked.
 pub trait Target {
-    /// Prepares the target for the first [`Target::measure`]: writes all keys, if requested.
+    /// Prepares the target for the first [`Target::measure`], loading all keys if requested.
     ///
     /// # Errors
     ///
-    /// When the target cannot be reached or refuses.
+    /// Fails if the target is unreachable or rejects the requests.
     fn prepare(&mut self) -> Result<Preparation, Failure>;
 
-    /// Loads the target during warm-up and measurement. If it fails meanwhile, the result has a
+    /// Applies the load during warm-up and measurement. A failure during the run is reported in
     /// [`Measurement::partial`].
     ///
     /// # Errors
     ///
-    /// When the target cannot be reached at all.
+    /// Fails if the target cannot be reached at all.
     fn measure(&mut self) -> Result<Measurement, Failure>;
 
-    /// Frees the machine for another target until the next [`Target::measure`].
+    /// Releases the target's resources for other targets until the next [`Target::measure`].
     fn rest(&mut self) {}
 }
 
-/// Opens the target with that name.
+/// Opens the target called `name`.
 ///
 /// # Errors
 ///
-/// When it cannot be reached.
+/// Fails if the target is unreachable.
 pub fn open(
     name: &TargetName,
     workload: &Workload,
@@ -66,13 +66,13 @@ pub fn open(
     }
 }
 
-/// The reason why a target could not be measured to the end.
+/// An error that prevents a complete measurement of a target.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// Its name does not lead to an address.
+    /// The target's name cannot be resolved to an address.
     #[error("cannot resolve {target}: {source}")]
     Resolve {
-        /// As given.
+        /// The target as given.
         target: String,
         /// The resolver's error.
         source: io::Error,
@@ -82,54 +82,56 @@ pub enum Failure {
     Connect {
         /// The address.
         target: String,
-        /// The system's error.
+        /// The I/O error.
         source: io::Error,
     },
-    /// Connections ended, and new ones fail.
-    #[error("{target} died under way: connection lost ({cause}), and again: {again}")]
+    /// Connections were lost, and reconnecting failed.
+    #[error(
+        "{target} failed during the run: connection lost ({cause}), and reconnecting failed: {again}"
+    )]
     Died {
         /// The address.
         target: String,
         /// The error of the first connection.
         cause: String,
-        /// The error of the attempt to replace it.
+        /// The error of the reconnection attempt.
         again: String,
     },
-    /// The target does not answer.
-    #[error("{target} sent no reply for {seconds} s with {requests} requests on their way")]
+    /// The target stopped replying.
+    #[error("{target} sent no reply for {seconds} s with {requests} requests in flight")]
     Silent {
         /// The address.
         target: String,
         /// The time without a reply, in seconds.
         seconds: f64,
-        /// Number of outstanding requests.
+        /// Number of requests in flight.
         requests: usize,
     },
-    /// The target refuses the connection.
-    #[error("{target} refuses: {text}")]
+    /// The target rejected the connection.
+    #[error("{target} rejected the connection: {text}")]
     Refused {
         /// The address.
         target: String,
-        /// The target's error text.
+        /// The target's error message.
         text: String,
     },
     /// The target does not support the workload.
-    #[error("{target} cannot be asked this: {why}")]
+    #[error("{target} cannot run this workload: {why}")]
     Unfit {
         /// The address.
         target: String,
         /// The unsupported part.
         why: String,
     },
-    /// The replies are invalid.
-    #[error("{target} does not answer in its protocol: {cause}")]
+    /// The target sent an invalid reply.
+    #[error("protocol error from {target}: {cause}")]
     Protocol {
         /// The address.
         target: String,
-        /// The problem.
+        /// The parse error.
         cause: String,
     },
-    /// Writes of the load phase failed, so the target lacks keys of the workload.
+    /// Writes failed in the load phase, so the target is missing keys of the workload.
     #[error("{target} refused {refused} of {keys} writes while loading: {first}")]
     Loading {
         /// The address.
@@ -141,26 +143,26 @@ pub enum Failure {
         /// The text of the first error.
         first: String,
     },
-    /// The engine in this process failed.
+    /// The in-process engine failed.
     #[error("the engine failed: {0}")]
     Engine(
-        /// The engine's error text.
+        /// The engine's error message.
         String,
     ),
-    /// Another machine that generates load failed.
+    /// A remote load agent failed.
     #[error("the agent at {agent} failed: {}", why.escape_debug())]
     Agent {
-        /// Its address.
+        /// The agent's address.
         agent: String,
         /// The reason.
         why: String,
     },
-    /// The generator's own machine failed.
+    /// A system call of the load generator failed.
     #[error("the load generator failed: {context}: {source}")]
     Generator {
         /// The operation that failed.
         context: &'static str,
-        /// The system's error.
+        /// The I/O error.
         source: io::Error,
     },
 }
@@ -168,13 +170,13 @@ pub enum Failure {
 /// The result of [`Target::prepare`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Preparation {
-    /// The name and the version of the server, if it tells them.
+    /// The server's name and version, if it reports them.
     pub program: Option<String>,
-    /// The number of primaries of a cluster whose slots are followed.
+    /// The number of primaries, if requests are routed by slot.
     pub primaries: Option<usize>,
-    /// The load phase, if there was one.
+    /// The results of the load phase, if it ran.
     pub loading: Option<Loading>,
-    /// Idle connections, if some were requested.
+    /// The results of opening idle connections, if requested.
     pub idle_connections: Option<Idle>,
 }
 
@@ -183,36 +185,36 @@ pub struct Preparation {
 pub struct Loading {
     /// Number of keys.
     pub keys: u64,
-    /// Time that it took.
+    /// Duration of the load phase.
     pub seconds: f64,
     /// Writes per second.
     pub rate: f64,
-    /// The errors.
+    /// The error counts.
     pub errors: Errors,
-    /// Memory, if it was requested and can be measured.
+    /// Memory usage, if it was requested and could be measured.
     pub memory: Option<LoadMemory>,
-    /// Latencies of single writes, if each was timed.
+    /// Latencies of the individual writes, if they were timed.
     pub growth: Option<LatencySummary>,
 }
 
-/// Memory of the target around the load phase.
+/// The target's memory usage before and after the load phase.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct LoadMemory {
-    /// Resident bytes before.
+    /// Resident bytes before loading.
     pub resident_bytes_before: u64,
-    /// Resident bytes after.
+    /// Resident bytes after loading.
     pub resident_bytes_after: u64,
-    /// Bytes of keys and values alone.
+    /// Total size of the keys and values.
     pub payload_bytes: u64,
-    /// Whether the target was empty before, if it can tell.
+    /// True if the target was empty before loading; `None` if unknown.
     pub was_empty: Option<bool>,
-    /// Growth beyond the payload, per key. Absent for a target that was not empty, as its growth
-    /// would be misleading.
+    /// Memory growth per key beyond the payload. `None` if the target was not empty, because its
+    /// growth would be misleading.
     pub overhead_bytes_per_key: Option<f64>,
 }
 
 impl LoadMemory {
-    /// The figures for all keys of `workload`.
+    /// Computes the memory usage for all keys of `workload`.
     #[must_use]
     pub fn new(
         resident_bytes_before: u64,
@@ -233,72 +235,72 @@ impl LoadMemory {
     }
 }
 
-/// Memory of the target around the opening of idle connections.
+/// The target's memory usage before and after idle connections were opened.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Idle {
-    /// Number of connections that were opened, and answered a `PING`.
+    /// Number of connections that were opened and received a reply to `PING`.
     pub connections: usize,
     /// Resident bytes before, if they can be measured.
     pub resident_bytes_before: Option<u64>,
     /// Resident bytes after, if they can be measured.
     pub resident_bytes_after: Option<u64>,
-    /// Growth per connection.
+    /// Memory growth per connection.
     pub bytes_per_connection: Option<f64>,
 }
 
 /// The result of [`Target::measure`].
 #[derive(Clone, Debug)]
 pub struct Measurement {
-    /// The names of operations, by their index ([`crate::workload::Operation::index`]).
+    /// Operation names by index ([`crate::workload::Operation::index`]).
     pub operation_names: Vec<String>,
-    /// Latencies and errors, of all threads.
+    /// The merged latencies and errors of all threads.
     pub recorder: Recorder,
     /// The results over time.
     pub timeline: Vec<TimelinePoint>,
-    /// Length of the measurement.
+    /// Duration of the measurement.
     pub window: Duration,
-    /// The reason why it ended early, if it did.
+    /// The reason why the measurement stopped early, if it did.
     pub partial: Option<String>,
-    /// The cost for the server, if it can be measured.
+    /// The server's CPU usage, if it could be measured.
     pub server: Option<ServerCost>,
-    /// The cost for the generator, if it is separate from the target.
+    /// The load generator's CPU usage, if it is separate from the target's.
     pub generator: Option<GeneratorCost>,
-    /// The CPUs of the engine's cores, for an engine in this process.
+    /// The CPUs of the cores of an in-process engine.
     pub engine_cpus: Vec<usize>,
-    /// One request in this many was timed.
+    /// The sampling interval: one in this many requests was timed.
     pub latency_stride: u64,
 }
 
-/// CPU time of the server within the window.
+/// The server's CPU usage within the measurement window.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerCost {
-    /// The ids of its processes.
+    /// The server's process IDs.
     pub process_ids: Vec<u32>,
-    /// The CPUs that it is pinned to; empty if it may run anywhere.
+    /// The CPUs to which the server is pinned; empty if it is unpinned.
     pub pinned_cpus: BTreeSet<usize>,
-    /// Whether this includes the callers, as with an engine in this process.
+    /// True if the CPU time includes the callers, as it does for an in-process engine.
     pub includes_callers: bool,
     /// The CPU time.
     pub cpu: CpuTime,
-    /// Time that its threads have waited for a CPU while they could run.
+    /// Time that the server's threads spent runnable but waiting for a CPU.
     pub cpu_wait: Duration,
 }
 
-/// The cost for the load threads.
+/// The CPU usage of the load threads.
 #[derive(Clone, Debug, PartialEq)]
 pub struct GeneratorCost {
     /// Number of threads.
     pub threads: usize,
-    /// The CPUs that they were pinned to; empty if they may run anywhere.
+    /// The CPUs to which the threads were pinned; empty if they were unpinned.
     pub cpus: BTreeSet<usize>,
-    /// The share of time in which they were busy, including warm-up. Polling for the next start of an open loop
-    /// does not count, except where an engine is called.
+    /// The fraction of time that the threads were busy, including warm-up. Polling for the next
+    /// start time in an open loop is excluded, except when calling an in-process engine.
     pub busy_share: f64,
-    /// The share of time in which they could have run but had no CPU.
+    /// The fraction of time that the threads were runnable but waiting for a CPU.
     pub starved_share: f64,
 }
 
-/// Pins this thread to `cpus`; does nothing if there are none.
+/// Pins this thread to `cpus`. Does nothing if the set is empty.
 fn pin(cpus: &BTreeSet<usize>) -> Result<(), Failure> {
     if cpus.is_empty() {
         return Ok(());

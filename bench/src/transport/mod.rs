@@ -1,7 +1,9 @@
-//! Rate, latency and CPU time of the transports between nodes, both ends in this process.
+//! Measures the throughput, latency and CPU time of the inter-node transports, with both ends in
+//! this process.
 //!
-//! For each size, messages first go in one direction as fast as the other end reads them; then each waits for its echo.
-//! The transports take turns, so that a change of the machine's speed meets them all.
+//! For each message size, the benchmark first streams messages in one direction as fast as the
+//! receiver reads them, and then measures round trips to an echo server. The transports are
+//! interleaved, so that changes in the machine's speed affect them all equally.
 
 mod monitor;
 mod stream;
@@ -19,30 +21,31 @@ use crate::interrupt;
 use crate::options::{TransportOptions, TransportTarget};
 use crate::report;
 
-/// Longest round trip that is told from longer ones, in nanoseconds.
+/// The highest recordable round-trip time, in nanoseconds.
 const LATENCY_MAX: u64 = 60_000_000_000;
 
-/// What one transport does with messages of one size.
+/// The results for one transport and message size.
 struct Figures {
     messages: u64,
     elapsed: Duration,
     cpu: Duration,
-    /// Round trips, in nanoseconds.
+    /// Round-trip times, in nanoseconds.
     latencies: Histogram<u64>,
 }
 
 impl Figures {
     fn new() -> Self {
-        let latencies = Histogram::new_with_max(LATENCY_MAX, 3).expect("the bounds are in order");
+        let latencies =
+            Histogram::new_with_max(LATENCY_MAX, 3).expect("the histogram bounds are valid");
         Self { messages: 0, elapsed: Duration::ZERO, cpu: Duration::ZERO, latencies }
     }
 }
 
-/// Measures the transports, or shows those of a running node.
+/// Measures the transports, or monitors those of a running node.
 ///
 /// # Errors
 ///
-/// One line.
+/// Returns a one-line message if a transport or the output fails.
 pub fn run(options: &TransportOptions) -> Result<(), String> {
     if let Some(admin) = options.monitor {
         return monitor::run(admin, options.duration);
@@ -82,10 +85,10 @@ fn failed(target: &TransportTarget, error: &io::Error) -> String {
 }
 
 fn print(text: &str) -> Result<(), String> {
-    report::print(text).map_err(|error| format!("cannot write the figures: {error}"))
+    report::print(text).map_err(|error| format!("cannot write the results: {error}"))
 }
 
-#[expect(clippy::cast_precision_loss, reason = "figures for people need no more digits")]
+#[expect(clippy::cast_precision_loss, reason = "the printed results need few digits")]
 fn write_row(text: &mut String, name: &str, size: usize, figures: &Figures) {
     let rate = figures.messages as f64 / figures.elapsed.as_secs_f64();
     let cpu = figures.cpu.as_secs_f64() * 1e6 / figures.messages.max(1) as f64;
@@ -100,7 +103,7 @@ fn write_row(text: &mut String, name: &str, size: usize, figures: &Figures) {
     );
 }
 
-/// Two open ends of a transport.
+/// Two open endpoints of a transport.
 struct Pair {
     transport: Transport,
     ends: [(Endpoint, Options); 2],
@@ -124,7 +127,7 @@ impl Pair {
         Ok(Self { transport: transport.clone(), ends: ends? })
     }
 
-    /// A new stream: its dialling end, and its accepting end.
+    /// Opens a new stream and returns its dialing and accepting ends.
     fn connect(&self) -> io::Result<[Stream; 2]> {
         let [(accepting, options), (dialling, own)] = &self.ends;
         let encryption = self.transport.encryption();
@@ -151,7 +154,8 @@ impl Pair {
             writer.write(&message)?;
         }
         writer.finish()?;
-        let bytes = reading.join().map_err(|_| io::Error::other("the reader has panicked"))??;
+        let bytes =
+            reading.join().map_err(|_| io::Error::other("the reader thread panicked"))??;
         figures.elapsed += began_at.elapsed();
         figures.cpu += cpu_time().saturating_sub(cpu);
         figures.messages += bytes / size as u64;
@@ -182,11 +186,11 @@ impl Pair {
             figures.latencies.saturating_record(nanos);
         }
         asking.finish()?;
-        echo.join().map_err(|_| io::Error::other("the echo has panicked"))?
+        echo.join().map_err(|_| io::Error::other("the echo thread panicked"))?
     }
 }
 
-/// CPU time of all threads of this process.
+/// Returns the CPU time of all threads of this process.
 fn cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     Duration::try_from(time).unwrap_or_default()

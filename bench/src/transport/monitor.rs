@@ -1,4 +1,4 @@
-//! What a running node and its peers say to each other, as its metrics tell it.
+//! Monitors the traffic between a running node and its peers, using the node's metrics.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -13,24 +13,24 @@ use base64::prelude::BASE64_STANDARD;
 use crate::target::PASSWORD_VARIABLE;
 use crate::{interrupt, report};
 
-/// The metrics that have a peer begin with this.
+/// The name prefix of the per-peer metrics.
 const PREFIX: &str = "gridkv_cluster_peer_";
 
-/// Longest time that the node may take to answer.
+/// Timeout for fetching the metrics.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 /// The metrics of each peer, by name.
 type Peers = BTreeMap<String, BTreeMap<String, f64>>;
 
-/// Prints a table in each interval, until a signal comes.
+/// Prints a table once per interval until a signal arrives.
 pub(super) fn run(admin: SocketAddr, interval: Duration) -> Result<(), String> {
-    let failed = |error: std::io::Error| format!("no metrics at {admin}: {error}");
+    let failed = |error: std::io::Error| format!("cannot fetch metrics from {admin}: {error}");
     let (mut before, mut read_at) = (parse(&fetch(admin).map_err(failed)?), Instant::now());
     while !interrupt::is_set() {
         thread::sleep(interval);
         let (now, at) = (parse(&fetch(admin).map_err(failed)?), Instant::now());
         let text = table(&before, &now, at - read_at);
-        report::print(&text).map_err(|error| format!("cannot write the figures: {error}"))?;
+        report::print(&text).map_err(|error| format!("cannot write the results: {error}"))?;
         (before, read_at) = (now, at);
     }
     Ok(())
@@ -53,7 +53,7 @@ fn fetch(admin: SocketAddr) -> std::io::Result<String> {
     if first.contains(" 200 ") { Ok(page) } else { Err(std::io::Error::other(first.to_owned())) }
 }
 
-/// Reads lines such as `gridkv_cluster_peer_bytes_in_total{peer="b"} 17`.
+/// Parses lines such as `gridkv_cluster_peer_bytes_in_total{peer="b"} 17`.
 fn parse(page: &str) -> Peers {
     let mut peers = Peers::new();
     for line in page.lines().filter_map(|line| line.strip_prefix(PREFIX)) {

@@ -1,4 +1,4 @@
-//! A stream of any transport for a thread that blocks, encrypted where nodes would do it.
+//! A blocking stream over any transport, encrypted if nodes would encrypt it.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -14,7 +14,7 @@ use rustix::net::Shutdown;
 pub(super) struct Stream {
     socket: OwnedFd,
     secure: Option<Secure>,
-    /// Decrypted bytes that were not read yet.
+    /// Decrypted bytes that have not been read yet.
     plain: Vec<u8>,
     buffer: Vec<u8>,
 }
@@ -42,13 +42,14 @@ impl Stream {
             wait(accepting.streams.peer_waiting(), PollFlags::IN)?;
         };
         let dialled = Arc::into_inner(dialled.socket);
-        let dialled = dialled.ok_or_else(|| io::Error::other("the transport keeps the socket"))?;
+        let dialled =
+            dialled.ok_or_else(|| io::Error::other("the transport did not release the socket"))?;
         let is_tls = encryption == Encryption::Tls;
         let nodes = |it: &Options| Nodes::new(it.identity.secret(), &it.identity.public().0);
         let mut dialled = Self::new(dialled, is_tls.then(|| nodes(own).dial()))?;
         let mut accepted = Self::new(accepted, is_tls.then(|| nodes(options).accept()))?;
         if is_tls {
-            // One end after the other: each waits for what the other has just sent.
+            // Alternate between the ends, because each blocks on the other's last message.
             dialled.write(&[])?;
             accepted.receive()?;
             dialled.shake_hands()?;
@@ -87,12 +88,13 @@ impl Stream {
         Ok(())
     }
 
-    /// Says that nothing more will be written.
+    /// Shuts down the write side of the stream.
     pub(super) fn finish(&mut self) -> io::Result<()> {
         Ok(rustix::net::shutdown(&self.socket, Shutdown::Write)?)
     }
 
-    /// Reads some bytes. Returns their number, before decryption; 0 at the end.
+    /// Reads once from the socket. Returns the byte count before decryption, or 0 at the end of the
+    /// stream.
     fn receive(&mut self) -> io::Result<usize> {
         let len = rustix::io::read(&self.socket, &mut *self.buffer)?;
         let Some(secure) = &mut self.secure else {
@@ -107,7 +109,7 @@ impl Stream {
         Ok(len)
     }
 
-    /// Fills `message`. Returns `false` if the stream has ended before it.
+    /// Fills `message`. Returns `false` if the stream ends first.
     pub(super) fn read(&mut self, message: &mut [u8]) -> io::Result<bool> {
         while self.plain.len() < message.len() {
             if self.receive()? == 0 {

@@ -1,4 +1,4 @@
-//! Which options are tried, and which of them go on to the search for the knee. No I/O.
+//! Selects the options to try and the finalists for the saturation point search. Performs no I/O.
 
 use clap::ValueEnum;
 use serde::Serialize;
@@ -8,44 +8,44 @@ use crate::server::Values;
 use crate::statistics::{Ratio, Verdict};
 use crate::summary::{Figure, Summary};
 
-/// What a power failure may take of the writes that were answered.
+/// The acceptable loss of acknowledged writes on power failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Loss {
-    /// Nothing.
+    /// No acknowledged write may be lost.
     None,
-    /// Those of the last second.
+    /// The writes of the last second may be lost.
     #[value(name = "1s")]
     #[serde(rename = "1s")]
     Second,
-    /// All of them.
+    /// All writes may be lost.
     Any,
 }
 
-/// What may become of a trial.
+/// The role of a trial in the final choice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
-    /// It is chosen if it is better.
+    /// Chosen if it is better than the default.
     Candidate,
-    /// It may lose more than was allowed, and only shows the price of safety.
+    /// Could lose more data than allowed. Measured only to show the cost of durability.
     Unsafe,
-    /// It changes the clients, which is up to their developers.
+    /// Requires a change in the clients, so it is only a recommendation.
     Advice,
 }
 
-/// One option with another value than its default.
+/// A trial of one option at a non-default value.
 #[derive(Clone, Debug, Serialize)]
 pub struct Trial {
-    /// The option.
+    /// The option's name.
     pub option: &'static str,
-    /// Its value.
+    /// The value under test.
     pub value: String,
-    /// What may become of it.
+    /// The trial's role in the final choice.
     pub role: Role,
-    /// Its figures divided by those of the defaults, in closed loops.
+    /// The closed-loop results relative to those of the defaults.
     pub ratios: Summary<Ratio>,
-    /// Its measurements.
+    /// The measurements.
     pub row: Row,
 }
 
@@ -54,7 +54,7 @@ impl Trial {
         Some(self.ratios.get(figure)?.verdict)
     }
 
-    /// Whether further rounds may change what becomes of it.
+    /// Returns true if further rounds could change the trial's outcome.
     pub(super) fn is_open(&self) -> bool {
         match self.verdict(Figure::Rate) {
             Some(Verdict::Lower) => false,
@@ -63,7 +63,8 @@ impl Trial {
         }
     }
 
-    /// Whether it may be chosen, and is faster; or is not slower, and has less of `figure`.
+    /// Returns true if the trial is a candidate and either has higher throughput, or has no worse
+    /// throughput and a lower `figure`.
     fn is_better(&self, figure: Figure) -> bool {
         let is_better = match self.verdict(Figure::Rate) {
             Some(Verdict::Higher) => true,
@@ -74,7 +75,7 @@ impl Trial {
     }
 }
 
-/// The options that are tuned, with the values that they begin with.
+/// Returns the tuned options with their default values.
 pub(super) fn defaults(is_embedded: bool, cpu_count: usize) -> Values {
     let cores = if is_embedded { 1 } else { cpu_count }.to_string();
     let options = [
@@ -94,7 +95,8 @@ pub(super) fn defaults(is_embedded: bool, cpu_count: usize) -> Values {
         .collect()
 }
 
-/// The trials for a server with `cpu_count` CPUs, or for an embedded engine. `connections` are those of the load.
+/// Returns the trials for a server with `cpu_count` CPUs, or for an embedded engine. `connections`
+/// is the load's connection count.
 pub(super) fn trials(
     is_embedded: bool,
     cpu_count: usize,
@@ -106,7 +108,7 @@ pub(super) fn trials(
     let mut all: Vec<(&str, String, Role)> = Vec::new();
     let fewer = (0..).map(|it| 1 << it).take_while(|it| *it < cpu_count);
     all.extend(fewer.chain([cpu_count]).map(|it| ("cores", it.to_string(), Role::Candidate)));
-    let cores: usize = defaults["cores"].parse().expect("it was a number");
+    let cores: usize = defaults["cores"].parse().expect("the default core count is a number");
     all.push(("shards", (4 * cores).to_string(), Role::Candidate));
     let others = [
         ("idle", "park", Role::Candidate),
@@ -141,8 +143,8 @@ pub(super) fn trials(
     all.into_iter().map(trial).collect()
 }
 
-/// The defaults; those with the fastest or cheapest value of each option; and those with values that shorten latencies,
-/// too. None is there twice.
+/// Returns up to three distinct configurations: the defaults; the fastest or cheapest value of each
+/// option; and the same plus the values that reduce latency.
 pub(super) fn finalists(defaults: &Values, trials: &[Trial]) -> Vec<Values> {
     let rate = |it: &Trial| it.ratios.rate.map_or(0.0, |it| it.estimate.mean);
     let mut finalists = vec![defaults.clone()];
@@ -171,7 +173,8 @@ mod tests {
     use super::*;
     use crate::statistics::Estimate;
 
-    /// The options that the finalists change, when the trials have these ratios of rate and p99, and all others 1.
+    /// Returns the options that each finalist changes, given the trials' throughput and p99 ratios.
+    /// Unlisted trials have ratios of 1.
     fn changes(loss: Loss, ratios: &[(&str, f64, f64)]) -> Vec<String> {
         let (defaults, mut trials) = (defaults(false, 4), trials(false, 4, 50, loss));
         for trial in &mut trials {

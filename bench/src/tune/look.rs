@@ -1,4 +1,4 @@
-//! A look at the machine before it is tuned.
+//! Measures the idle machine before tuning.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -17,23 +17,23 @@ const SYNC_COUNT: usize = 25;
 /// `TMPFS_MAGIC` and `RAMFS_MAGIC` of `linux/magic.h`.
 const IN_MEMORY: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
-/// What the machine does while this program does nothing.
+/// Measurements of the machine while the benchmark is idle.
 #[derive(Clone, Debug, Serialize)]
 pub struct Look {
-    /// The share of all CPU time that other programs take.
+    /// The fraction of CPU time used by other processes.
     pub others_share: Option<f64>,
-    /// The share that other virtual machines take.
+    /// The fraction of CPU time stolen by the hypervisor.
     pub stolen_share: Option<f64>,
-    /// The governor of the CPU's frequency, if the kernel has one.
+    /// The CPU frequency governor, if the kernel has one.
     pub governor: Option<String>,
-    /// Median time to write 4 KiB and sync them, in microseconds.
+    /// Median time to write and sync 4 KiB, in microseconds.
     pub sync_us: f64,
-    /// Whether the directory is in memory, where a sync costs nothing.
+    /// True if the directory is on an in-memory file system, where a sync is free.
     pub is_in_memory: bool,
 }
 
 impl Look {
-    /// Takes about a second.
+    /// Takes the measurements, which needs about a second.
     pub(super) fn take(directory: &Path) -> io::Result<Self> {
         let before = cpu_ticks();
         std::thread::sleep(IDLE_TIME);
@@ -56,20 +56,20 @@ impl Look {
             others_share: share(&[0, 1, 2, 5, 6]),
             stolen_share: share(&[7]),
             governor: governor.ok().map(|it| it.trim().to_owned()),
-            sync_us: Spread::of(times).expect("there are some").median,
-            // The constants have 32 bits.
+            sync_us: Spread::of(times).expect("at least one sync was timed").median,
+            // The magic numbers are 32 bits wide.
             is_in_memory: IN_MEMORY.contains(&(rustix::fs::fstatfs(&file)?.f_type as u32)),
         })
     }
 }
 
-/// Ticks of all CPUs: user, nice, system, idle, iowait, irq, softirq and steal.
+/// Returns the tick counts over all CPUs: user, nice, system, idle, iowait, irq, softirq and steal.
 fn cpu_ticks() -> Vec<f64> {
     let text = std::fs::read_to_string("/proc/stat").unwrap_or_default();
     text.split_ascii_whitespace().skip(1).take(8).map_while(|it| it.parse().ok()).collect()
 }
 
-/// The CPUs that this program may run on.
+/// Returns the CPUs on which this process may run.
 pub(super) fn allowed_cpus() -> BTreeSet<usize> {
     let mask = sched_getaffinity(None).unwrap_or_default();
     (0..CpuSet::MAX_CPU).filter(|it| mask.is_set(*it)).collect()

@@ -1,10 +1,15 @@
-//! Finds the options of a node, or of an embedded engine, for a workload on this machine.
+//! The `tune` command: finds the best options of a node or an embedded engine for a workload on
+//! this machine.
 //!
-//! 1. Looks at the machine, divides its CPUs between server and load, and measures the load's own limit against `respond`.
-//! 2. Tries one option at a time beside the defaults, in closed loops. What is settled gets no further rounds.
-//! 3. Searches the knees of the finalists and of the rivals in turn. Of equal finalists the cheapest wins.
+//! 1. Measure the idle machine, divide its CPUs between the server and the load generator, and
+//!    measure the generator's own limit against `respond`.
+//! 2. Compare one option at a time with the defaults, in closed loops. A trial whose outcome is
+//!    settled gets no further rounds.
+//! 3. Search for the saturation points of the finalists and the competitors in interleaved rounds.
+//!    Among equally fast finalists, the one with the lowest CPU cost wins.
 //!
-//! The trials only nominate, so their intervals are not widened for their number: a value that was lucky loses the final.
+//! The trials only nominate finalists, so their confidence intervals are not corrected for multiple
+//! comparisons. A value that won by chance loses in the final.
 
 mod choice;
 mod look;
@@ -25,15 +30,15 @@ use crate::summary::Summary;
 use crate::sweep::knob;
 use crate::text;
 
-/// Rounds of each phase: this many whatever the budget is, and no more than this.
+/// The minimum number of rounds per phase, regardless of the budget, and the maximum.
 const ROUND_COUNT_MIN: usize = 3;
 const ROUND_COUNT_MAX: usize = 10;
 
-/// The share of the budget after which the trials end, and the searches.
+/// The fractions of the time budget at which the trials and the searches end.
 const TRIALS_SHARE: f64 = 0.55;
 const SEARCHES_SHARE: f64 = 0.95;
 
-/// Carries out `tune`.
+/// Executes the `tune` command.
 pub(crate) fn run(options: &TuneOptions, command: String) -> Result<TuneReport, String> {
     let begun_at = Instant::now();
     let turn = options.search.turn()?;
@@ -41,11 +46,11 @@ pub(crate) fn run(options: &TuneOptions, command: String) -> Result<TuneReport, 
     let tuner = Tuner::new(options)?;
     let directory = options.server.dir.clone().unwrap_or_else(std::env::temp_dir);
     let look = Look::take(&directory)
-        .map_err(|error| format!("cannot write in {}: {error}", directory.display()))?;
+        .map_err(|error| format!("cannot write to {}: {error}", directory.display()))?;
     let mut setting = Setting::of(command, &tuner.measure, &[tuner.target()])?;
     setting.load.search();
     let generator_rate = tuner.generator_rate()?;
-    // A rival that cannot be started is found before minutes are spent.
+    // Start each competitor once, so that a bad command fails before minutes have been spent.
     for rival in tuner.rivals(0)? {
         let mut arena = Arena::new(&tuner.server);
         arena.add(rival).and_then(|(index, _)| arena.measure(index, None))?;
@@ -81,7 +86,8 @@ pub(crate) fn run(options: &TuneOptions, command: String) -> Result<TuneReport, 
     })
 }
 
-/// Takes rounds while `round` wants another, and one as long as the last would end before the deadline.
+/// Runs rounds while `round` returns true and another round as long as the last would finish before
+/// `deadline`.
 fn in_rounds(
     deadline: Instant,
     mut round: impl FnMut(usize) -> Result<bool, String>,
@@ -97,12 +103,12 @@ fn in_rounds(
     Ok(())
 }
 
-/// The options, with the CPUs divided.
+/// The tuning options, with the CPUs divided between server and load generator.
 struct Tuner<'a> {
     options: &'a TuneOptions,
     server: ServerOptions,
     measure: MeasureOptions,
-    /// The number of CPUs for the cores.
+    /// The number of CPUs available to the server's cores.
     cpu_count: usize,
 }
 
@@ -111,13 +117,11 @@ impl<'a> Tuner<'a> {
         let (mut server, mut measure) =
             (options.server.clone(), MeasureOptions { load: true, ..options.measure.clone() });
         if !measure.agents.is_empty() {
-            return Err(
-                "the servers of `tune` serve this machine only: leave out --agent".to_owned()
-            );
+            return Err("the servers of `tune` listen on loopback only: omit --agent".to_owned());
         }
         let allowed = look::allowed_cpus();
         let rest = |taken: &BTreeSet<usize>| Some(&allowed - taken).filter(|it| !it.is_empty());
-        // A request costs the load about as much as the server.
+        // A request costs the load generator about as much CPU time as the server.
         let share = allowed.len().div_ceil(2);
         let of_server = server
             .server_cpus
@@ -146,7 +150,7 @@ impl<'a> Tuner<'a> {
         self.options.what == Tuned::Embedded
     }
 
-    /// A target of the kind that is tuned.
+    /// Returns a target of the kind that is being tuned.
     fn target(&self) -> TargetName {
         if self.is_embedded() {
             TargetName::Embedded
@@ -158,15 +162,15 @@ impl<'a> Tuner<'a> {
     fn started(
         &self,
         name: Option<String>,
-        words: Vec<String>,
+        argv: Vec<String>,
         group: usize,
     ) -> Result<Contender, String> {
-        let side = Side::new(&TargetTemplate::Auto, &[CommandTemplate::new(words)], "", "--cmd")
+        let side = Side::new(&TargetTemplate::Auto, &[CommandTemplate::new(argv)], "", "--cmd")
             .map_err(text)?;
         Ok(Contender { name, side, group, knobs: Values::new(), measure: self.measure.clone() })
     }
 
-    /// GridKV with these options, named by those that are not the defaults.
+    /// Builds a GridKV contender with `options`, named after those that differ from the defaults.
     fn contender(
         &self,
         defaults: &Values,
@@ -201,7 +205,8 @@ impl<'a> Tuner<'a> {
         self.started(name, fixed.into_iter().chain(flags).collect(), group)
     }
 
-    /// The servers of `--beside`. A program that is only named is taken for Redis or Valkey, and made as safe.
+    /// Builds the contenders for `--beside`. A bare executable name is assumed to be Redis or
+    /// Valkey, and is configured for the same durability.
     fn rivals(&self, first_group: usize) -> Result<Vec<Contender>, String> {
         let safety = match self.options.loss {
             Loss::None => "--appendonly yes --appendfsync always",
@@ -209,25 +214,25 @@ impl<'a> Tuner<'a> {
             Loss::Any => "--appendonly no",
         };
         let rival = |(command, group): (&CommandTemplate, usize)| {
-            let mut words = command.words().to_vec();
-            if words.len() == 1 {
+            let mut argv = command.argv().to_vec();
+            if argv.len() == 1 {
                 let fixed =
                     ["--port", "{port}", "--bind", "127.0.0.1", "--dir", "{dir}", "--save", ""];
-                words.extend(fixed.into_iter().chain(safety.split(' ')).map(str::to_owned));
+                argv.extend(fixed.into_iter().chain(safety.split(' ')).map(str::to_owned));
             }
-            self.started(None, words, group)
+            self.started(None, argv, group)
         };
         self.options.beside.iter().zip(first_group..).map(rival).collect()
     }
 
-    /// The rate of the load against a server that does nothing.
+    /// Measures the load generator's throughput against a no-op server.
     fn generator_rate(&self) -> Result<Option<f64>, String> {
         if self.is_embedded() {
             return Ok(None);
         }
         let own = std::env::current_exe().map_err(text)?.display().to_string();
-        let words = [&own, "respond", "--listen=127.0.0.1:{port}"].map(str::to_owned);
-        let mut responder = self.started(None, words.into(), 0)?;
+        let argv = [&own, "respond", "--listen=127.0.0.1:{port}"].map(str::to_owned);
+        let mut responder = self.started(None, argv.into(), 0)?;
         responder.measure.load = false;
         let mut arena = Arena::new(&self.server);
         Ok(arena.add(responder).and_then(|(index, _)| arena.measure(index, None))?.rate)
@@ -257,7 +262,7 @@ impl<'a> Tuner<'a> {
         in_rounds(deadline, |round| {
             let open = trials.iter_mut().filter(|it| round < ROUND_COUNT_MIN || it.is_open());
             let mut rows: Vec<&mut Row> = open.map(|it| &mut it.row).collect();
-            // In the middle, it is near to all.
+            // Run the baseline in the middle, so that it is close in time to every trial.
             rows.insert(rows.len() / 2, &mut baseline);
             if round % 2 == 1 {
                 rows.reverse();

@@ -1,9 +1,9 @@
-//! Commands that the user defines, as in `HSET {key} field {value}`.
+//! User-defined commands, such as `HSET {key} field {value}`.
 
-/// A command with places for a key and a value.
+/// A command with placeholders for a key and a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommandTemplate {
-    /// Its name in the mix.
+    /// The operation name used in the mix.
     pub name: String,
     /// The command as given.
     pub text: String,
@@ -18,29 +18,31 @@ enum Part {
 }
 
 impl CommandTemplate {
-    /// Parses `NAME=COMMAND`, where the command's arguments are separated by blanks.
+    /// Parses `NAME=COMMAND`, where the command's arguments are separated by whitespace.
     ///
     /// # Errors
     ///
-    /// A sentence, if it is invalid.
+    /// Returns a message if the syntax is invalid.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let (name, command) =
-            text.split_once('=').ok_or("expected NAME=COMMAND, as in push=LPUSH {key} {value}")?;
+        let (name, command) = text
+            .split_once('=')
+            .ok_or("expected NAME=COMMAND, such as push=LPUSH {key} {value}")?;
         let arguments: Vec<Vec<Part>> =
             command.split_ascii_whitespace().map(parts).collect::<Result<_, _>>()?;
         if arguments.is_empty() {
-            return Err("expected a command behind the =".to_owned());
+            return Err("expected a command after the =".to_owned());
         }
         Ok(Self { name: name.trim().to_owned(), text: command.trim().to_owned(), arguments })
     }
 
-    /// Whether it sends a value.
+    /// Returns true if the command contains `{value}`.
     #[must_use]
     pub fn has_value(&self) -> bool {
         self.arguments.iter().flatten().any(|it| *it == Part::Value)
     }
 
-    /// Writes its first argument that has `key` in it, or `key` itself if there is none.
+    /// Writes the first argument that contains `{key}` to `out`, or `key` itself if no argument
+    /// does.
     pub(super) fn write_key(&self, key: &[u8], out: &mut Vec<u8>) {
         out.clear();
         let argument = self.arguments.iter().find(|it| it.contains(&Part::Key));
@@ -49,7 +51,7 @@ impl CommandTemplate {
         }
     }
 
-    /// Its arguments with `key` and `value` in their places.
+    /// Returns the arguments with `key` and `value` substituted.
     #[must_use]
     pub fn arguments(&self, key: &[u8], value: &[u8]) -> Vec<Vec<u8>> {
         let part = |part: &Part| match part {
@@ -61,12 +63,14 @@ impl CommandTemplate {
     }
 }
 
-/// The parts of one argument.
+/// Splits one argument into literal text and placeholders.
 fn parts(argument: &str) -> Result<Vec<Part>, String> {
     let mut parts = Vec::new();
     let mut rest = argument;
     while let Some(start) = rest.find('{') {
-        let end = rest[start..].find('}').ok_or_else(|| format!("{argument:?} lacks a }}"))?;
+        let end = rest[start..]
+            .find('}')
+            .ok_or_else(|| format!("{argument:?} is missing a closing }}"))?;
         if start > 0 {
             parts.push(Part::Text(rest.as_bytes()[..start].to_vec()));
         }
@@ -74,7 +78,9 @@ fn parts(argument: &str) -> Result<Vec<Part>, String> {
             "key" => parts.push(Part::Key),
             "value" => parts.push(Part::Value),
             other => {
-                return Err(format!("{{{other}}} is unknown: there are {{key}} and {{value}}"));
+                return Err(format!(
+                    "unknown placeholder {{{other}}}: expected {{key}} or {{value}}"
+                ));
             }
         }
         rest = &rest[start + end + 1..];

@@ -1,4 +1,4 @@
-//! Draws the requests of one load thread.
+//! Generates the requests of one load thread.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -10,10 +10,11 @@ use super::values::{ValueId, Values};
 use super::{CommandTemplate, Mix, Operation, Part, Sizes, Trace, Workload, stream_rng};
 use crate::keys::{KeyBuffer, KeyChooser};
 
-/// The random streams of later runs lie beyond those of schedules and values.
+/// The run number is shifted by this many bits into the stream index, beyond the streams of
+/// schedules and values.
 const RUN_SHIFT: u32 = 34;
 
-/// The choices that make a request, without its bytes: see [`Generator::request`].
+/// The random choices that define a request, without its bytes. See [`Generator::request`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pick {
     /// The operation.
@@ -21,13 +22,13 @@ pub struct Pick {
     key_index: u64,
     value_id: ValueId,
     row_count: u32,
-    /// Its place in a trace.
+    /// The request's index in a trace.
     step: Option<u32>,
     time_to_live: Option<Duration>,
 }
 
 impl Pick {
-    /// Stands where no request of the workload is.
+    /// A placeholder for commands that are not part of the workload.
     pub const NONE: Self = Self {
         operation: Operation::Get,
         key_index: 0,
@@ -49,11 +50,11 @@ pub struct Request<'a> {
     pub key: &'a [u8],
     /// The value to write; empty for an operation that does not write.
     pub value: &'a [u8],
-    /// The request in RESP as it was recorded; empty if it is made up.
+    /// The recorded RESP encoding of a replayed request; empty for a synthetic one.
     pub recorded: &'a [u8],
     /// The keys of a scan, starting with `key`; empty for other operations.
     pub rows: &'a [Vec<u8>],
-    /// Lifetime of the written key; `None` for no expiry.
+    /// Time to live of the written key; `None` for no expiry.
     pub time_to_live: Option<Duration>,
 }
 
@@ -64,14 +65,14 @@ enum Keys {
         next: u64,
         keys: Range<u64>,
     },
-    /// The steps of a trace, of which each thread takes every `stride`-th.
+    /// The steps of a trace. Each thread takes every `stride`-th step.
     Replayed {
         next: u64,
         stride: u64,
     },
 }
 
-/// Draws the requests of one stream.
+/// Generates the requests of one random number stream.
 #[derive(Clone, Debug)]
 pub struct Generator {
     keys: Keys,
@@ -82,7 +83,7 @@ pub struct Generator {
     rng: Rng,
     key: KeyBuffer,
     commands: Vec<CommandTemplate>,
-    /// The key of the latest of these commands.
+    /// Buffer for the key argument of the latest custom command.
     command_key: Vec<u8>,
     trace: Option<Arc<Trace>>,
     values: Values,
@@ -90,8 +91,8 @@ pub struct Generator {
     inserted: Inserted,
 }
 
-/// Inserted keys, beyond the initial ones. Each thread inserts its own keys, every `part.count`-th,
-/// and reads only those: keys of other threads may not exist yet.
+/// The keys inserted beyond the initial ones. Each thread inserts every `part.count`-th key and
+/// reads only its own, because the keys of other threads may not exist yet.
 #[derive(Clone, Copy, Debug)]
 struct Inserted {
     key_count: u64,
@@ -104,7 +105,7 @@ impl Inserted {
         self.key_count + number * self.part.count + self.part.index
     }
 
-    /// The key that is `age` keys older than the newest one that certainly exists.
+    /// Returns the key that is `age` keys older than the newest one that is known to exist.
     #[inline]
     fn aged(&self, age: u64) -> u64 {
         let settled = self.count.saturating_sub(self.part.in_flight_max);
@@ -164,14 +165,14 @@ impl Generator {
         }
     }
 
-    /// The next request.
+    /// Generates the next request.
     #[inline]
     pub fn draw(&mut self) -> Request<'_> {
         let pick = self.pick();
         self.request(pick)
     }
 
-    /// The choices of the next request.
+    /// Makes the random choices for the next request.
     #[inline(always)]
     pub fn pick(&mut self) -> Pick {
         let mut operation = self.mix.draw(&mut self.rng);
@@ -188,7 +189,7 @@ impl Generator {
         let row_count =
             if operation == Operation::Scan { self.draw_row_count(key_index) } else { 0 };
         let value_id = if operation.carries_value() {
-            // Sizes are bounded far below 4 GiB, so the cast loses nothing.
+            // Sizes are bounded far below 4 GiB, so the cast is lossless.
             let len = recorded_len.unwrap_or_else(|| self.value_sizes.draw(&mut self.rng) as u32);
             ValueId { number: self.rng.u64(..), len }
         } else {
@@ -201,7 +202,7 @@ impl Generator {
         Pick { operation, key_index, value_id, row_count, step, time_to_live }
     }
 
-    /// The request that was picked, at any time and as often as needed.
+    /// Builds the request for `pick`. This is repeatable and can be done at any time.
     #[inline(always)]
     pub fn request(&mut self, pick: Pick) -> Request<'_> {
         let Pick { operation, key_index, value_id, time_to_live, .. } = pick;
@@ -227,7 +228,7 @@ impl Generator {
         }
     }
 
-    /// The key that the server sees in a request that was picked.
+    /// Returns the key that the server sees in the request for `pick`.
     #[inline]
     pub fn key(&mut self, pick: Pick) -> &[u8] {
         let key = match &self.trace {
@@ -239,7 +240,7 @@ impl Generator {
         &self.command_key
     }
 
-    /// The number of the next key, or of the next step of a trace.
+    /// Returns the number of the next key, or of the next step of a trace.
     #[inline]
     fn draw_key(&mut self, operation: Operation) -> u64 {
         match &mut self.keys {
@@ -260,7 +261,7 @@ impl Generator {
         }
     }
 
-    /// The number of keys of a scan from `first` on, as far as they exist.
+    /// Draws the row count of a scan that starts at `first`, limited to the keys that exist.
     fn draw_row_count(&mut self, first: u64) -> u32 {
         let wanted = self.rng.u32(self.scan_rows.0..=self.scan_rows.1);
         let left = self.inserted.key_count.saturating_sub(first).max(1);

@@ -1,4 +1,4 @@
-//! The operations of a workload, with their shares.
+//! The operations of a workload and their weights.
 
 use fastrand::Rng;
 
@@ -11,25 +11,25 @@ pub enum Operation {
     Set,
     /// Writes a new key.
     Insert,
-    /// Reads keys with neighbouring numbers together. A store that places keys by their hash has no
-    /// order to scan in, so there this reads the same number of separate keys.
+    /// Reads a run of consecutively numbered keys. A hash-partitioned store has no key order, so it
+    /// reads the same number of individual keys instead.
     Scan,
-    /// Reads a key, then writes it. This counts as one request, with the latency of both.
+    /// Reads a key and then writes it. Counts as one request whose latency covers both steps.
     ReadModifyWrite,
     /// Removes a key.
     Delete,
     /// Checks whether a key exists.
     Exists,
-    /// Adds one to a key's number.
+    /// Increments a key's integer value.
     Increment,
-    /// Appends the value to that of a key.
+    /// Appends to a key's value.
     Append,
-    /// A command that the user has defined: [`super::Workload::commands`] at this index.
+    /// A user-defined command, given by its index in [`super::Workload::commands`].
     Command(u8),
 }
 
 impl Operation {
-    /// All operations with a name of their own.
+    /// The built-in operations and their names.
     pub const NAMED: [(Self, &'static str); 9] = [
         (Self::Get, "get"),
         (Self::Set, "set"),
@@ -42,7 +42,7 @@ impl Operation {
         (Self::Append, "append"),
     ];
 
-    /// The operation's index in tables, starting at 0.
+    /// Returns the operation's zero-based index in per-operation tables.
     #[inline]
     #[must_use]
     pub fn index(self) -> usize {
@@ -60,7 +60,7 @@ impl Operation {
         }
     }
 
-    /// Whether requests of this kind carry a value.
+    /// Returns true if requests of this kind carry a value.
     #[inline]
     #[must_use]
     pub fn carries_value(self) -> bool {
@@ -73,52 +73,55 @@ impl Operation {
     }
 }
 
-/// The share of each operation.
+/// The fraction of requests for each operation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Mix {
-    /// Shares are above 0 and add up to 1.
+    /// The fractions are positive and sum to 1.
     parts: Vec<(Operation, f64)>,
 }
 
 impl Mix {
-    /// A mix with these weights, whatever their sum. Weights of 0 are left out.
+    /// Creates a mix by normalizing `weights`. Zero weights are dropped.
     ///
     /// # Errors
     ///
-    /// A sentence, if one is negative or all are 0.
+    /// Returns a message if a weight is negative or all are zero.
     pub fn new(weights: &[(Operation, f64)]) -> Result<Self, String> {
         let sum: f64 = weights.iter().map(|it| it.1).sum();
         if weights.iter().any(|it| it.1 < 0.0) || !sum.is_normal() {
-            return Err("shares are numbers from 0 on, and not all are 0".to_owned());
+            return Err(
+                "weights must be non-negative, and at least one must be positive".to_owned()
+            );
         }
         let shares = weights.iter().filter(|it| it.1 > 0.0).map(|it| (it.0, it.1 / sum));
         Ok(Self { parts: shares.collect() })
     }
 
-    /// A mix with this share of reads; the other requests write.
+    /// Creates a mix in which the fraction `share` of the requests are reads and the rest are
+    /// writes.
     ///
     /// # Panics
     ///
-    /// When the share is not within 0 and 1.
+    /// Panics if `share` is not between 0 and 1.
     #[must_use]
     pub fn of_reads(share: f64) -> Self {
         Self::new(&[(Operation::Get, share), (Operation::Set, 1.0 - share)])
-            .expect("a share and its rest are a whole")
+            .expect("the read fraction is between 0 and 1")
     }
 
-    /// Operations with their shares.
+    /// Returns the operations and their fractions.
     #[must_use]
     pub fn parts(&self) -> &[(Operation, f64)] {
         &self.parts
     }
 
-    /// Whether `operation` is part of it.
+    /// Returns true if the mix includes `operation`.
     #[must_use]
     pub fn has(&self, operation: Operation) -> bool {
         self.parts.iter().any(|it| it.0 == operation)
     }
 
-    /// The next operation.
+    /// Draws the next operation.
     #[inline]
     pub fn draw(&self, rng: &mut Rng) -> Operation {
         let (last, others) = self.parts.split_last().expect("shares add up to 1");
@@ -140,7 +143,7 @@ impl Mix {
 mod tests {
     use super::*;
 
-    /// Every operation has a place and a name of its own.
+    /// Every operation has a unique index and name.
     #[test]
     fn operations_have_distinct_places_and_names() {
         for (place, (operation, _)) in Operation::NAMED.iter().enumerate() {

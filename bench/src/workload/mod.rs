@@ -1,7 +1,7 @@
-//! The requests of a workload, as a pure function of the seed.
+//! Workloads, whose requests are a pure function of the seed.
 //!
-//! Each load thread has its own random stream, so that its requests do not depend on the speed of
-//! other threads, or on the arrival of replies.
+//! Each load thread has its own random number stream, so its requests depend neither on the speed
+//! of other threads nor on the timing of replies.
 
 mod command;
 mod generator;
@@ -27,103 +27,106 @@ pub use sizes::Sizes;
 pub use trace::Trace;
 pub use values::ValueId;
 
-/// A workload, for any target.
+/// A target-independent description of a workload.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Workload {
-    /// Its name, if it has one.
+    /// The preset's name, if any.
     pub name: Option<&'static str>,
-    /// Number of keys before the first insertion.
+    /// Number of keys before the first insert.
     pub key_count: u64,
-    /// The sizes of keys; each key keeps its size.
+    /// The distribution of key sizes. A given key always has the same size.
     pub key_sizes: Sizes,
-    /// The sizes of values.
+    /// The distribution of value sizes.
     pub value_sizes: Sizes,
-    /// Whether each value has its own random bytes.
+    /// True if every value consists of freshly generated random bytes.
     pub is_distinct: bool,
-    /// The operations with their shares.
+    /// The operation mix.
     pub mix: Mix,
-    /// Commands that the user has defined.
+    /// The user-defined commands.
     pub commands: Vec<CommandTemplate>,
     /// The distribution of requests over keys.
     pub distribution: Distribution,
-    /// The smallest and the largest number of rows of a scan; each number has the same probability.
+    /// The minimum and maximum rows per scan, distributed uniformly.
     pub scan_rows: (u32, u32),
-    /// The shortest and the longest lifetime of written keys, evenly distributed; `None` for no
+    /// The minimum and maximum time to live of written keys, distributed uniformly; `None` for no
     /// expiry.
     pub time_to_live: Option<(Duration, Duration)>,
-    /// The seed of all random streams.
+    /// The seed of all random number streams.
     pub seed: u64,
-    /// How many runs have gone before. Each has other requests, or it would only find keys that the last one has warmed.
+    /// Number of preceding runs. Each run gets different requests, because it would otherwise
+    /// access only keys that the previous run left in the caches.
     pub run_number: u32,
-    /// Recorded keys or requests, in place of those that are made up. Then `key_count` counts the keys that are loaded.
+    /// Recorded keys or requests that replace the synthetic ones. If set, `key_count` is the number
+    /// of keys to load.
     pub trace: Option<Arc<Trace>>,
-    /// Where it was taken from, in words.
+    /// A description of the server or files from which the workload was derived.
     pub origin: Option<String>,
 }
 
-/// The part of one load thread in a workload.
+/// One load thread's share of a workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Part {
-    /// The thread's number, starting at 0.
+    /// The thread's index, from 0.
     pub index: u64,
     /// Number of threads.
     pub count: u64,
-    /// Largest number of its outstanding requests. This many of its latest inserted keys are not
-    /// read yet, since they may not exist.
+    /// The thread's maximum number of requests in flight. That many of its most recently inserted
+    /// keys are excluded from reads, because they may not exist yet.
     pub in_flight_max: u64,
 }
 
 impl Workload {
-    /// The requests of one load thread, without end.
+    /// Returns an endless request generator for one load thread.
     ///
     /// # Panics
     ///
-    /// When the part's index is not below its count.
+    /// Panics if `part.index` is not less than `part.count`.
     #[must_use]
     pub fn requests(&self, part: Part) -> Generator {
         assert!(part.index < part.count);
         Generator::chosen(self, part)
     }
 
-    /// One [`Operation::Set`] for each key of `keys`, in order; after the last it begins again.
+    /// Returns a generator of one [`Operation::Set`] per key of `keys`, in order. It wraps around
+    /// after the last key.
     ///
     /// # Panics
     ///
-    /// When `keys` extends beyond the last key.
+    /// Panics if `keys` extends beyond the last key.
     #[must_use]
     pub fn loading(&self, keys: Range<u64>) -> Generator {
         assert!(keys.end <= self.key_count);
         Generator::sequence(self, keys)
     }
 
-    /// The part of the key space that `part` of `part_count` loads.
+    /// Returns the key range that thread `part` of `part_count` loads.
     ///
     /// # Panics
     ///
-    /// When `part` is not below `part_count`.
+    /// Panics if `part` is not less than `part_count`.
     #[must_use]
     pub fn loading_range(&self, part: u64, part_count: u64) -> Range<u64> {
         assert!(part < part_count);
         let bound = |part| {
             let key = u128::from(self.key_count) * u128::from(part) / u128::from(part_count);
-            u64::try_from(key).expect("a share is no more than the whole")
+            u64::try_from(key).expect("the bound does not exceed the key count")
         };
         bound(part)..bound(part + 1)
     }
 
-    /// The seed of the times at which requests start.
+    /// Returns the seed for the arrival schedule.
     #[must_use]
     pub fn schedule_seed(&self) -> u64 {
         self.seed.wrapping_add(self.run_number.into())
     }
 
-    /// Writes the texts of keys.
+    /// Returns a buffer that formats this workload's keys.
     #[must_use]
     pub fn key_buffer(&self) -> KeyBuffer {
         KeyBuffer::new(self.key_sizes.clone(), self.seed)
     }
 
-    /// The name of `operation`.
+    /// Returns the name of `operation`.
     #[must_use]
     pub fn name_of(&self, operation: Operation) -> &str {
         match operation {
@@ -132,14 +135,14 @@ impl Workload {
         }
     }
 
-    /// The names of all operations, by their index.
+    /// Returns the names of all operations, by index.
     #[must_use]
     pub fn operation_names(&self) -> Vec<String> {
         let named = Operation::NAMED.iter().map(|it| it.1.to_owned());
         named.chain(self.commands.iter().map(|it| it.name.clone())).collect()
     }
 
-    /// Number of bytes of all keys and their values, estimated from the mean sizes.
+    /// Estimates the total size of all keys and values in bytes, from their mean sizes.
     #[must_use]
     pub fn payload_bytes(&self) -> f64 {
         if let Some(trace) = &self.trace {
@@ -149,7 +152,7 @@ impl Workload {
     }
 }
 
-/// The random numbers of one stream. Neighbouring seeds and streams are independent.
+/// Returns the random number generator for one stream. Adjacent seeds and streams are independent.
 #[must_use]
 pub fn stream_rng(seed: u64, stream: u64) -> Rng {
     let mut root = Rng::with_seed(seed);

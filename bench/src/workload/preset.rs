@@ -1,8 +1,8 @@
-//! Workloads with a name: those of the *Yahoo! Cloud Serving Benchmark* (Cooper et al., SoCC 2010),
-//! according to its files `workloads/workload[a-f]`.
+//! Preset workloads from the *Yahoo! Cloud Serving Benchmark* (Cooper et al., SoCC 2010), as
+//! defined in its files `workloads/workload[a-f]`.
 //!
-//! A row of YCSB is ten fields of 100 B, folded into one value of 1000 B; an update writes the whole
-//! row.
+//! A YCSB row has ten fields of 100 B. Here it is one value of 1000 B, and an update writes the
+//! entire row.
 
 use super::{Mix, Operation};
 use crate::keys::Distribution;
@@ -10,27 +10,27 @@ use crate::keys::Distribution;
 /// A named workload.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Preset {
-    /// Its name.
+    /// The preset's name.
     pub name: &'static str,
     /// A short description.
     pub summary: &'static str,
-    /// The operations with their shares.
+    /// The operation mix.
     pub mix: Mix,
     /// The distribution of requests over keys.
     pub distribution: Distribution,
 }
 
-/// Bytes of a row.
+/// The size of a YCSB row in bytes.
 pub const ROW_BYTES: usize = 1000;
 
-/// The exponent that YCSB uses.
+/// The Zipfian exponent that YCSB uses.
 const THETA: f64 = 0.99;
 
-/// The names that [`Preset::named`] knows.
+/// The names that [`Preset::named`] accepts.
 pub const NAMES: [&str; 6] = ["ycsb-a", "ycsb-b", "ycsb-c", "ycsb-d", "ycsb-e", "ycsb-f"];
 
 impl Preset {
-    /// The workload with that name, in any case.
+    /// Looks up a preset by name, ignoring case.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         use Operation::{Get, Insert, ReadModifyWrite, Scan, Set};
@@ -45,7 +45,7 @@ impl Preset {
             4 => ("short ranges", [(Scan, 95.0), (Insert, 5.0)], zipfian),
             _ => ("read-modify-write", [(Get, 50.0), (ReadModifyWrite, 50.0)], zipfian),
         };
-        let mix = Mix::new(&weights).expect("the shares above are wholes");
+        let mix = Mix::new(&weights).expect("the preset weights are valid");
         Some(Self { name: NAMES[position], summary, mix, distribution })
     }
 }
@@ -54,7 +54,7 @@ impl Preset {
 mod tests {
     use super::*;
 
-    /// Names are known in capitals too and others are not.
+    /// Preset names are case-insensitive, and unknown names are rejected.
     #[test]
     fn preset_names_ignore_case() {
         for name in NAMES {

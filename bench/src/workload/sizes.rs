@@ -1,35 +1,35 @@
-//! The sizes of keys and values.
+//! Size distributions for keys and values.
 
 use std::str::FromStr;
 
 use fastrand::Rng;
 
-/// Longest key or value, in bytes.
+/// The maximum size of a key or value, in bytes.
 const BYTES_MAX: usize = 512 << 20;
 
 /// A distribution of sizes in bytes.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Sizes {
-    /// Always the same.
+    /// A constant size.
     Fixed(usize),
-    /// Evenly distributed from the first to the last size.
+    /// Uniform between the two sizes, inclusive.
     Uniform(usize, usize),
-    /// A few sizes, each with its share; shares add up to 1.
+    /// A list of sizes with probabilities that sum to 1.
     Weighted(Vec<(usize, f64)>),
-    /// Many small and few large sizes: the exponential of a normally distributed number. Sizes
-    /// above `bytes_max` are replaced by it.
+    /// A log-normal distribution: many small sizes and a few large ones. Sizes are clamped to
+    /// `bytes_max`.
     LogNormal {
         /// The median.
         median: f64,
-        /// The standard deviation of the logarithm; about 1 in caches of the web.
+        /// The standard deviation of the logarithm; about 1 in web caches.
         sigma: f64,
-        /// The largest.
+        /// The maximum size.
         bytes_max: usize,
     },
 }
 
 impl Sizes {
-    /// The next size.
+    /// Draws a size.
     #[inline]
     pub fn draw(&self, rng: &mut Rng) -> usize {
         match self {
@@ -41,20 +41,20 @@ impl Sizes {
                     left -= share;
                     left < 0.0
                 });
-                found.or_else(|| parts.last()).expect("a list has a part").0
+                found.or_else(|| parts.last()).expect("the list is not empty").0
             }
             Self::LogNormal { median, sigma, bytes_max } => {
-                // Box and Muller, 1958. 1 - [0, 1) is never 0, so the logarithm is finite.
+                // Box-Muller transform (1958). 1 - [0, 1) is never 0, so the logarithm is finite.
                 let radius = (-2.0 * (1.0 - rng.f64()).ln()).sqrt();
                 let normal = radius * (std::f64::consts::TAU * rng.f64()).cos();
                 let bytes = (median * (sigma * normal).exp()).round();
-                // A cast of a floating-point number ends at the bounds of the integer.
+                // A float-to-integer cast saturates.
                 (bytes as usize).clamp(1, *bytes_max)
             }
         }
     }
 
-    /// The smallest that can be drawn.
+    /// Returns the smallest possible size.
     #[must_use]
     pub fn min(&self) -> usize {
         match self {
@@ -64,7 +64,7 @@ impl Sizes {
         }
     }
 
-    /// The largest that can be drawn.
+    /// Returns the largest possible size.
     #[must_use]
     pub fn max(&self) -> usize {
         match self {
@@ -74,7 +74,7 @@ impl Sizes {
         }
     }
 
-    /// The mean size; for [`Sizes::LogNormal`] without the effect of `bytes_max`.
+    /// Returns the mean size. For [`Sizes::LogNormal`], this ignores the clamping to `bytes_max`.
     #[must_use]
     pub fn mean(&self) -> f64 {
         match self {
@@ -86,7 +86,7 @@ impl Sizes {
     }
 }
 
-const EXPECTED: &str = "expected bytes as in 64, 16-1024 (each alike), 64:90,4096:10 (with shares) \
+const EXPECTED: &str = "expected a size such as 64, 16-1024 (uniform), 64:90,4096:10 (weighted) \
                         or lognormal:MEDIAN:SIGMA:MAX";
 
 impl FromStr for Sizes {
@@ -95,7 +95,7 @@ impl FromStr for Sizes {
     fn from_str(text: &str) -> Result<Self, String> {
         let bytes = |text: &str| match text.parse::<usize>() {
             Ok(bytes) if bytes <= BYTES_MAX => Ok(bytes),
-            Ok(_) => Err(format!("{text} is more than {BYTES_MAX} bytes")),
+            Ok(_) => Err(format!("{text} exceeds the maximum of {BYTES_MAX} bytes")),
             Err(_) => Err(EXPECTED.to_owned()),
         };
         let positive = |text: &str| match text.parse::<f64>() {
@@ -178,7 +178,7 @@ mod tests {
     fn median_of_log_normal_is_one_asked_for() {
         let (_, drawn) = drawn("lognormal:200:0.5:100000");
         assert!(drawn[DRAWS / 2].abs_diff(200) <= 2, "{}", drawn[DRAWS / 2]);
-        // One sigma above the median are 84.13 %.
+        // One sigma above the median is the 84.13th percentile.
         let above = (200.0 * 0.5_f64.exp()) as usize;
         assert!(drawn[(DRAWS as f64 * 0.8413) as usize].abs_diff(above) <= 4);
     }

@@ -119,7 +119,7 @@ fn threads_insert_distinct_keys_and_read_existing() {
         }
         assert!(own.len() > 400);
     }
-    // As if one thread had inserted them all: no gap before the slowest.
+    // The inserted keys interleave without gaps, up to the progress of the slowest thread.
     assert!((1000..1000 + 8 * 400).all(|key| inserted.contains(&key)));
 }
 
@@ -139,7 +139,7 @@ fn newest_keys_are_read_most() {
             of_newest += u32::from(key == newest);
         }
     }
-    // One in zeta(1000, 0.99), which is 7.7.
+    // The expected fraction is 1 / zeta(1000, 0.99) = 1 / 7.7.
     assert!(
         (f64::from(of_newest) / f64::from(reads) - 0.13).abs() < 0.02,
         "{of_newest} of {reads}"

@@ -1,27 +1,27 @@
-//! The values that are written.
+//! Generates the values to write.
 //!
-//! A value is identified by a number and its length, so that it need not be kept if it is sent
-//! later (the second half of a read-modify-write). By default it is cut from a pool of random
-//! bytes, at a new random position each time. That costs next to nothing, and a value cannot be
-//! compressed. A store that looks for repetition *between* values can find some; with `distinct`
-//! every byte is drawn for one value only.
+//! A value is identified by a number and a length, so it does not have to be stored if it is sent
+//! later, as in the second half of a read-modify-write. By default it is a slice at a random offset
+//! in a pool of random bytes. This is nearly free, and a single value is incompressible. A store
+//! that deduplicates *across* values can still find repetition; with `distinct`, the bytes of every
+//! value are generated separately.
 
 use fastrand::Rng;
 
 use super::stream_rng;
 
-/// Number of positions in the pool at which a value can begin.
+/// Number of offsets in the pool at which a value can start.
 const POOL_STARTS: usize = 1 << 20;
 
-/// The random stream of the pool.
+/// The random number stream of the pool.
 const POOL_STREAM: u64 = 1 << 33;
 
-/// The id of a value, from which it can be written at any time.
+/// Identifies a value, whose bytes can be regenerated at any time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ValueId {
-    /// The number from which its bytes derive.
+    /// The number from which the bytes are derived.
     pub number: u64,
-    /// Its length in bytes.
+    /// The length in bytes.
     pub len: u32,
 }
 
@@ -40,7 +40,7 @@ impl Values {
         Self { pool, is_distinct }
     }
 
-    /// The bytes of a value. Its length must not exceed the longest of the workload.
+    /// Returns the bytes of a value, whose length must not exceed the workload's maximum.
     #[inline]
     pub(super) fn bytes(&mut self, id: ValueId) -> &[u8] {
         let len = id.len as usize;
@@ -48,7 +48,7 @@ impl Values {
             Rng::with_seed(id.number).fill(&mut self.pool[..len]);
             return &self.pool[..len];
         }
-        // Less than the number of places, so the cast loses nothing.
+        // The remainder is less than `POOL_STARTS`, so the cast is lossless.
         let start = (id.number % POOL_STARTS as u64) as usize;
         &self.pool[start..start + len]
     }

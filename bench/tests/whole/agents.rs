@@ -1,4 +1,4 @@
-//! Load from agents, and a workload that is like that of a running node.
+//! Tests of load agents and of `--like`.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Output, Stdio};
@@ -41,7 +41,7 @@ impl Drop for Agent {
     }
 }
 
-/// A node in this process, and its address.
+/// Starts an in-process node and returns it with its address.
 fn node() -> (Engine, String) {
     let address = gridkv_net::free_address([127, 0, 0, 1].into()).unwrap().to_string();
     (Engine::builder().storage("memory").set("listen", &address).unwrap().open().unwrap(), address)
@@ -60,7 +60,7 @@ fn agents_share_a_load_and_obey_no_stranger() {
     );
     let refused = program("another token, as long", &line).output().unwrap();
     assert!(
-        String::from_utf8_lossy(&refused.stderr).contains("GRIDKV_BENCH_TOKEN is another one"),
+        String::from_utf8_lossy(&refused.stderr).contains("GRIDKV_BENCH_TOKEN does not match"),
         "{refused:?}"
     );
     let figures = &json(&program(TOKEN, &line).output().unwrap())["figures"];

@@ -1,11 +1,10 @@
-//! The program's reaction to requests that it cannot carry out: one line, and an exit status that
-//! is not zero.
+//! Tests that invalid input and failures produce a one-line error and a non-zero exit status.
 
 use crate::program::{Run, await_load, bench, started};
 use crate::responder::command;
 use rustix::process::{Signal, kill_process};
 
-/// A few small measurements.
+/// Options for short measurements.
 const SMALL: &str = "--keys 100 --warmup 10ms --duration 50ms -c 2 --server-start-timeout 5s";
 
 fn run(line: &str) -> Run {
@@ -15,29 +14,32 @@ fn run(line: &str) -> Run {
 #[test]
 fn options_that_make_no_sense_are_one_line() {
     for (line, expected) in [
-        ("run in-core --workload ycsb-g", "unknown workload: there are ycsb-a, ycsb-b"),
-        ("run in-core --rate 0", "expected requests a second, from 0.001 to 1e9"),
-        ("run resp://127.0.0.1:1 --rate 1e12", "expected requests a second, from 0.001 to 1e9"),
-        ("run resp://127.0.0.1:1 --rate NaN", "expected requests a second, from 0.001 to 1e9"),
-        ("run in-core --rate 100", "in-core has no open loop: leave out --rate"),
+        ("run in-core --workload ycsb-g", "unknown workload: expected one of ycsb-a, ycsb-b"),
+        ("run in-core --rate 0", "expected requests per second, from 0.001 to 1e9"),
+        ("run resp://127.0.0.1:1 --rate 1e12", "expected requests per second, from 0.001 to 1e9"),
+        ("run resp://127.0.0.1:1 --rate NaN", "expected requests per second, from 0.001 to 1e9"),
+        ("run in-core --rate 100", "in-core does not support an open loop: omit --rate"),
         ("run http://127.0.0.1:1", "expected resp://HOST:PORT"),
         ("run in-core --duration 1", "invalid value '1' for '--duration"),
         ("run in-core --mix get=1,fly=1", "unknown operation \"fly\""),
-        ("run in-core --mix get=0", "not all are 0"),
-        ("run in-core --fail-if p99>5", "give a time"),
+        ("run in-core --mix get=0", "at least one must be positive"),
+        ("run in-core --fail-if p99>5", "must be a duration"),
         ("run in-core --replay /nowhere", "--replay /nowhere: No such file"),
         ("run in-core --like 127.0.0.1:1", "--like: cannot connect"),
-        ("run in-core --agent a:1", "in-core has no --agent"),
-        ("capacity redis://127.0.0.1:1", "give a bound, as in --p99 2ms"),
+        ("run in-core --agent a:1", "in-core does not support --agent"),
+        ("capacity redis://127.0.0.1:1", "a latency bound is required, such as --p99 2ms"),
         ("capacity redis://127.0.0.1:1 --p99 2ms", "cannot connect"),
-        ("capacity redis://127.0.0.1:1 --p99 2ms --rate 5", "leave out --rate"),
-        ("capacity redis://127.0.0.1:1 --bound p101=1s", "expected a percentile and a time"),
+        ("capacity redis://127.0.0.1:1 --p99 2ms --rate 5", "omit --rate"),
+        ("capacity redis://127.0.0.1:1 --bound p101=1s", "expected a percentile and a duration"),
         ("tune --p99 2ms --loss 2s", "invalid value '2s' for '--loss"),
-        ("compare old.json in-core", "a report is compared with another one"),
+        ("compare old.json in-core", "a report can only be compared with a report"),
         ("compare /nowhere.json /nowhere.json", "/nowhere.json: No such file"),
-        ("run in-core --mix scan=1", "in-core cannot be asked this: a shard has no scan"),
-        ("run embedded --mix append=1", "embedded cannot be asked this: its API has no append"),
-        ("run in-core --keys 1000 --key-size 6", "--key-size 6 has digits for 100 keys"),
+        ("run in-core --mix scan=1", "in-core cannot run this workload: the shard API has no scan"),
+        (
+            "run embedded --mix append=1",
+            "embedded cannot run this workload: the embedded API has no append",
+        ),
+        ("run in-core --keys 1000 --key-size 6", "--key-size 6 allows only 100 keys"),
         ("run in-core --colour blue", "unexpected argument '--colour' found"),
         ("compare in-core embedded --pairs 4", "invalid value '4' for '--pairs"),
         ("run in-core --client-cpus 9999", "invalid value '9999' for '--client-cpus"),
@@ -59,7 +61,7 @@ fn servers_that_cannot_be_reached_are_told() {
 
 #[test]
 fn server_of_another_protocol_is_told() {
-    // A responder speaks RESP, and not the protocol of memcached.
+    // The responder speaks RESP, not the memcached protocol.
     let server = command("other", "");
     let arguments = ["run", "memcached://127.0.0.1:{port}", "--cmd", &server];
     bench("other", &arguments, SMALL).fails_with("127.0.0.1:");
@@ -67,7 +69,7 @@ fn server_of_another_protocol_is_told() {
 
 #[test]
 fn excess_errors_fail_the_run_with_figures() {
-    // The reply to WAIT is not a number, so every write counts as refused.
+    // The reply to `WAIT` is not a number, so every write counts as an error.
     let server = command("errors", "");
     let arguments = ["run", "resp://127.0.0.1:{port}?wait=1", "--cmd", &server];
     let line = format!("{SMALL} --reads 0.5 --json -").replace("--duration 50ms", "-n 200");
@@ -85,10 +87,10 @@ fn server_that_dies_under_way_leaves_partial_result() {
     let arguments = ["run", "--cmd", &server];
     let line = format!("{SMALL} --json -").replace("50ms", "20s");
     let failed = bench("dying", &arguments, &line);
-    failed.fails_with("died under way");
+    failed.fails_with("failed during the run");
     let report = failed.json();
     let reason = report["figures"]["partial"].as_str().unwrap();
-    assert!(reason.contains("died under way"), "{reason}");
+    assert!(reason.contains("failed during the run"), "{reason}");
     assert!(report["figures"]["requests"].as_u64().unwrap() > 1000);
 }
 

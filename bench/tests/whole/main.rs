@@ -1,6 +1,6 @@
-//! The program `gridkv-bench` as a whole.
+//! End-to-end tests of the `gridkv-bench` binary.
 
-#![expect(clippy::unwrap_used, reason = "this is a test, with helpers outside its functions")]
+#![expect(clippy::unwrap_used, reason = "test helpers outside of test functions also unwrap")]
 
 mod agents;
 mod bad_input;

@@ -1,4 +1,4 @@
-//! The program under test.
+//! Helpers for running the `gridkv-bench` binary.
 
 use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::responder::running;
 
-/// A run of the program, with a directory for its servers.
+/// A finished run of the binary, and the directory for its servers.
 pub(crate) struct Run {
     pub(crate) output: Output,
     directory: tempfile::TempDir,
@@ -28,7 +28,7 @@ impl Run {
         serde_json::from_str(&self.stdout()).unwrap_or_else(|_| panic!("{}", self.stderr()))
     }
 
-    /// Checks that the program has failed with one line on standard error, and has left nothing
+    /// Checks that the run failed with one line on standard error and left no process or file
     /// behind.
     pub(crate) fn fails_with(&self, expected: &str) {
         let stderr = self.stderr();
@@ -49,12 +49,13 @@ impl Run {
     }
 }
 
-/// Runs the program with `arguments`, some of which are command lines, and the options in `line`.
+/// Runs the binary with `arguments`, which may contain spaces, and the space-separated options in
+/// `line`.
 pub(crate) fn bench(mark: &str, arguments: &[&str], line: &str) -> Run {
     started(mark, arguments, line, |_| {})
 }
 
-/// Like `bench`, and calls a closure while the program runs.
+/// Like `bench`, but calls `meanwhile` while the binary is running.
 pub(crate) fn started(
     mark: &str,
     arguments: &[&str],
@@ -71,13 +72,14 @@ pub(crate) fn started(
     Run { output: child.wait_with_output().unwrap(), directory, mark: mark.to_owned() }
 }
 
-/// Waits until the responders with a mark have used a tenth of a second of CPU time together, which
-/// only a load can cause.
+/// Waits until the responders tagged with `mark` have used 0.1 s of CPU time in total, which only
+/// load can cause.
 pub(crate) fn await_load(mark: &str) {
     let ticks = |id: &u32| -> u64 {
         let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
         let fields = stat.rsplit_once(')').map_or("", |it| it.1).split_ascii_whitespace();
-        // User and system time are fields 14 and 15, of which two stand before the parenthesis.
+        // User and system time are fields 14 and 15. Fields 1 and 2 precede the closing
+        // parenthesis.
         fields.skip(11).take(2).filter_map(|it| it.parse::<u64>().ok()).sum()
     };
     let enough = rustix::param::clock_ticks_per_second() / 10;

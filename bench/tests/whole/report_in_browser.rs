@@ -1,7 +1,7 @@
-//! The page of a report, in a browser: it loads, its script runs, and nothing is refused.
+//! Tests that HTML reports load in a browser, run their script and violate no security policy.
 //!
-//! Without a browser in the path these tests print that and pass, unless `REQUIRE_BROWSER` is set.
-//! With `KEEP_PAGE=<file>` the page with all kinds of content is kept there.
+//! If no browser is on the path, these tests print a notice and pass, unless `REQUIRE_BROWSER` is
+//! set. `KEEP_PAGE=<file>` saves the page that contains every kind of content.
 
 use std::io::{self, BufRead as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use clap::Parser as _;
-use gridkv_bench::cluster::{Done, effects};
+use gridkv_bench::cluster::{InjectedFault, effects};
 use gridkv_bench::options::{Cli, Command};
 use gridkv_bench::record::{Answer, Recorder, Sample};
 use gridkv_bench::report::html::{
@@ -23,12 +23,12 @@ use gridkv_bench::workload::Operation;
 
 const BROWSERS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
 
-/// Time after which a browser that does not answer is ended, and the test fails.
+/// Timeout after which an unresponsive browser is killed and the test fails.
 const DEADLINE: Duration = Duration::from_secs(120);
 
 const HOSTILE: &str = "-ERR </script><script>throw 1</script> <img src=http://192.0.2.1/x.png onerror='a()'> \"&\u{1b}[31m";
 
-/// The output of a browser for a page.
+/// The DOM and console output of a loaded page.
 struct Seen {
     dom: String,
     console: Vec<String>,
@@ -52,7 +52,7 @@ fn browser() -> Option<PathBuf> {
     found
 }
 
-/// Loads a page and runs its script; `None` if there is no browser.
+/// Loads a page and runs its script. Returns `None` if no browser is installed.
 fn seen(html: &str) -> Option<Seen> {
     seen_at(html, 1200)
 }
@@ -102,14 +102,14 @@ fn wait(child: &mut Child) {
     }
 }
 
-/// Missing parts of the page, and errors of the browser.
+/// Lists the missing parts of the page and the browser's console errors.
 fn faults(seen: &Seen, plot_count: usize) -> Vec<String> {
     let mut faults = seen.console.clone();
-    // Styles and scripts contain these words, too, so only tags count.
+    // Match entire tags, because the style sheet and script contain the same words.
     if !seen.dom.contains("<html lang=\"en\" data-ready=\"\">") {
         faults.push("the script did not run to its end".to_owned());
     }
-    // Each is drawn for wide pages and for narrow ones.
+    // Each plot is drawn twice, for wide and for narrow pages.
     let drawn = seen.dom.matches(" role=\"img\"").count() / 2;
     if drawn != plot_count {
         faults.push(format!("{drawn} plots of {plot_count}"));
@@ -117,7 +117,7 @@ fn faults(seen: &Seen, plot_count: usize) -> Vec<String> {
     faults
 }
 
-/// The page with an additional script, which the policy admits.
+/// Adds a script to the page, with the nonce that the policy requires.
 fn with_script(html: &str, script: &str) -> String {
     let nonce = html.split("nonce=\"").nth(1).and_then(|it| it.split('"').next());
     let nonce = nonce.expect("the page has a nonce");
@@ -136,7 +136,7 @@ fn mark(at: f64, label: &str) -> Mark {
     Mark { at, label: label.to_owned() }
 }
 
-/// A rate that falls with each fault, with a gap where nothing was measured.
+/// Builds a throughput plot with a dip at the faults and a gap of missing data.
 fn time_line() -> Plot {
     let mut rng = fastrand::Rng::with_seed(1);
     let mut line = |base: f64| -> Vec<(f64, f64)> {
@@ -232,7 +232,7 @@ fn tables() -> [Table; 2] {
     [full, Table { caption: "Nothing".to_owned(), header, rows: Vec::new() }]
 }
 
-/// A page with every kind of section and value.
+/// Builds a page with every kind of section and value.
 fn everything() -> Page {
     let fact = |name: &str, text: &str| (name.to_owned(), text.to_owned());
     let [full, empty] = tables();
@@ -269,7 +269,7 @@ fn everything() -> Page {
     }
 }
 
-/// Number of plots of [`everything`] that are not empty.
+/// Number of non-empty plots in [`everything`].
 const DRAWN_COUNT: usize = 4;
 
 #[test]
@@ -380,7 +380,7 @@ fn page_fits_into_500_pixels() {
     assert!(seen.dom.contains("<title>500 0</title>"), "{:?}", seen.dom.split("title>").nth(1));
 }
 
-/// A server of this program, which is stopped when this is dropped.
+/// A `gridkv-bench respond` process, which is killed on drop.
 struct Responder {
     child: Child,
     address: String,
@@ -409,7 +409,7 @@ impl Drop for Responder {
     }
 }
 
-/// The page of a short run of the program.
+/// Runs a short benchmark and returns its HTML report.
 fn page_of(arguments: &[&str]) -> String {
     let directory = tempfile::tempdir().expect("a directory for the page");
     let page = directory.path().join("page.html");
@@ -424,7 +424,7 @@ fn page_of(arguments: &[&str]) -> String {
     std::fs::read_to_string(&page).unwrap_or_else(|_| panic!("no page: {stderr}"))
 }
 
-/// Checks that a page loads with its plots and without errors, and has these words.
+/// Checks that a page loads without errors and contains the given plots and phrases.
 fn assert_page(html: &str, plot_titles: &[&str], words: &[&str]) {
     let Some(seen) = seen(html) else { return };
     assert_eq!(faults(&seen, plot_titles.len()), Vec::<String>::new());
@@ -438,19 +438,19 @@ fn assert_page(html: &str, plot_titles: &[&str], words: &[&str]) {
 }
 
 const RUN_PLOTS: [&str; 4] =
-    ["All requests", "Each operation", "Answered requests over time", "Latency over time"];
+    ["All requests", "By operation", "Throughput over time", "Latency over time"];
 
 #[test]
 fn page_of_a_run_loads() {
     let html = page_of(&["run", "in-core", "--duration", "3s"]);
-    assert_page(&html, &RUN_PLOTS, &["The engine ran in this process", "One request in 64"]);
+    assert_page(&html, &RUN_PLOTS, &["The engine ran in-process", "One request in 64"]);
 }
 
 #[test]
 fn page_of_an_open_loop_shows_service_time() {
     let responder = Responder::start();
     let html = page_of(&["run", &responder.address, "--rate", "2000", "--duration", "3s"]);
-    let words = ["service time, from the actual start", "sent late by", "Client and server"];
+    let words = ["service time, from the actual start", "send delay", "Client and server"];
     assert_page(&html, &RUN_PLOTS, &words);
 }
 
@@ -460,10 +460,10 @@ fn page_of_a_comparison_loads() {
     let html =
         page_of(&["compare", "in-core", &responder.address, "--pairs", "5", "--duration", "1s"]);
     let plots = [
-        "Latency by percentile, all runs of a side together",
-        "Rate of each pair",
+        "Latency by percentile, all runs of each target combined",
+        "Throughput of each pair",
         "p99 of each pair",
-        "Answered requests over time, of the run of the median rate",
+        "Throughput over time, in the median run",
     ];
     assert_page(&html, &plots, &["in-core divided by resp://127.0.0.1:"]);
 }
@@ -481,13 +481,13 @@ fn page_of_a_sweep_loads() {
         "--knob",
         "pipeline=1,16",
     ];
-    let plots = ["Rate by pipeline", "Latency by pipeline", "CPU time of the server by pipeline"];
-    let throughput = "p99 over the achieved rate";
+    let plots = ["Throughput by pipeline", "Latency by pipeline", "Server CPU time by pipeline"];
+    let throughput = "p99 by throughput";
     let html = page_of(&sweep);
     assert_page(&html, &[&plots[..], &[throughput]].concat(), &["best"]);
 
     let two = page_of(&[&sweep[..], &["--knob", "connections=1,2"]].concat());
-    let plots = ["Rate by", "p50 by", "p99 by", "p99.9 by", "CPU time of the server by"];
+    let plots = ["Throughput by", "p50 by", "p99 by", "p99.9 by", "Server CPU time by"];
     let plots = plots.map(|it| format!("{it} pipeline"));
     let plots: Vec<&str> = plots.iter().map(String::as_str).chain([throughput]).collect();
     assert_page(&two, &plots, &["connections=1", "connections=2"]);
@@ -497,14 +497,14 @@ fn page_of_a_sweep_loads() {
 fn page_of_a_search_for_a_knee_loads() {
     let responder = Responder::start();
     let knee = ["--knee", "1s", "--knee-start", "500", "--knee-precision", "1"];
-    // With one connection, few points are needed before it or the generator limits the rate.
+    // With one connection, few points are needed before the connection or the generator saturates.
     let sweep =
         ["sweep", &responder.address, "--duration", "50ms", "--connections", "1", "--rounds", "2"];
     let html = page_of(&[&sweep[..], &knee].concat());
-    assert_page(&html, &["p99.9 over the rate"], &["bound", " holds "]);
+    assert_page(&html, &["p99.9 by offered load"], &["bound", " sustains "]);
 }
 
-/// A cluster whose second node was away for half a second.
+/// Builds the report of a cluster whose second node was down for half a second.
 fn cluster_report() -> ClusterReport {
     let line = ["gridkv-bench", "cluster", "--fault", "500ms:kill:2", "--fault", "1s:restart:2"];
     let Command::Cluster(options) = Cli::parse_from(line).command else { unreachable!() };
@@ -534,7 +534,7 @@ fn cluster_report() -> ClusterReport {
         engine_cpus: Vec::new(),
         latency_stride: 1,
     });
-    let done = |at_seconds, what: &str| Done { at_seconds, what: what.to_owned() };
+    let done = |at_seconds, what: &str| InjectedFault { at_seconds, what: what.to_owned() };
     let events = vec![done(0.5, "kill node 2"), done(1.0, "restart node 2")];
     let workload = options.measure.workload.workload().expect("the defaults are a workload");
     ClusterReport {
@@ -554,12 +554,8 @@ fn cluster_report() -> ClusterReport {
 #[test]
 fn page_of_a_cluster_loads() {
     let html = render(&cluster_report().page());
-    let plots = [
-        "All requests",
-        "Answered requests over time",
-        "Latency over time",
-        "Requests refused or given up over time",
-    ];
+    let plots =
+        ["All requests", "Throughput over time", "Latency over time", "Failed requests over time"];
     let words = ["kill node 2</text>", "restart node 2</th>", "--durability none", "All nodes"];
     assert_page(&html, &plots, &words);
 }

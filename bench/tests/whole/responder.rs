@@ -1,8 +1,8 @@
-//! A server small enough for a test: the test program, run again with a port in its environment.
+//! A minimal test server: the test binary, executed again with a port in its environment.
 //!
-//! It keeps no data; every read finds a value. Its other behaviour depends on its manner: `exit` at
-//! once, be `deaf` (never listen) or `mute` (never answer), `die-after=N` requests, or take
-//! `busy-us=N` microseconds for each request, one after another.
+//! It stores no data, and every read finds a value. The mode (`manner`) selects further behavior:
+//! `exit` immediately, `deaf` (never listen), `mute` (never reply), `die-after=N` requests, or
+//! `busy-us=N` to spend N microseconds on each request, one request at a time.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -15,7 +15,8 @@ const PORT: &str = "RESPONDER_PORT";
 const MANNER: &str = "RESPONDER_MANNER";
 const MARK: &str = "RESPONDER_MARK";
 
-/// A command line that starts one. The mark tells it from those of other tests.
+/// Returns a command line that starts a responder. `mark` distinguishes it from those of other
+/// tests.
 pub(crate) fn command(mark: &str, manner: &str) -> String {
     let program = std::env::current_exe().unwrap();
     let program = program.display();
@@ -25,7 +26,7 @@ pub(crate) fn command(mark: &str, manner: &str) -> String {
     )
 }
 
-/// The running responders with a mark.
+/// Returns the PIDs of the running responders tagged with `mark`.
 pub(crate) fn running(mark: &str) -> Vec<u32> {
     let mark = format!("{MARK}=.{mark}.");
     let ids = std::fs::read_dir("/proc").unwrap().flatten();
@@ -38,7 +39,7 @@ pub(crate) fn running(mark: &str) -> Vec<u32> {
     ids.filter(has_mark).collect()
 }
 
-/// Runs a responder if the environment asks for it, and is an empty test otherwise.
+/// Runs a responder if the environment requests one. Otherwise this test does nothing.
 #[test]
 fn serves_when_asked() {
     let Ok(port) = std::env::var(PORT) else { return };
@@ -113,7 +114,7 @@ impl Service {
     }
 }
 
-/// The name of the first request and its length, once it has arrived completely.
+/// Returns the name and length of the first request, if it has arrived completely.
 fn request(input: &[u8]) -> Option<(Vec<u8>, usize)> {
     let line = |from: usize| {
         let len = input.get(from..)?.windows(2).position(|it| it == b"\r\n")?;

@@ -1,7 +1,6 @@
-//! The program with servers that it starts itself: its output, its exit status, and that it leaves
-//! nothing behind.
+//! Tests of servers that the benchmark starts itself: output, exit status and cleanup.
 //!
-//! The servers are this test program, run again: see `responder`.
+//! The servers are instances of this test binary; see `responder`.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -10,7 +9,7 @@ use crate::program::{await_load, bench, started};
 use crate::responder::{command, running};
 use rustix::process::{Signal, kill_process};
 
-/// Waits until `count` responders with a mark run.
+/// Waits until `count` responders tagged with `mark` are running.
 fn await_running(mark: &str, count: usize) {
     let deadline = Instant::now() + Duration::from_secs(20);
     while running(mark).len() < count {
@@ -19,7 +18,7 @@ fn await_running(mark: &str, count: usize) {
     }
 }
 
-/// A few small measurements.
+/// Options for short measurements.
 const SMALL: &str = "--keys 100 --warmup 10ms --duration 50ms -c 2 --server-start-timeout 5s";
 
 #[test]
@@ -66,7 +65,7 @@ fn both_sides_of_comparison_are_started_and_stopped() {
     assert!(name.starts_with("whole") && name.ends_with(" #2"), "{name}");
 }
 
-/// Whether a process was stopped by a signal.
+/// Returns true if a process is suspended by a signal.
 fn stands_still(id: u32) -> bool {
     std::fs::read_to_string(format!("/proc/{id}/stat")).is_ok_and(|it| it.contains(") T "))
 }
@@ -101,20 +100,23 @@ fn password_of_a_command_is_in_no_output() {
 #[test]
 fn bad_input_is_one_line() {
     let run = |line: &str| bench("none", &[], line);
-    run("run").fails_with("nothing to load: name a target, or a command that starts one (--cmd)");
-    run("compare").fails_with("nothing to load as A");
-    run("run --cmd server-{prot}").fails_with("has the placeholder {prot}; known are {port},");
+    run("run").fails_with(
+        "no target given: specify an address, or a command that starts a server (--cmd)",
+    );
+    run("compare").fails_with("no target given as A");
+    run("run --cmd server-{prot}")
+        .fails_with("has the unknown placeholder {prot}; expected {port},");
     run("run --cmd no-such-program-{port}").fails_with("cannot start `no-such-program-");
-    run("run in-core --cmd x").fails_with("in-core is in this process: it takes no command");
+    run("run in-core --cmd x").fails_with("in-core runs in-process and takes no server command");
     run("run resp://127.0.0.1:1").fails_with("cannot connect to 127.0.0.1:1");
     run("run --server-cpus 4000 --cmd no-{port}").fails_with("cannot start `no-");
 }
 
-/// A server that ends at once is told with its last words.
+/// The error for a server that exits immediately quotes its last output.
 #[test]
 fn early_exit_shows_the_last_output() {
     let run = bench("exits", &["run", "--cmd", &command("exits", "exit")], SMALL);
-    run.fails_with("ended before it was ready (exit status: 3); it said: ");
+    run.fails_with("exited before it was ready (exit status: 3); last output: ");
     run.fails_with("out of luck");
 }
 
@@ -125,7 +127,7 @@ fn server_that_never_listens_is_stopped() {
     bench("deaf", &["run", "--cmd", &command("deaf", "deaf")], &line)
         .fails_with("was not ready within 0.3 s");
     let mute = bench("mute", &["run", "--cmd", &command("mute", "mute")], SMALL);
-    mute.fails_with("no answer to a PING");
+    mute.fails_with("no reply to PING");
 }
 
 #[test]
@@ -140,7 +142,7 @@ fn server_that_dies_under_way_leaves_partial_comparison() {
     let (good, bad) = (command("dies", ""), command("dies", "die-after=3000"));
     let line = format!("{SMALL} --pairs 100 --rate 5000 --arrivals fixed");
     let run = bench("dies", &["compare", "--a-cmd", &good, "--b-cmd", &bad], &line);
-    run.fails_with("ended (exit status: 4); it said: ");
+    run.fails_with("exited (exit status: 4); last output: ");
     run.fails_with("had enough");
     assert!(run.stdout().contains("\nPARTIAL "), "{}", run.stdout());
     assert!(run.stdout().contains("\n  rate "), "{}", run.stdout());
@@ -170,7 +172,7 @@ fn signal_ends_the_wait_for_a_server() {
     run.fails_with("interrupted by a signal");
 }
 
-/// A server that ignores the request to end is killed with what it forked.
+/// A server that ignores `SIGTERM` is killed together with its children.
 #[test]
 fn stubborn_server_is_killed_with_its_children() {
     let script =
@@ -183,7 +185,7 @@ fn stubborn_server_is_killed_with_its_children() {
     run.succeeds();
 }
 
-/// A server that makes itself a daemon is refused and ended.
+/// A server that daemonizes is rejected and killed.
 #[test]
 fn daemonizing_server_is_refused_and_ended() {
     let script = format!("setsid {} &", command("daemon", "deaf"));
@@ -192,8 +194,8 @@ fn daemonizing_server_is_refused_and_ended() {
     std::fs::write(&path, script.replace("{port}", "$1")).unwrap();
     let line = format!("sh {} {{port}}", path.display());
     let run = bench("daemon", &["run", "--cmd", &line], SMALL);
-    run.fails_with("ended before it was ready (exit status: 0)");
+    run.fails_with("exited before it was ready (exit status: 0)");
     let twice =
         bench("daemon", &["compare", "--a-cmd", &command("daemon", ""), "--b-cmd", &line], SMALL);
-    twice.fails_with("ended before it was ready (exit status: 0)");
+    twice.fails_with("exited before it was ready (exit status: 0)");
 }

@@ -1,10 +1,10 @@
-//! Sweeps with servers that the program starts itself.
+//! Tests of sweeps with servers that the benchmark starts itself.
 
 use crate::program::{await_load, bench, started};
 use crate::responder::{command, running};
 use rustix::process::{Signal, kill_process};
 
-/// A few small measurements.
+/// Options for short measurements.
 const SMALL: &str =
     "--keys 100 --warmup 10ms --duration 100ms -c 2 --server-start-timeout 5s --rounds 2";
 
@@ -46,7 +46,7 @@ fn changed_command_line_restarts_the_server() {
 
 #[test]
 fn capacity_of_a_slow_server_is_found() {
-    // Five milliseconds for each request: 200 a second, however they come.
+    // At 5 ms per request, the capacity is 200 requests per second for any arrival pattern.
     let server = command("knee", "busy-us=5000");
     let line = format!(
         "{SMALL} --bound p50=30ms --knee-start 100 --knee-precision 0.3 --arrivals fixed --no-load --json -"
@@ -57,7 +57,7 @@ fn capacity_of_a_slow_server_is_found() {
     run.leaves_nothing();
     let row = &run.json()["rows"][0];
     assert_eq!(row["searches"].as_array().unwrap().len(), 2);
-    // A busy machine lowers the knee, and may leave none.
+    // A busy machine lowers the saturation point, possibly until no rate passes.
     assert!(
         row["rounds"]
             .as_array()
@@ -73,10 +73,10 @@ fn capacity_of_a_slow_server_is_found() {
 fn invalid_sweep_is_one_error_line() {
     let run = |line: &str| bench("nothing", &[], line);
     run("sweep resp://127.0.0.1:1").fails_with("nothing to sweep: give --knob NAME=LIST");
-    run("sweep resp://127.0.0.1:1 --knob speed=1").fails_with("unknown knob speed: known are");
+    run("sweep resp://127.0.0.1:1 --knob speed=1").fails_with("unknown knob speed: expected");
     run("sweep in-core --knob connections=1,2").fails_with("has no effect on in-core");
-    run("sweep in-core --knee 5ms").fails_with("in-core has no open loop");
-    run("sweep --knob pipeline=1").fails_with("nothing to load");
+    run("sweep in-core --knee 5ms").fails_with("in-core does not support an open loop");
+    run("sweep --knob pipeline=1").fails_with("no target given");
     run("sweep resp://127.0.0.1:1 --knob pipeline=1,2").fails_with("cannot connect");
     let list = run("sweep resp://127.0.0.1:1 --knob pipeline=8..1*2");
     assert!(list.stderr().contains("8..1*2 is empty"), "{}", list.stderr());
@@ -162,8 +162,10 @@ fn embedded_engine_is_tuned_within_its_loss() {
         report["trials"].as_array().unwrap().iter().all(|it| it["row"]["refusal"].is_null()),
         "{report}"
     );
-    // On a busy machine no rate may hold.
-    let Ok(text) = std::fs::read_to_string(toml) else { return run.fails_with("no rate was held") };
+    // On a busy machine, possibly no rate passes.
+    let Ok(text) = std::fs::read_to_string(toml) else {
+        return run.fails_with("no rate could be sustained");
+    };
     assert!(
         text.contains("\ndurability = \"commit\"\n") && !text.contains("\nstorage = \"memory\""),
         "{text}"

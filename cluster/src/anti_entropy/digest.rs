@@ -1,41 +1,42 @@
-//! Digests that two replicas compare instead of their copies.
+//! Range digests, which two replicas compare instead of exchanging their records.
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::model::Version;
 use crate::token::Token;
 
-/// Number of parts into which a range is cut when its copies differ.
+/// Number of subranges into which a range is split when the replicas differ.
 pub const PART_COUNT: usize = 16;
 
-/// A range of tokens, both ends included.
+/// An inclusive range of tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stretch {
-    /// Its first token.
+    /// First token of the range.
     pub first: Token,
-    /// Its last token.
+    /// Last token of the range.
     pub last: Token,
 }
 
 impl Stretch {
-    /// The range; `None` when it would end before it begins.
+    /// Creates a range. Returns `None` if `first` is greater than `last`.
     #[must_use]
     pub fn new(first: Token, last: Token) -> Option<Self> {
         (first <= last).then_some(Self { first, last })
     }
 
-    /// True when the range contains a token.
+    /// Returns true if the range contains `token`.
     #[must_use]
     pub fn contains(self, token: Token) -> bool {
         (self.first..=self.last).contains(&token)
     }
 
-    /// Tokens in each part; the last one may have fewer.
+    /// Returns the number of tokens per subrange. The last subrange may be shorter.
     fn part_len(self) -> u64 {
         (self.last.0 - self.first.0) / PART_COUNT as u64 + 1
     }
 
-    /// Index of the part, of [`PART_COUNT`], that contains a token of the range.
+    /// Returns the index, below [`PART_COUNT`], of the subrange that contains `token`. Panics if
+    /// the token is outside the range.
     #[must_use]
     pub fn part_of(self, token: Token) -> usize {
         assert!(self.contains(token));
@@ -43,7 +44,7 @@ impl Stretch {
         usize::try_from(part).expect("the number of parts fits usize")
     }
 
-    /// The part at an index; `None` when the range is too short to have it.
+    /// Returns the subrange with index `at`, or `None` if the range is too short to have one.
     #[must_use]
     pub fn part(self, at: usize) -> Option<Self> {
         assert!(at < PART_COUNT);
@@ -53,19 +54,21 @@ impl Stretch {
     }
 }
 
-/// Digest of the records in a range: the number of keys, and the sum of one hash per key and
-/// version. With a xor, equal pairs would cancel each other out. Clients choose keys but not their
-/// tokens, which are keyed, so no client can make two different ranges look alike.
+/// Digest of the records in a range: the key count and the sum of one hash per key and version.
+///
+/// A sum is used because equal pairs would cancel out under XOR. Clients choose keys but cannot
+/// predict their tokens, which come from a keyed hash, so they cannot construct two ranges with the
+/// same digest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Digest {
-    /// Number of keys, deleted ones included.
+    /// Number of keys, including tombstones.
     pub count: u64,
     /// Sum of the hashes.
     pub sum: u64,
 }
 
 impl Digest {
-    /// Adds a key.
+    /// Adds one record to the digest.
     pub fn add(&mut self, token: Token, version: Version) {
         let mut bytes = [0; 18];
         bytes[..8].copy_from_slice(&token.0.to_le_bytes());

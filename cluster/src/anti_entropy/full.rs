@@ -1,16 +1,21 @@
 //! Anti-entropy on a full disk.
 //!
-//! A replica whose disk is full of tombstones gets room only from garbage collection, which waits until it has
-//! the tombstones of its peers, too. So it skips those of keys of which it has no record: they delete nothing here.
+//! A replica whose disk is full of tombstones can free space only through garbage collection, but
+//! garbage collection waits until the replica has also stored its peers' tombstones. To break this
+//! deadlock, the replica skips tombstones for keys that it has no record of, since they would
+//! delete nothing locally.
 //!
-//! # Why that is safe
+//! # Correctness
 //!
-//! A tombstone `T` is collected after a round in which no member accepts an older write of its key. In that round,
-//! an older value `V` can reach this node only by a comparison. With three replicas, one has `T`, so `V` can only be
-//! on the third. If it is there during this node's comparison, this node fetches it and then compares again with the
-//! peer whose tombstones it has skipped; now it has a record, and stores `T`. If `V` is not there, nobody can put it there.
+//! A tombstone `T` is collected after a round in which no member accepts an older write to its key.
+//! During that round, an older value `V` can reach this node only through anti-entropy. With three
+//! replicas, one peer has `T`, so `V` can only be on the other. If `V` is there during this node's
+//! comparison, this node fetches it and then repeats the comparison with the peer whose tombstones
+//! it skipped. It now has a record for the key and stores `T`. If `V` is not there, no node can put
+//! it there.
 //!
-//! With more replicas, `V` could move between two others behind this node's back. There, no tombstone is skipped.
+//! With more than three replicas, `V` could move between two peers unnoticed, so tombstones are
+//! never skipped.
 
 use std::time::Duration;
 
@@ -23,18 +28,19 @@ use crate::probe;
 use crate::time::{Instant, Now};
 use crate::wire::message::Reason;
 
-/// A comparison waits for a value that expires within this time, rather than spend the reserve on it.
+/// A value that expires within this time is skipped, so that it does not use up the disk reserve.
 const EXPIRES_SOON: Duration = Duration::from_secs(60);
 
 impl AntiEntropy {
-    /// True when the present comparison may skip tombstones.
+    /// Returns true if the current comparison may skip tombstones.
     pub(super) fn may_skip_tombstones(&self, versions: &impl Versions) -> bool {
         let section = self.pass.as_ref().map(|(at, _)| &self.sections[*at]);
         let is_small = section.is_some_and(|it| it.is_stable() && it.peers.len() <= 2);
         is_small && !self.is_lacking && versions.is_disk_full()
     }
 
-    /// Skips a tombstone, or a value that is about to expire, if its key has no record here. Returns whether it has.
+    /// Skips a tombstone, or a value that is about to expire, if this node has no record for its
+    /// key. Returns true if the record was skipped.
     pub(super) fn skips(
         &mut self,
         now: Now,
@@ -58,7 +64,8 @@ impl AntiEntropy {
         !is_known
     }
 
-    /// Called before a record is merged. Notes if it is an old value, which a skipped tombstone may have deleted.
+    /// Records that the peer sent a value at or below the fence, which a skipped tombstone may have
+    /// deleted. Called before the record is merged.
     pub(super) fn note_old_value(&mut self, record: &Mutation<'_>) {
         let (Some(view), Some((at, pass))) = (&self.view, &self.pass) else { return };
         if record.value.is_some() && record.version <= view.topology.collection.fence() {
@@ -69,8 +76,8 @@ impl AntiEntropy {
 }
 
 impl Section {
-    /// Called when a comparison with `node` has succeeded. If it has brought old values, comparisons that skipped
-    /// tombstones no longer count.
+    /// Invalidates the comparisons that skipped tombstones if `node` sent old values. Called after
+    /// a comparison with `node` succeeds.
     pub(super) fn recheck_skipped(&mut self, node: NodeId, now: Instant) {
         let mut peers = self.peers.iter_mut();
         if !peers.any(|it| it.node == node && std::mem::take(&mut it.has_sent_old_value)) {

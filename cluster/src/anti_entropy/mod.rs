@@ -1,32 +1,35 @@
-//! Makes the copies of one core equal to those of its peers: after an absence, after a loss, and
-//! from time to time.
+//! Anti-entropy: synchronizes the replicas on one core with their peers after an outage, after data
+//! loss, and periodically.
 //!
 //! ```text
-//!   this core                                        the core of a peer
-//!     pass over a section --- question ---------------> compare
-//!     own replica <-- merge -- answer <---------------- records that this core lacks
+//!   this core                                        peer core
+//!     pass over a section --- request ----------------> compare
+//!     local replica <- merge - reply <----------------- records missing on this core
 //! ```
 //!
-//! Each node fetches only the records that it lacks; its own replicas merge them like repairs.
+//! Synchronization is pull-based. Each node fetches only the records it is missing, and its local
+//! replicas merge them like repairs.
 //!
-//! # When a copy counts
+//! # Recovery
 //!
-//! A node is *behind* when its store is not the one with which it acknowledged writes; the topology
-//! says so. It takes writes, but counts for reads and votes in a section only after it has merged
-//! the copies of enough peers to have every acknowledged write. With N replicas, of which W
-//! acknowledge a write, these are N - W + 1 peers that are not behind, or all peers that exist.
-//! Peers answer only in the topology that names the new store, so they take no part any more in
-//! operations begun under the old one.
+//! The topology marks a node as *recovering* when it no longer has the store with which it
+//! acknowledged writes. A recovering node accepts writes, but it counts towards read and consensus
+//! quorums for a section only after it has merged from enough peers to hold every acknowledged
+//! write. With N replicas and a write quorum of W, that takes N - W + 1 peers that are not
+//! recovering, or all remaining peers. Peers reply only once their topology names the new store, so
+//! by then they no longer take part in operations that started under the old topology.
 //!
-//! # Why ranges, and no stored digests
+//! # Why digests are computed on demand
 //!
-//! Stores can be walked in token order, and versions are in memory: a digest of 8,192 keys takes fractions
-//! of a millisecond to make. Digests kept up to date would cost every write a little, and save only a few
-//! hundredths of a second per million keys every ten minutes. A tree of digests needs a depth, which may
-//! have to change; ranges are cut where copies differ (Meyer, "Range-Based Set Reconciliation", 2022).
+//! Stores can be scanned in token order and keep versions in memory, so a digest of 8,192 keys
+//! takes a fraction of a millisecond. Maintaining digests incrementally would slow down every write
+//! and save only tens of milliseconds per million keys every ten minutes. A Merkle tree also needs
+//! a fixed depth, which may have to change. Instead, ranges are split recursively where the
+//! replicas differ (Meyer, "Range-Based Set Reconciliation", 2022).
 //!
-//! Scattered differences are smaller than the digests needed to find them. So a node that returns
-//! asks first for the records newer than its absence, and compares digests after that.
+//! When differences are scattered, the digests needed to locate them are larger than the records. A
+//! node that returns from an outage therefore first requests the records written since the outage
+//! began, and compares digests afterwards.
 
 mod digest;
 mod full;
@@ -63,39 +66,42 @@ use crate::topology::slots::Filled;
 use crate::wire::comparison::ComparisonAnswer;
 use crate::wire::message::{Ask, AskKind, Reason, Reply, ReplyKind, RequestId};
 
-/// Comparisons number their requests from here on; the numbers of coordinators stay below.
+/// First request ID used by anti-entropy. Coordinators use the IDs below it.
 const REQUEST_MIN: RequestId = 1 << 63;
-/// Pause before a section is compared with the same peer again after a failure.
+/// Delay before a failed comparison of a section with a peer is retried.
 const PAUSE: Duration = Duration::from_millis(300);
-/// Pause before a returning peer is compared: catch-up feeds the writes missed meanwhile first.
+/// Delay before comparing with a peer that has returned, so that catch-up can deliver the missed
+/// writes first.
 const SETTLE: Duration = Duration::from_secs(1);
-/// Margin, besides the drift, for the age of writes under way when a peer went away.
+/// Allowance, on top of clock drift, for the age of writes that were in flight when a peer became
+/// unreachable.
 const MARGIN: Duration = Duration::from_secs(5);
-/// Interval at which the end of all gaps is reported until the topology has it.
+/// Interval at which completion is reported until the topology reflects it.
 const TELL: Duration = Duration::from_secs(1);
 
-/// Settings of one core.
+/// Anti-entropy settings of one core.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// Time limit of a peer's answer.
+    /// Timeout for a peer's reply.
     pub request_timeout: Duration,
-    /// Replica counts of reads and writes at level quorum.
+    /// Read and write quorum sizes at consistency level `quorum`.
     pub quorums: Quorums,
-    /// Largest accepted difference between clocks.
+    /// Maximum tolerated clock offset between nodes.
     pub drift_max: Duration,
-    /// Time between two comparisons of one section with one peer.
+    /// Interval between comparisons of the same section with the same peer.
     pub interval: Duration,
-    /// Most bytes of records fetched per second; `None` for no limit.
+    /// Limit on fetched record bytes per second; `None` for no limit.
     pub rate: Option<u64>,
-    /// Most slots in a section: a power of two. A node that fills again counts for one section
-    /// after the other.
+    /// Maximum number of slots per section; a power of two. A recovering node rejoins quorums one
+    /// section at a time.
     pub section_slots: u16,
 }
 
-/// The versions in this core's stores.
+/// Read access to the record versions in this core's stores.
 pub trait Versions {
-    /// Visits tokens and versions in token order, from the first token to the last. Stops after about `budget`
-    /// entries or at the end of the first token's shard, and returns the token to continue from in that shard.
+    /// Visits the tokens and versions in `span` in token order. Stops after about `budget` entries
+    /// or at the end of the first token's shard, and returns the token at which to resume in that
+    /// shard.
     fn walk_versions(
         &self,
         span: Stretch,
@@ -103,21 +109,24 @@ pub trait Versions {
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token>;
 
-    /// True when damage was found in the stores, at their start or since: they may lack records.
+    /// Returns true if corruption was found in the stores, at startup or later, so that records may
+    /// be missing.
     fn are_damaged(&self) -> bool;
 
-    /// True when a store has no room on its disk. Only needed on the side that asks.
+    /// Returns true if a store's disk is full. Needed only on the requesting side.
     fn is_disk_full(&self) -> bool {
         false
     }
 
-    /// What tombstone garbage collection would free. Only needed on the side that asks.
+    /// Returns how much tombstone garbage collection would free. Needed only on the requesting
+    /// side.
     fn garbage(&self) -> Garbage {
         Garbage::default()
     }
 }
 
-/// The version of a store's only record or deletion for a token; `None` when there is none, or more than one.
+/// Returns the version of the only record or tombstone with this token, or `None` unless exactly
+/// one exists.
 fn only_version(versions: &impl Versions, token: Token) -> Option<Version> {
     let (mut only, mut count) = (None, 0);
     let mut note = |_, version| (only, count) = (Some(version), count + 1);
@@ -128,66 +137,72 @@ fn only_version(versions: &impl Versions, token: Token) -> Option<Version> {
 /// An action for the driver.
 #[derive(Clone, Debug)]
 pub enum AntiEntropyOutput {
-    /// Ask the peer's shard that owns the token.
+    /// Send a request to the peer's shard that owns the token.
     Ask {
-        /// Number of the peer.
+        /// The destination node.
         to: NodeId,
-        /// First token of the range in question.
+        /// First token of the compared range.
         token: Token,
-        /// The request, with the number for the answer.
+        /// The request header, with the ID that the reply will carry.
         ask: Ask,
-        /// The archived question.
+        /// The serialized comparison request.
         question: Archive,
     },
-    /// Merge a record with this core's own replica, and pass its reply to [`AntiEntropy::on_merged`].
+    /// Merge a record into this core's local replica and pass the reply to
+    /// [`AntiEntropy::on_merged`].
     Merge {
-        /// The request for a merge.
+        /// The header of the merge request.
         ask: Ask,
-        /// The archived record.
+        /// The serialized record.
         record: Archive,
     },
-    /// Forget the record of a token if it still has this version: it was deleted, and this core's store has lost the
-    /// deletion.
+    /// Purge the record with this token if it still has this version. The record was deleted, but
+    /// this core's store has lost the tombstone.
     Forget(Token, Version),
-    /// This node has filled slots that are moving to it. Repeated until they have moved.
+    /// This node has backfilled slots that are migrating to it. Repeated until the migration
+    /// completes.
     Filled(Vec<Filled>),
-    /// This core has compared all its copies in this round of the
-    /// [`collection`](crate::topology::collection); all writes up to the timestamp had arrived
-    /// before it. Repeated until the round ends.
+    /// This core has compared all its sections in this round of tombstone garbage
+    /// [`collection`](crate::topology::collection). All writes up to the timestamp had arrived
+    /// before the round. Repeated until the round ends.
     Settled(u64, Timestamp),
-    /// This core's shards lack no record that peers could give. Repeated until the topology says
-    /// so.
+    /// This core's shards hold every record that peers can provide. Repeated until the topology
+    /// reflects it.
     CaughtUp {
-        /// Sections without enough replicas that surely have all acknowledged writes: some may be lost.
+        /// Number of sections with too few intact replicas to guarantee that no acknowledged write
+        /// was lost.
         unsure_count: usize,
     },
 }
 
-/// Anti-entropy of one core.
+/// The anti-entropy state machine of one core.
 pub struct AntiEntropy {
     config: Config,
     shards: Vec<ShardRange>,
     view: Option<Rc<View>>,
     sections: Vec<Section>,
-    /// True while this node lacks records whose arrival the members have to agree on.
+    /// True while this node is recovering or backfilling slots. Completing either requires a
+    /// topology change.
     is_lacking: bool,
-    /// The present comparison, with the index of its section.
+    /// The comparison in progress, with the index of its section.
     pass: Option<(usize, Pass)>,
-    /// Number of the last request.
+    /// ID of the most recent request.
     request: RequestId,
-    /// For each unreachable peer: writes that this node has missed since are newer than this.
+    /// For each unreachable peer, a lower bound on the timestamps of the writes missed since it
+    /// became unreachable.
     lost_at: BTreeMap<NodeId, Timestamp>,
-    /// Newest timestamp in the stores when they were opened: newer records of peers were missed.
+    /// Newest timestamp in the stores when they were opened. Peer records newer than this were
+    /// missed.
     opened_at: Timestamp,
     /// Time of the next comparison.
     next_at: Option<Instant>,
     tell_at: Option<Instant>,
-    /// No question is sent before this time, to limit the rate.
+    /// Rate limit: no request is sent before this time.
     rests_until: Instant,
     round: Round,
-    /// While set, a comparison is due if its last success began before this time.
+    /// While set, a comparison is due if its last successful run started before this time.
     wanted_since: Option<Instant>,
-    /// The latest repairs that operators have asked for, with their times.
+    /// IDs and start times of the most recent operator-requested repairs.
     repairs: VecDeque<(u64, Instant)>,
     rng: Rng,
     stats: Stats,
@@ -195,7 +210,7 @@ pub struct AntiEntropy {
 }
 
 impl AntiEntropy {
-    /// Anti-entropy for these shards, whose stores had no record newer than `opened_at`.
+    /// Creates the state machine for `shards`, whose stores had no record newer than `opened_at`.
     #[must_use]
     pub fn new(config: Config, shards: Vec<ShardRange>, opened_at: Timestamp, seed: u64) -> Self {
         let opened_at = before(opened_at, config.drift_max);
@@ -221,20 +236,21 @@ impl AntiEntropy {
         }
     }
 
-    /// True when a reply to this request is for [`AntiEntropy::on_reply`] or [`AntiEntropy::on_merged`].
+    /// Returns true if replies with this request ID belong to [`AntiEntropy::on_reply`] or
+    /// [`AntiEntropy::on_merged`].
     #[must_use]
     #[inline]
-    pub const fn is_its(request: RequestId) -> bool {
+    pub const fn owns_request(request: RequestId) -> bool {
         request >= REQUEST_MIN
     }
 
-    /// The counters since the start. A record that was fetched twice counts twice.
+    /// Returns the counters since startup. A record that was fetched twice counts twice.
     #[must_use]
     pub const fn stats(&self) -> Stats {
         self.stats
     }
 
-    /// True when this node has every acknowledged write of the token that still exists anywhere.
+    /// Returns true if this node has every surviving acknowledged write for the token.
     #[must_use]
     pub fn is_whole(&self, token: Token) -> bool {
         let at = self.sections.partition_point(|section| section.stretch.last < token);
@@ -242,13 +258,13 @@ impl AntiEntropy {
         section.is_none_or(|section| section.is_whole(true))
     }
 
-    /// Number of sections that lack nothing, and of all sections.
+    /// Returns the number of complete sections and the total number of sections.
     #[must_use]
     pub fn whole_count(&self) -> (usize, usize) {
         (self.sections.iter().filter(|it| it.is_whole(true)).count(), self.sections.len())
     }
 
-    /// Progress of the comparisons with each peer.
+    /// Returns the progress of the comparisons with each peer.
     #[must_use]
     pub fn compared(&self, now: Instant) -> BTreeMap<NodeId, Compared> {
         let mut compared = BTreeMap::new();
@@ -265,13 +281,13 @@ impl AntiEntropy {
         compared
     }
 
-    /// The next output, oldest first.
+    /// Returns the next output, oldest first.
     #[must_use]
     pub fn poll_output(&mut self) -> Option<AntiEntropyOutput> {
         self.outputs.pop_front()
     }
 
-    /// Time to call [`AntiEntropy::go_on`], if no other event comes first.
+    /// Returns the time at which to call [`AntiEntropy::go_on`] if no other event occurs first.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let pass = self.pass.as_ref().map(|(_, pass)| {
@@ -281,7 +297,7 @@ impl AntiEntropy {
         [pass, next, self.tell_at, self.round.look_at].into_iter().flatten().min()
     }
 
-    /// Takes a new topology, or a new set of reachable members.
+    /// Handles a change of the topology or of the set of reachable members.
     pub fn on_view(&mut self, now: Now, view: &Rc<View>) {
         assert!(self.outputs.is_empty(), "outputs are polled before the next event");
         let before = self.view.replace(Rc::clone(view));
@@ -317,7 +333,8 @@ impl AntiEntropy {
         self.schedule();
     }
 
-    /// Compares sections at once that this node has to fill because another member cannot be reached.
+    /// Immediately schedules the sections that this node must now backfill because another member
+    /// became unreachable.
     fn take_up(&mut self, now: Instant, before: &View, view: &View) {
         for section in &mut self.sections {
             if section.is_to_be_filled(view) && !section.is_to_be_filled(before) {
@@ -337,7 +354,8 @@ impl AntiEntropy {
         }
     }
 
-    /// Cuts the sections of a new topology. Sections with the same replicas keep their state.
+    /// Recomputes the sections for a new topology. Sections with unchanged replicas keep their
+    /// state.
     fn cut_sections(&mut self, now: Instant, view: &View) {
         let cut = sections(view, &self.shards, self.config.quorums, self.config.section_slots, now);
         let former = std::mem::replace(&mut self.sections, cut);
@@ -363,7 +381,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Handles a peer's answer to a question.
+    /// Handles a peer's reply to a comparison request.
     pub fn on_reply(
         &mut self,
         now: Now,
@@ -381,7 +399,7 @@ impl AntiEntropy {
         }
         let ReplyKind::Compared { is_whole } = reply.kind else { return pass.fail() };
         let Some(Ok(answer)) = mutation.map(ComparisonAnswer::decode) else { return pass.fail() };
-        // A peer that is not whole may have lost deletions.
+        // An incomplete peer may have lost tombstones.
         let is_known = !is_whole && !needs_old;
         let passed_over = if is_whole { Version::ZERO } else { passed_over };
         probe!(matches!(answer, ComparisonAnswer::Parts(_)), "copies that differ in some parts");
@@ -407,12 +425,12 @@ impl AntiEntropy {
         let ComparisonAnswer::Records(records) = answer else {
             unreachable!("only records are merged")
         };
-        // Replies to a merge carry a number of their own.
+        // Merge requests get their own request ID.
         self.request += 1;
         let ask = Ask { request: self.request, epoch: pass.since, kind: AskKind::Merge };
         let may_skip = self.may_skip_tombstones(versions);
         for (archive, mutation) in records.iter().map_while(Result::ok) {
-            // A dead record may be forgotten here and not yet at the peer.
+            // A tombstone or expired record may already be purged here but not yet on the peer.
             let is_over = mutation.expires_at.is_some_and(|at| at <= now.wall);
             let is_forgotten =
                 mutation.version <= collected && (mutation.value.is_none() || is_over || is_known);
@@ -420,7 +438,7 @@ impl AntiEntropy {
             let is_unwanted = is_forgotten || is_passed_over;
             if is_unwanted || may_skip && self.skips(now, versions, &mutation) {
                 if let Some((at, pass)) = &mut self.pass {
-                    // A skipped value is fetched again, until it has become a tombstone.
+                    // A skipped value is fetched again until it has become a tombstone.
                     pass.on_merged(now.at, is_unwanted || mutation.value.is_none());
                     self.sections[*at].has_passed_over |= is_passed_over;
                 }
@@ -435,8 +453,8 @@ impl AntiEntropy {
         }
     }
 
-    /// Handles the reply to a merge by this core's replica. `clock_trouble` is the reason why this node gives out no
-    /// versions, if there is one.
+    /// Handles the local replica's reply to a merge. `clock_trouble` is the reason why this node
+    /// cannot issue versions, if any.
     pub fn on_merged(&mut self, now: Now, reply: Reply, clock_trouble: Option<Why>) {
         if reply.request != self.request {
             return;
@@ -444,15 +462,17 @@ impl AntiEntropy {
         let Some((at, pass)) = &mut self.pass else { return };
         let section = &self.sections[*at];
         let copy_count = section.peers.len() + usize::from(section.is_present);
-        // Versions ahead of a clock that is right are from a time when it was wrong. Most clocks may have been, and have
-        // acknowledged such records: so copies are compared without them, but none is filled (seed 0x7cd47).
+        // Versions that are ahead of a correct clock date from a time when it was wrong. A majority
+        // of clocks may have been wrong and acknowledged such records, so a comparison may succeed
+        // without them, but a recovery or backfill may not (seed 0x7cd47).
         let is_in_time =
             clock_trouble.is_none_or(|why| why == Why::VersionsAhead && !self.is_lacking);
         let is_merged = match reply.kind {
             ReplyKind::Written { .. } => true,
-            // A clock that was far ahead wrote this record: replicas refuse it until its time
-            // comes. It was acknowledged only if there was one copy, and the node with that copy
-            // stays. But a clock that is behind refuses records that all others have.
+            // The record was written by a clock that was far ahead, and replicas reject it until
+            // real time catches up. It can have been acknowledged only with a single replica, and
+            // the node holding that replica stays. A slow local clock, however, rejects records
+            // that all other replicas have.
             ReplyKind::Refused { reason: Reason::Drift, .. } => copy_count > 1 && is_in_time,
             _ => false,
         };
@@ -462,7 +482,7 @@ impl AntiEntropy {
         pass.on_merged(now.at, is_merged);
     }
 
-    /// Handles the loss of a peer: it will not answer.
+    /// Fails the comparison with a peer that has been lost and will not reply.
     pub fn on_lost(&mut self, node: NodeId) {
         if let Some((_, pass)) = &mut self.pass
             && pass.peer == node
@@ -471,7 +491,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Starts comparisons that are due, and sends the next question.
+    /// Starts comparisons that are due and sends the next request.
     pub fn go_on(&mut self, now: Now, versions: &impl Versions) {
         loop {
             let next_at = self.next_at.map(|at| at.max(self.rests_until));
@@ -503,7 +523,8 @@ impl AntiEntropy {
         }
     }
 
-    /// Reports filled sections and the end of all gaps, until members agree on them.
+    /// Reports backfilled sections and completed recovery. Repeated until the topology reflects
+    /// them.
     fn tell(&mut self, now: Instant) {
         let Some(view) = self.view.clone() else { return };
         self.tell_at = self.is_lacking.then_some(now + TELL);
@@ -529,13 +550,13 @@ impl AntiEntropy {
         }
     }
 
-    /// True when this node may lack writes that it has acknowledged.
+    /// Returns true if this node is recovering, and so may be missing writes that it acknowledged.
     fn is_behind(&self) -> bool {
         self.view.as_ref().is_some_and(|view| view.own.is_some_and(|own| view.is_behind(own)))
     }
 
     fn ask(&mut self, now: Instant, versions: &impl Versions) {
-        let (_, pass) = self.pass.as_mut().expect("a pass is under way");
+        let (_, pass) = self.pass.as_mut().expect("a pass is in progress");
         let question = pass.ask(now, versions);
         self.stats.questions += 1;
         self.request += 1;
@@ -547,7 +568,7 @@ impl AntiEntropy {
         });
     }
 
-    /// Starts the next comparison: sections with gaps first, then those that are due for longest.
+    /// Starts the next comparison. Incomplete sections go first, then the most overdue.
     fn begin(&mut self, now: Instant) {
         let Some(view) = self.view.clone() else { return };
         let is_behind = self.is_behind();
@@ -585,7 +606,7 @@ impl AntiEntropy {
         self.pass = Some((at, pass));
     }
 
-    /// Ends a comparison and schedules the next one.
+    /// Completes a comparison and schedules the next one.
     fn end(&mut self, now: Instant, at: usize, pass: &Pass, ended: PassProgress) {
         let (node, begun_at) = (pass.peer, pass.begun_at);
         let Some(view) = self.view.clone() else { return };
@@ -602,7 +623,7 @@ impl AntiEntropy {
             peer.due_at = now + (self.config.interval - jitter);
             peer.newer_than = Timestamp::ZERO;
             (peer.compared_at, peer.begun_at) = (Some(now), Some(begun_at));
-            // The peer may have received missing writes since it was asked.
+            // The peer may have received missing writes since the request.
             peer.merged = match peer.merged {
                 Merged::Whole => Merged::Whole,
                 _ if is_whole => Merged::Whole,
@@ -614,7 +635,7 @@ impl AntiEntropy {
                 unsure.for_each(|it| it.due_at = it.due_at.min(now + TELL));
             }
             if let Some(at) = &mut self.tell_at {
-                // Report when all is done, or once a second.
+                // Report immediately when all sections are done, otherwise once per second.
                 let is_done = |it: &Section| match it.is_to_be_filled(&view) {
                     true => it.is_filled(is_behind),
                     false => !is_behind || it.is_whole(is_behind),
@@ -639,19 +660,20 @@ impl AntiEntropy {
     }
 }
 
-/// The time that an answer takes at `rate` bytes per second.
-#[expect(clippy::cast_precision_loss, reason = "a part of a second, nearly")]
+/// Returns the time needed to transfer a reply at `rate` bytes per second.
+#[expect(clippy::cast_precision_loss, reason = "an approximate duration is sufficient")]
 fn transfer_time(answer: Option<&Mutation<'_>>, rate: u64) -> Duration {
     let bytes = answer.and_then(|it| it.value).map_or(0, <[u8]>::len);
     Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64)
 }
 
-/// True when a peer is reachable and not suspected.
+/// Returns true if the peer is reachable and not suspected.
 fn can_ask(view: &View, node: NodeId) -> bool {
     view.reachable.contains(&node) && !view.suspected.contains(&node)
 }
 
-/// A timestamp early enough that all writes up to it had arrived.
+/// Returns `timestamp` minus the drift and a safety margin. All writes up to the result had arrived
+/// by `timestamp`.
 fn before(timestamp: Timestamp, drift_max: Duration) -> Timestamp {
     let margin = u64::try_from((MARGIN + drift_max).as_millis())
         .expect("the margin fits 64 bits of milliseconds");

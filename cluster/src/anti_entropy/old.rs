@@ -1,28 +1,31 @@
-//! Whom to believe about old records.
+//! Rules for which peers to trust about records older than the garbage collection horizon.
 //!
-//! Up to a version that the members agree on ([`collected`](crate::topology::collection)) all copies are equal, and
-//! deletions are forgotten. So a store that was set back, or has lost data, may have a record that all others have deleted,
-//! and nothing in any store says so. These rules keep it from coming back:
+//! Up to the version that the members have agreed on ([`collected`](crate::topology::collection)),
+//! all replicas are equal and tombstones are purged. A store that was rolled back or lost data may
+//! therefore hold a record that all other replicas have deleted, with no tombstone left anywhere.
+//! These rules prevent such a record from being resurrected:
 //!
-//! - A node that lacks nothing takes no such record from a peer that may lack something.
-//! - A node that does, or fills slots, takes it from peers that lack nothing, as long as there is one: these have each old
-//!   record that was not deleted. It believes them, too, that a record of its own is gone.
-//! - A node whose files are damaged takes it from a peer that may lack something only if it has no better peer.
+//! - A complete node does not accept an old record from a peer that may be incomplete.
+//! - A node that is recovering or backfilling slots accepts old records only from complete peers,
+//!   as long as one exists, because those hold every old record that was not deleted. It also
+//!   trusts them when they report one of its own records as deleted.
+//! - A node with corrupt files accepts an old record from a possibly incomplete peer only if it has
+//!   no better source.
 
 use super::{AntiEntropy, Versions};
 use crate::model::{NodeId, Version};
 
 impl AntiEntropy {
-    /// Version up to which peers are believed about deletions; zero unless the store was replaced, or is being filled
-    /// with the slots that are compared.
+    /// Returns the version up to which peers are trusted about deletions. It is zero unless the
+    /// store was replaced or the compared slots are being backfilled.
     pub(super) fn doubted_through(&self) -> Version {
         let is_new = self.pass.as_ref().is_some_and(|(at, _)| !self.sections[*at].is_present);
         let view = self.view.as_ref().filter(|_| self.is_behind() || is_new);
         view.map_or(Version::ZERO, |view| view.topology.collection.collected())
     }
 
-    /// Version up to which a peer that is behind is not asked for its records, while this node lacks some: another peer
-    /// has those that were not deleted.
+    /// Returns the version up to which this node, while incomplete, ignores the records of a
+    /// recovering peer, because another peer holds those that were not deleted.
     pub(super) fn passed_over_through(&self) -> Version {
         let view = self.view.as_ref().filter(|view| {
             let section = self.pass.as_ref().map(|(at, _)| &self.sections[*at]);
@@ -31,7 +34,8 @@ impl AntiEntropy {
         view.map_or(Version::ZERO, |view| view.topology.collection.collected())
     }
 
-    /// True when damage may have cost this node old records, and `peer` is the best source that is left.
+    /// Returns true if this node may have lost old records to corruption and `peer` is the best
+    /// remaining source.
     pub(super) fn needs_old_records_of(&self, peer: NodeId, versions: &impl Versions) -> bool {
         let Some((view, (at, _))) = self.view.as_ref().zip(self.pass.as_ref()) else {
             return false;
@@ -39,7 +43,8 @@ impl AntiEntropy {
         versions.are_damaged() && self.sections[*at].sure_peers(view).all(|sure| sure == peer)
     }
 
-    /// Version up to which dead records can be forgotten; zero while this node lacks records.
+    /// Returns the version up to which tombstones and expired records can be purged. It is zero
+    /// while this node is missing records.
     pub(super) fn collected(&self) -> Version {
         let view = self.view.as_ref().filter(|_| !self.is_lacking);
         view.map_or(Version::ZERO, |view| view.topology.collection.collected())

@@ -1,15 +1,18 @@
-//! One comparison of a section with one peer: fetches and merges the records that this node lacks.
+//! A pass: one comparison of a section with one peer, which fetches and merges the records that
+//! this node is missing.
 //!
-//! A leaf: it sends nothing. It creates one question at a time, about a range of tokens:
+//! A pass sends nothing itself. It returns one request at a time, each for a range of tokens:
 //!
 //! ```text
-//!   few keys here, or none      my versions    ->  the records that I lack
-//!   many                        my digest      ->  the same: done
-//!                                                  digests of its parts: those that differ are next
+//!   local keys       request           reply
+//!   few or none      versions     ->   the records missing locally
+//!   many             digest       ->   equal: done
+//!                                      or subrange digests: those that differ are compared next
 //! ```
 //!
-//! If hardly any older record differs, the first questions are only about records newer than a given time, and
-//! the later ones about all. Only this node's copies change; the peer finds its own gaps by its own comparison.
+//! When few older records are expected to differ, the pass first compares only records newer than a
+//! given timestamp, then all records. Only the local replica changes; the peer finds its own
+//! missing records in its own passes.
 
 use std::time::Duration;
 
@@ -21,54 +24,55 @@ use crate::token::{ShardRange, Token};
 use crate::wire::comparison::{ComparisonAnswer, Own, Question};
 use crate::wire::message::Reason;
 
-/// Most keys in one digest, which are read without a break.
+/// Maximum number of keys per digest. They are scanned without yielding.
 pub(super) const DIGEST_KEY_COUNT: usize = 8_192;
-/// Most versions sent instead of their digest, when all records are compared.
+/// Maximum number of versions sent in place of their digest when all records are compared.
 pub const VERSION_COUNT_MAX: usize = 64;
-/// The same when only records newer than a time are. Nearly all of those are missing here, and catch-up
-/// has brought some of them: if these were cut into ranges of 64, each would cost a walk at both ends.
+/// The corresponding limit when only recent records are compared. Nearly all of those are missing
+/// locally, and catch-up has delivered some. Splitting them into ranges of 64 would cost a scan on
+/// both nodes per range.
 pub const NEWER_COUNT_MAX: usize = 2_048;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PassProgress {
-    /// The next question can be sent.
+    /// The next request can be sent.
     Asks,
-    /// An answer or a merge is outstanding.
+    /// A reply or a merge is outstanding.
     Waits,
-    /// All records are merged. `is_whole`: the peer surely had every write that it has
+    /// All records are merged. `is_whole` is true if the peer was known to hold every write that it
     /// acknowledged.
     Done { is_whole: bool },
-    /// The comparison has failed, and has to be repeated.
+    /// The comparison failed and must be repeated.
     Failed,
 }
 
-/// A range that is still to be compared.
+/// A range that has yet to be compared.
 #[derive(Clone, Copy, Debug)]
 struct Todo {
     stretch: Stretch,
-    /// True when the copies are known to differ.
+    /// True if the replicas are known to differ in this range.
     differs: bool,
 }
 
 #[derive(Debug)]
 pub(super) struct Pass {
     pub(super) peer: NodeId,
-    /// Number of the peer's shards: each question is for one of them.
+    /// The peer's shard count. Each request must stay within one of its shards.
     shard_count: u16,
     pub(super) since: u64,
     whole: Stretch,
     newer_than: Timestamp,
-    /// Ranges to compare; the last one is next.
+    /// Stack of ranges to compare.
     todo: Vec<Todo>,
     asked: Option<Todo>,
-    /// Records that are being merged.
+    /// Number of merges in flight.
     merging: usize,
     is_whole: bool,
     has_failed: bool,
-    /// The reason why this node's store last refused a record.
+    /// The reason for the local store's most recent rejection of a record.
     pub(super) refusal: Option<Reason>,
     pub(super) begun_at: Instant,
-    /// Time at which the comparison fails, unless an answer comes.
+    /// Deadline for the next reply.
     pub(super) until: Instant,
     patience: Duration,
 }
@@ -101,7 +105,7 @@ impl Pass {
         }
     }
 
-    /// True when the comparison is of this section.
+    /// Returns true if this pass covers exactly the range `stretch`.
     pub(super) fn is_of(&self, stretch: Stretch) -> bool {
         self.whole == stretch
     }
@@ -118,20 +122,20 @@ impl Pass {
             self.todo.push(Todo { stretch: self.whole, differs: false });
         }
         match (self.todo.is_empty(), self.merging) {
-            // Records that are not merged yet would come again with the next answer.
+            // Records that are not merged yet would be returned again in the next reply.
             (_, 1..) => PassProgress::Waits,
             (false, 0) => PassProgress::Asks,
             (true, 0) => PassProgress::Done { is_whole: self.is_whole },
         }
     }
 
-    /// The next question.
+    /// Builds the next request.
     ///
     /// # Panics
     ///
-    /// When no range is left, or a question is outstanding.
+    /// Panics if no range is left or a request is outstanding.
     pub(super) fn ask(&mut self, now: Instant, versions: &impl Versions) -> Question {
-        assert!(self.asked.is_none(), "one question at a time");
+        assert!(self.asked.is_none(), "a pass has at most one outstanding request");
         let Todo { mut stretch, differs } = self.todo.pop().expect("the pass has a range left");
         let mut split = |stretch: &mut Stretch, last: Token| {
             if let Some(rest) = last.next().and_then(|first| Stretch::new(first, stretch.last)) {
@@ -167,8 +171,8 @@ impl Pass {
         Question { stretch, newer_than: self.newer_than, own }
     }
 
-    /// Handles the peer's answer; `is_whole` if the peer surely has every write that it has
-    /// acknowledged there. Returns the number of records to merge.
+    /// Handles the peer's reply and returns the number of records to merge. `is_whole` is true if
+    /// the peer is known to hold every write that it acknowledged in the range.
     pub(super) fn on_answer(
         &mut self,
         now: Instant,
@@ -183,7 +187,7 @@ impl Pass {
             ComparisonAnswer::Same => {}
             ComparisonAnswer::Parts(theirs) => {
                 let own = parts(versions, stretch, self.newer_than);
-                // In reverse, since the next range is taken from the end.
+                // Push in reverse order, because `todo` is a stack.
                 for at in (0..PART_COUNT).rev() {
                     if let Some(stretch) = stretch.part(at).filter(|_| own[at] != theirs[at]) {
                         self.todo.push(Todo { stretch, differs: true });
@@ -215,7 +219,7 @@ impl Pass {
         0
     }
 
-    /// Notes that a record was merged, or could not be.
+    /// Records the outcome of one merge.
     pub(super) fn on_merged(&mut self, now: Instant, is_merged: bool) {
         assert!(self.merging > 0, "each record is merged once");
         self.merging -= 1;
@@ -223,23 +227,23 @@ impl Pass {
         self.until = now + self.patience;
     }
 
-    /// Extends the deadline, since no question is sent before `until`.
+    /// Extends the deadline, because the rate limit delays the next request until `until`.
     pub(super) fn rest(&mut self, until: Instant) {
         self.until = self.until.max(until + self.patience);
     }
 
-    /// True while an answer or a merge is outstanding.
+    /// Returns true while a reply or a merge is outstanding.
     pub(super) const fn is_waiting(&self) -> bool {
         self.asked.is_some() || self.merging > 0
     }
 
-    /// Makes the comparison fail.
+    /// Marks the comparison as failed.
     pub(super) const fn fail(&mut self) {
         self.has_failed = true;
     }
 }
 
-/// Digests of the parts of a range, over records newer than a time.
+/// Returns the digest of each subrange, counting only records newer than `newer_than`.
 fn parts(
     versions: &impl Versions,
     stretch: Stretch,
@@ -261,7 +265,7 @@ fn parts(
     parts
 }
 
-/// The answer of a replica to a digest.
+/// Compares the requester's digest with the local records in the range and returns the reply.
 #[must_use]
 pub fn compare(
     versions: &impl Versions,
@@ -270,8 +274,8 @@ pub fn compare(
     theirs: Digest,
 ) -> ComparisonAnswer<'static> {
     let (mut own, mut parts) = (Digest::default(), vec![Digest::default(); PART_COUNT]);
-    // The asker's digest has at most a fourth as many keys. With far more keys here, smaller ranges
-    // are compared.
+    // The requester's digest covers at most a quarter of this budget. If this node has far more
+    // keys, the requester compares smaller ranges instead.
     let next = versions.walk_versions(stretch, 4 * DIGEST_KEY_COUNT, &mut |token, version| {
         if version.timestamp > newer_than {
             own.add(token, version);

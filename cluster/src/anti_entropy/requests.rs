@@ -1,4 +1,5 @@
-//! Comparisons ahead of their schedule: for an operator's repair, or for a round of garbage collection.
+//! Comparisons that run ahead of schedule, for an operator-requested repair or a garbage collection
+//! round.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,34 +10,36 @@ use crate::model::NodeId;
 use crate::time::Instant;
 use crate::wire::message::Reason;
 
-/// Number of repairs whose start is remembered.
+/// Number of repairs whose start time is retained.
 const REPAIR_COUNT_MAX: usize = 16;
-/// A repair gives a peer up when comparisons with it fail, and none has succeeded for this long.
+/// A repair abandons a peer when comparisons with it are failing and none has succeeded for this
+/// long.
 const STALL_MAX: Duration = Duration::from_secs(10);
 
 /// The reason why a replica may still differ from a peer after a repair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Obstacle {
-    /// The peer cannot be reached.
+    /// The peer is unreachable.
     Unreachable,
-    /// This node's store refuses records of the peer.
+    /// The local store rejects the peer's records.
     Refused(Reason),
     /// The comparison fails repeatedly for another reason.
     Failing,
 }
 
-/// The state of a repair on one core. It has succeeded when nothing is pending and there is no obstacle.
+/// Progress of a repair on one core. The repair has succeeded when nothing is pending and
+/// `obstacles` is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RepairProgress {
-    /// Comparisons that may still succeed.
+    /// Number of comparisons that may still succeed.
     pub pending_count: usize,
-    /// Peers with comparisons that were given up, and why.
+    /// Peers whose comparisons were abandoned, with the reasons.
     pub obstacles: BTreeSet<(NodeId, Obstacle)>,
 }
 
 impl AntiEntropy {
-    /// Compares all sections with all peers, unless the repair `id` has begun already. Returns its progress.
-    /// Takes time linear in the number of sections.
+    /// Starts repair `id` unless it has already started, and returns its progress. A repair
+    /// compares all sections with all peers. Takes time linear in the number of sections.
     pub fn repair(&mut self, now: Instant, id: u64) -> RepairProgress {
         let known = self.repairs.iter().find(|(known, _)| *known == id).map(|(_, at)| *at);
         let since = known.unwrap_or(now);
@@ -46,7 +49,7 @@ impl AntiEntropy {
             let peers = self.sections.iter_mut().flat_map(|section| &mut section.peers);
             peers.for_each(|peer| peer.failed_count = 0);
         }
-        // Also at later calls: comparisons no longer count once their replicas have changed.
+        // Repeated on every call, because a replica set change invalidates earlier comparisons.
         self.want_since(now, since);
         let mut by_node = BTreeMap::<NodeId, Vec<&Peer>>::new();
         for peer in self.sections.iter().flat_map(|it| &it.peers).filter(|peer| !peer.is_gone) {
@@ -60,7 +63,8 @@ impl AntiEntropy {
                 peers.iter().filter_map(|it| it.compared_at).fold(since, Instant::max);
             let is_stalled = now.saturating_since(succeeded_at) > STALL_MAX
                 && peers.iter().any(|it| it.failed_count > 0);
-            // A comparison succeeds without records that are too far ahead, and without skipped tombstones.
+            // A comparison can succeed although it skipped tombstones or records too far in the
+            // future.
             let tried =
                 peers.iter().filter(|it| it.failed_count > 0 || it.is_compared_since(since));
             let refusal = tried.filter_map(|it| it.refusal).find(|reason| {
@@ -80,14 +84,15 @@ impl AntiEntropy {
         progress
     }
 
-    /// Asks for a comparison of each section with each peer that begins at or after `since`.
+    /// Requires each section to be compared with each peer in a pass that starts at or after
+    /// `since`.
     pub(super) fn want_since(&mut self, now: Instant, since: Instant) {
         self.wanted_since = self.wanted_since.max(Some(since));
         self.expedite(now);
         self.schedule();
     }
 
-    /// Makes the wanted comparisons due, except those that pause after a failure.
+    /// Makes the required comparisons due now, except those that are backing off after a failure.
     pub(super) fn expedite(&mut self, now: Instant) {
         let Some(since) = self.wanted_since.take() else { return };
         let peers = self.sections.iter_mut().flat_map(|section| &mut section.peers);

@@ -1,11 +1,14 @@
-//! A core's part in the rounds of [tombstone garbage collection](crate::topology::collection): when to compare
-//! all sections, and when to report that.
+//! A core's participation in the rounds of [tombstone garbage
+//! collection](crate::topology::collection): when to compare all sections, and when to report
+//! completion.
 //!
-//! Without tombstones a round takes one repair interval, and costs no extra comparison. A core that has
-//! tombstones compares early and reports; the other cores and members join when they see the report.
+//! Without tombstones, a round lasts one repair interval and needs no extra comparisons. A core
+//! that has tombstones compares early and reports; the other cores and members join the round when
+//! they see the report.
 //!
-//! The pause before an early round is a multiple of the time that the comparisons of the last one took. That
-//! bounds their share of the time, whatever the size of the stores and the latency of the network.
+//! The delay before an early round is a multiple of the time that the previous round's comparisons
+//! took. This bounds the fraction of time spent comparing, regardless of store size and network
+//! latency.
 
 use std::time::Duration;
 
@@ -13,23 +16,26 @@ use super::{AntiEntropy, AntiEntropyOutput, TELL, Versions, before};
 use crate::model::Timestamp;
 use crate::time::{Instant, Now};
 
-/// Shortest pause before a round.
+/// Minimum delay before a round.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// Shortest pause per member: each one's report is a change of the topology.
+/// Minimum delay per member, because each member's report is a topology change.
 const PAUSE_PER_MEMBER: Duration = Duration::from_millis(100);
-/// The pause is at least this multiple of the last round's work, unless space is short.
+/// The delay is at least this multiple of the previous round's comparison time, unless space is
+/// low.
 const WORK_FACTOR_MIN: u64 = 4;
-/// Longest pause per record. In a small store, the work is waiting for the network, which costs nothing.
+/// Maximum delay per record. In a small store, comparison time is mostly network latency, which
+/// costs no CPU.
 const PAUSE_PER_RECORD: Duration = Duration::from_micros(100);
-/// Fewer tombstones count as this many, so that the last ones of a small store do not linger.
+/// Smaller tombstone counts are rounded up to this, so that the last tombstones of a small store do
+/// not linger.
 const TOMBSTONE_COUNT_MIN: u64 = 10_000;
 
-/// What garbage collection would free in a core's stores.
+/// Statistics that determine how much garbage collection would free in a core's stores.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Garbage {
-    /// Keys with a value.
+    /// Number of keys with a value.
     pub key_count: u64,
-    /// Deleted keys, and expired ones whose values were freed.
+    /// Number of deleted keys, plus expired keys whose values were freed.
     pub tombstone_count: u64,
     /// True when memory or disk space is running out.
     pub is_urgent: bool,
@@ -38,21 +44,21 @@ pub struct Garbage {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Round {
     number: u64,
-    /// Time at which this node heard of the round.
+    /// Time at which this node learned of the round.
     begun_at: Instant,
-    /// All writes up to this timestamp had arrived by then.
+    /// All writes up to this timestamp had arrived when the round started.
     floor: Timestamp,
-    /// Time of the next check whether to compare, or to report.
+    /// Time of the next check for whether to start comparing or to report.
     pub(super) look_at: Option<Instant>,
-    /// True once the comparisons of this round were asked for.
+    /// True once this round's comparisons have been requested.
     is_active: bool,
-    /// Time that these comparisons have taken, and those of the round before.
+    /// Time spent on the comparisons of this round and of the previous round.
     work: Duration,
     last_work: Duration,
 }
 
 impl Round {
-    /// Adds the time of a successful comparison.
+    /// Adds the duration of a successful comparison.
     pub(super) fn count_work(&mut self, took: Duration) {
         if self.is_active {
             self.work += took;
@@ -61,7 +67,8 @@ impl Round {
 }
 
 impl Garbage {
-    /// The pause between the start of a round and its comparisons; `None` without tombstones.
+    /// Returns the delay between the start of a round and its comparisons, or `None` without
+    /// tombstones.
     fn pause(self, last_work: Duration, member_count: usize) -> Option<Duration> {
         let keys_per_tombstone = self.key_count / self.tombstone_count.max(TOMBSTONE_COUNT_MIN);
         let factor = if self.is_urgent { 1 } else { keys_per_tombstone.max(WORK_FACTOR_MIN) };
@@ -75,7 +82,7 @@ impl Garbage {
 }
 
 impl AntiEntropy {
-    /// Takes the number of the present round from a new topology.
+    /// Adopts the current round number from a new topology.
     pub(super) fn follow_round(&mut self, now: Now, number: u64) {
         if self.round.number != number {
             self.round = Round {
@@ -90,14 +97,15 @@ impl AntiEntropy {
         }
     }
 
-    /// Begins the comparisons of the present round, since another core or member has finished its own.
+    /// Starts the comparisons of the current round. Called when another core or member has finished
+    /// its own.
     pub fn join_round(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.round.is_active, true) {
             self.want_since(now, self.round.begun_at);
         }
     }
 
-    /// Begins the comparisons of the round when they are due, and reports when all have succeeded.
+    /// Starts the round's comparisons when they are due, and reports once all have succeeded.
     pub(super) fn look_at_round(&mut self, now: Now, versions: &impl Versions) {
         let view = self.view.clone().filter(|view| view.own.is_some());
         if let Some(view) = view.filter(|_| !self.is_lacking) {
@@ -111,7 +119,7 @@ impl AntiEntropy {
             }
             let mut peers = self.sections.iter().flat_map(|it| &it.peers);
             if self.round.is_active && peers.all(|it| it.is_compared_since(self.round.begun_at)) {
-                // The clock may have been wrong at the start of the round, or now.
+                // The clock may have been wrong at the start of the round or may be wrong now.
                 let floor = self.round.floor.min(before(now.timestamp(), self.config.drift_max));
                 self.outputs.push_back(AntiEntropyOutput::Settled(self.round.number, floor));
             }

@@ -1,5 +1,5 @@
-//! The unit of comparison: a range of this core's tokens with one set of replicas, and the state of
-//! each peer.
+//! Sections, the unit of anti-entropy. A section is a range of this core's tokens with one replica
+//! set, together with the comparison state of each peer.
 
 use smallvec::SmallVec;
 
@@ -10,35 +10,36 @@ use crate::time::Instant;
 use crate::token::{ShardRange, Token};
 use crate::wire::message::Reason;
 
-/// How much of a peer's copies this node has merged.
+/// How much of a peer's data this node has merged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Merged {
-    /// Unknown.
+    /// No comparison with the peer has completed.
     No,
-    /// All records of the peer, which may itself have lacked some.
+    /// All of the peer's records are merged, but the peer may have been incomplete.
     Behind,
-    /// All records of the peer, which had every write that it has acknowledged.
+    /// All of the peer's records are merged, and the peer held every write that it acknowledged.
     Whole,
 }
 
-/// Another member that has whole copies of a section, or should.
+/// Another member of a section's current replica set.
 #[derive(Clone, Debug)]
 pub(super) struct Peer {
     pub(super) node: NodeId,
     /// Time of the next comparison.
     pub(super) due_at: Instant,
-    /// Records newer than this are asked for first: most of the difference lies there.
+    /// Records newer than this are requested first, because they account for most of the
+    /// difference.
     pub(super) newer_than: Timestamp,
     pub(super) merged: Merged,
-    /// True when the peer is gone for good.
+    /// True if the peer is permanently gone.
     pub(super) is_gone: bool,
-    /// Time at which the last complete comparison ended.
+    /// End time of the last successful comparison.
     pub(super) compared_at: Option<Instant>,
-    /// Time at which that comparison began; `None` if the replicas have changed since.
+    /// Start time of that comparison; `None` if the replica set has changed since.
     pub(super) begun_at: Option<Instant>,
-    /// Comparisons that have failed in a row.
+    /// Number of consecutive failed comparisons.
     pub(super) failed_count: u8,
-    /// The reason why this node's store refused a record in the last comparison.
+    /// The reason why the local store rejected a record in the last comparison.
     pub(super) refusal: Option<Reason>,
     /// True when tombstones of this peer were [skipped](super::full).
     pub(super) has_skipped: bool,
@@ -47,7 +48,7 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// True when a complete comparison began at or after this time.
+    /// Returns true if a successful comparison started at or after `since`.
     pub(super) fn is_compared_since(&self, since: Instant) -> bool {
         self.begun_at.is_some_and(|at| at >= since)
     }
@@ -60,20 +61,20 @@ pub(super) struct Section {
     /// See [`ReplicaSet::since`](crate::topology::replica_set::ReplicaSet::since).
     pub(super) since: u64,
     pub(super) peers: SmallVec<[Peer; 4]>,
-    /// Number of members without gaps of which at least one has each acknowledged write.
+    /// Number of complete replicas needed to intersect every write quorum.
     needed: usize,
-    /// True when this node's copies are in the present set.
+    /// True if this node is in the current replica set.
     pub(super) is_present: bool,
-    /// The next replicas of the slots, in order; empty when the slots do not move.
+    /// The next replica set, sorted; empty unless the slots are migrating.
     next: SmallVec<[NodeId; 4]>,
-    /// True when old records of a peer that is behind were passed over, since another peer knows which of them were
-    /// deleted.
+    /// True if old records of a recovering peer were ignored because another peer knows which of
+    /// them were deleted.
     pub(super) has_passed_over: bool,
 }
 
 impl Section {
-    /// True when this node has every acknowledged write that still exists anywhere. `is_behind`:
-    /// this node itself may lack writes.
+    /// Returns true if this node has every surviving acknowledged write. `is_behind` is true if
+    /// this node is itself recovering.
     pub(super) fn is_whole(&self, is_behind: bool) -> bool {
         let count = |merged| self.peers.iter().filter(|peer| peer.merged == merged).count();
         let own = usize::from(self.is_present && !is_behind);
@@ -82,16 +83,17 @@ impl Section {
         own + count(Merged::Whole) >= self.needed || (has_old && !self.peers.iter().any(is_open))
     }
 
-    /// True when this node has filled the section: it is whole, and has merged the copies of all
-    /// replicas that leave, which may have the only copies of writes at level `one`.
+    /// Returns true if this node has backfilled the section: it is complete and has merged from all
+    /// departing replicas, which may be the only holders of writes at level `one`.
     pub(super) fn is_filled(&self, is_behind: bool) -> bool {
         let goes = |peer: &&Peer| !self.next.contains(&peer.node) && !peer.is_gone;
         let is_heard = |peer: &Peer| peer.merged != Merged::No;
         self.is_whole(is_behind) && self.peers.iter().filter(goes).all(is_heard)
     }
 
-    /// True when this node has to fill the section before its slots can move: as a new replica or,
-    /// without any, as one of the first reachable replicas that stay, up to a majority of them.
+    /// Returns true if this node must backfill the section before its slots can migrate. That
+    /// applies to a new replica or, if none is added, to the first reachable remaining replicas up
+    /// to a majority.
     pub(super) fn is_to_be_filled(&self, view: &View) -> bool {
         let comes = |node: &&NodeId| !self.is_peer(**node) && view.own != Some(**node);
         let Some(own) = view.own.filter(|own| self.next.contains(own)) else { return false };
@@ -103,18 +105,20 @@ impl Section {
         self.next.iter().find(comes).is_none() && fill.any(|node| *node == own)
     }
 
-    /// True when a peer is left whose store has lost nothing: of old records, it has those that were not deleted.
+    /// Returns true if a peer with an intact store remains. Such a peer holds exactly the old
+    /// records that were not deleted.
     pub(super) fn has_sure_peer(&self, view: &View) -> bool {
         self.sure_peers(view).next().is_some()
     }
 
-    /// The peers whose stores are not known to have lost data.
+    /// Returns the peers whose stores are not known to have lost data.
     pub(super) fn sure_peers(&self, view: &View) -> impl Iterator<Item = NodeId> {
         let present = self.peers.iter().filter(|peer| !peer.is_gone).map(|peer| peer.node);
         present.filter(|node| !view.is_behind(*node))
     }
 
-    /// Forgets that peers were merged whose old records were passed over, when nobody else has these records any more.
+    /// Repeats the comparisons if old records were ignored and no intact peer remains to provide
+    /// them.
     pub(super) fn look_again(&mut self, view: &View, now: Instant) {
         if self.has_passed_over && !self.has_sure_peer(view) {
             self.has_passed_over = false;
@@ -124,7 +128,7 @@ impl Section {
         }
     }
 
-    /// True when the slots are not migrating.
+    /// Returns true if this node is a current replica and the slots are not migrating.
     pub(super) fn is_stable(&self) -> bool {
         self.is_present && self.next.is_empty()
     }
@@ -133,7 +137,7 @@ impl Section {
         self.peers.iter().any(|peer| peer.node == node)
     }
 
-    /// Takes over the state of the same peers.
+    /// Inherits the peer state of the section that this one replaces.
     pub(super) fn take_over(&mut self, former: Self) {
         let (is_same, former_has_passed_over) =
             (former.since == self.since, former.has_passed_over);
@@ -153,15 +157,15 @@ impl Section {
 }
 
 impl Section {
-    /// True when fewer peers than needed surely lacked nothing: the section counts as whole only
-    /// because there are no more.
+    /// Returns true if too few peers were known to be complete, so that the section counts as
+    /// complete only because no other peers remain.
     pub(super) fn is_unsure(&self) -> bool {
         self.peers.iter().filter(|peer| peer.merged == Merged::Whole).count() < self.needed
     }
 }
 
-/// The sections of which this node keeps copies, or will, in order, each of at most `slots_max`
-/// slots. All peers start unknown and due at `due_at`.
+/// Returns, in token order, the sections for which this node is a current or future replica. Each
+/// has at most `slots_max` slots. All peers start unmerged and due at `due_at`.
 pub(super) fn sections(
     view: &View,
     shards: &[ShardRange],
@@ -229,7 +233,7 @@ pub(super) fn sections(
     sections
 }
 
-/// The last token that a section with token `first` may have.
+/// Returns the highest token that a section containing `first` may extend to.
 fn bound(first: Token, slots_max: u16) -> Token {
     let slot = first.slot().number() | (slots_max - 1);
     crate::token::Slot::new(slot).expect("a section ends at a valid slot").last()
@@ -273,7 +277,7 @@ mod tests {
         }
     }
 
-    /// As many peers are heard as have each acknowledged write among them.
+    /// A section is complete once the merged peers together hold every acknowledged write.
     #[test]
     fn heard_peers_intersect_every_write_quorum() {
         let of_five = |merged: &[Merged]| {
@@ -286,8 +290,8 @@ mod tests {
             section.is_whole(true)
         };
         use Merged::{Behind, No, Whole};
-        // Each write is on three of five replicas. This node may be one of them; two peers have it,
-        // so one of any three does.
+        // Each write is on three of five replicas. This node may be one of them, so at least two of
+        // its four peers have the write, and any three peers include one of those.
         assert!(!of_five(&[Whole, Whole, No, No]));
         assert!(of_five(&[Whole, Whole, Whole, No]));
         assert!(!of_five(&[Whole, Whole, Behind, No]));

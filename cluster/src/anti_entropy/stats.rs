@@ -1,15 +1,15 @@
-//! The figures of comparisons, for metrics and the status.
+//! Anti-entropy statistics for metrics and status output.
 
 use crate::time::Instant;
 
-/// Counters of one core since its start.
+/// Counters of one core since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Comparisons of a section with a peer.
+    /// Successful comparisons of a section with a peer.
     pub compared: u64,
     /// Comparisons that failed and had to restart.
     pub failed: u64,
-    /// Questions sent to peers.
+    /// Requests sent to peers.
     pub questions: u64,
     /// Records fetched.
     pub records: u64,
@@ -33,12 +33,12 @@ impl Stats {
 pub struct Compared {
     /// Sections that are compared with this peer.
     pub section_count: usize,
-    /// Sections compared since this node was started, or since their replicas changed.
+    /// Sections compared since this node started or since their replica set changed.
     pub compared_count: usize,
     /// Sections that are due for a comparison.
     pub waiting_count: usize,
-    /// Sections that may lack writes because this node or the peer was away.
+    /// Sections that may be missing writes because this node or the peer was unreachable.
     pub scan_count: usize,
-    /// Time of the oldest last comparison.
+    /// Completion time of the least recently compared section.
     pub since: Option<Instant>,
 }

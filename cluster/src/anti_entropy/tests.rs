@@ -1,4 +1,4 @@
-//! Nodes with different copies, which anti-entropy has to make equal.
+//! Tests in which anti-entropy must converge nodes with different data.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ const CONFIG: Config = Config {
     section_slots: 256,
 };
 
-/// The copies of one node; each token stands for one key.
+/// The records of one node. Each token represents one key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Copies(BTreeMap<Token, Version>);
 
@@ -50,24 +50,24 @@ impl Versions for Copies {
     }
 }
 
-/// Copies with this token have a full disk.
+/// A store that contains this token has a full disk.
 const FULL: Token = Token(0xf011);
-/// The token that stands for a deleted key.
+/// The token that represents a deleted key.
 const TOMBSTONE: Token = Token(0xdead);
-/// Copies with this token report damage in their files.
+/// A store that contains this token reports corrupt files.
 const DAMAGE: Token = Token(0xbad);
 
 fn version(at: u64) -> Version {
     Version { timestamp: Timestamp(at << 16), node: NodeId(1) }
 }
 
-/// `count` keys, spread over all tokens.
+/// Returns `count` keys spread over the token space.
 fn copies(count: u64) -> Copies {
     let token = |at: u64| Token(at.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     Copies((0..count).map(|at| (token(at), version(100_000 + at))).collect())
 }
 
-/// A replica's answer, with at most `count` records.
+/// Returns a replica's reply with at most `count` records.
 fn answer(copies: &Copies, question: &Question, count: usize) -> rkyv::util::AlignedVec {
     let Question { stretch, newer_than, own } = question;
     match own {
@@ -99,17 +99,18 @@ struct Cluster {
     now: Now,
     copies: BTreeMap<u16, Copies>,
     bytes: usize,
-    /// Members that report possible gaps in their answers.
+    /// Members whose replies report that they may be incomplete.
     behind: Vec<u16>,
     is_told_whole: bool,
-    /// When set, this node's own replica refuses records as too new; the value is the trouble of its clock.
+    /// If set, the local replica rejects records as too new. The value is the node's clock problem,
+    /// if any.
     refuses: Option<Option<Why>>,
     settled: Vec<(u64, Timestamp)>,
     filled: Vec<Filled>,
 }
 
 impl Cluster {
-    /// Node 1 beside peers with these copies.
+    /// Creates node 1 and its peers with these records.
     fn new(topology: Topology, copies: &[Copies], opened_at: Timestamp) -> Self {
         Self::told(CONFIG, topology, copies, opened_at)
     }
@@ -222,7 +223,7 @@ fn empty_node_fills_and_full_asks_little() {
     assert!(cluster.bytes < records * 3 / 2, "{} bytes", cluster.bytes);
     assert_eq!(cluster.own.stats().records, 20_000, "what the second has is known by then");
 
-    // Another round finds no difference, and costs one digest per section.
+    // Another round finds no difference and costs one digest per section.
     cluster.bytes = 0;
     cluster.pass_time(CONFIG.interval);
     assert!(cluster.own.stats().compared >= 4 * 64);
@@ -247,7 +248,7 @@ fn differences_are_found_wherever_they_are() {
     assert_eq!(cluster.own.stats().records, 51);
 }
 
-/// A node that returns asks for newer records first, which are hardly more than those it has missed.
+/// A returning node first requests recent records, which are barely more than those it missed.
 #[test]
 fn returning_node_fetches_missed_writes() {
     let mut all = copies(50_000);
@@ -284,7 +285,7 @@ fn returning_peer_is_compared_after_a_delay() {
     assert_eq!(cluster.copies[&1], cluster.copies[&2]);
 }
 
-/// Two of three copies were acknowledged, and one of them may have been this node's.
+/// Two of three replicas acknowledged each write, and this node may have been one of them.
 #[test]
 fn lagging_node_hears_enough_peers() {
     let all = copies(100);
@@ -312,7 +313,7 @@ fn lagging_replicas_all_hear_each_other() {
     cluster.view(&[4]);
     cluster.run();
     assert!(!cluster.is_told_whole, "one that may know more has not been heard");
-    // The peers with gaps have filled them by now: three without gaps are enough.
+    // The incomplete peers have recovered by now, and three complete peers are enough.
     cluster.behind = vec![];
     cluster.pass_time(TELL);
     assert!(cluster.is_told_whole);
@@ -353,7 +354,7 @@ fn round_is_early_only_when_needed() {
     }
 }
 
-/// After a round of the collection, deleted records are forgotten.
+/// Tombstones are purged after a garbage collection round.
 #[test]
 fn round_ends_when_all_copies_were_compared() {
     let all = copies(300);
@@ -373,7 +374,7 @@ fn round_ends_when_all_copies_were_compared() {
     assert_eq!((round, floor < begun_at), (cluster.topology.collection.round, true));
 }
 
-/// A topology in which all members have forgotten the deletions up to `through`.
+/// Returns a topology in which all members have purged the tombstones up to `through`.
 fn collected(topology: Topology, through: Version) -> Topology {
     (0..4).fold(topology, |topology, _| {
         let (round, members) = (topology.collection.round, topology.members.clone());
@@ -384,7 +385,7 @@ fn collected(topology: Topology, through: Version) -> Topology {
     })
 }
 
-/// Node 2 has a tombstone, and the last node may have a value that is older.
+/// Node 2 has a tombstone, and the last node may have an older value.
 #[test]
 fn full_disk_skips_tombstones_and_looks_again() {
     let run = |count: u16, has_old_value: bool| {
@@ -402,7 +403,7 @@ fn full_disk_skips_tombstones_and_looks_again() {
     assert!(run(4, false).0, "with four replicas it has to be stored");
 }
 
-/// Seed 0x6b0f7b: a deletion on disk was damaged, and the store found the deleted record again at
+/// Seed 0x6b0f7b: a tombstone was corrupted on disk, and the store recovered the deleted record at
 /// its next start.
 #[test]
 fn lost_tombstone_revives_no_key() {
@@ -422,7 +423,7 @@ fn lost_tombstone_revives_no_key() {
     );
     assert!(cluster.copies[&1].0.contains_key(&Token(6)), "this may be known here only");
 
-    // The peers without gaps do not fetch the record meanwhile.
+    // Meanwhile the complete peers do not fetch the record.
     let mut cluster = Cluster::new(topology, &[all.clone(), damaged, all], Timestamp::ZERO);
     cluster.behind = vec![2];
     cluster.run();
@@ -430,7 +431,7 @@ fn lost_tombstone_revives_no_key() {
     assert!(cluster.copies[&1].0.contains_key(&Token(6)));
 }
 
-/// A newcomer fills its slots while a store that was set back has records that all others have deleted.
+/// A joining node backfills while a rolled-back store holds records that all others have deleted.
 #[test]
 fn old_records_need_a_source_knowing_deletions() {
     let all = copies(300);
@@ -455,7 +456,7 @@ fn old_records_need_a_source_knowing_deletions() {
     assert!(!cluster.filled.is_empty());
     assert_eq!(deleted_count(&cluster), 0, "two others know that it was deleted");
 
-    // The others lose their stores, too: what one of them has may be the last copy.
+    // The other nodes also lose their stores, so any remaining record may be the last one.
     cluster.topology = lost(&lost(&cluster.topology, 1), 2);
     cluster.behind = vec![1, 2, 3];
     cluster.view(&[]);
@@ -463,7 +464,7 @@ fn old_records_need_a_source_knowing_deletions() {
     assert!(deleted_count(&cluster) > 1_000);
 }
 
-/// No more is fetched in a second than is allowed.
+/// Fetching stays within the configured bytes per second.
 #[test]
 fn fetching_keeps_its_rate_limit() {
     let rate = 100_000;
@@ -484,9 +485,9 @@ fn fetching_keeps_its_rate_limit() {
     assert!(least >= 5 && took >= least - 1, "{took} s for what takes {least} s");
 }
 
-/// Seed 0x43e7d2: slots that shrink from four copies to three move when the first replicas that
-/// stay have merged the others. One of those was gone, and the next one had done its comparison
-/// earlier, for another reason.
+/// Seed 0x43e7d2: slots that shrink from four replicas to three migrate once the first remaining
+/// replicas have merged from the others. One of those was unreachable, and the next one had already
+/// compared for another reason.
 #[test]
 fn filling_takes_over_from_a_lost_filler() {
     let all = copies(1_000);
@@ -499,7 +500,7 @@ fn filling_takes_over_from_a_lost_filler() {
     cluster.topology = cluster.topology.after(&Change::Replicas(3, 0)).unwrap().unwrap();
     cluster.view(&[]);
     cluster.pass_time(SETTLE);
-    // Earlier comparisons do not count any more, and this node does not have to repeat them.
+    // Earlier comparisons are invalidated, but this node is not required to repeat them.
     cluster.topology = cluster.topology.after(&Change::Clear(77, 1)).unwrap().unwrap();
     cluster.view(&[]);
     cluster.pass_time(SETTLE);
@@ -515,7 +516,8 @@ fn filling_takes_over_from_a_lost_filler() {
     assert!(cluster.filled.iter().any(|it| it.first <= first.first && first.first <= it.last));
 }
 
-/// Seed 0x44abe1: a clock had gone back by an hour, and its node refused the records of all others as too new.
+/// Seed 0x44abe1: a clock had been set back by an hour, and its node rejected all other nodes'
+/// records as too new.
 #[test]
 fn lagging_clock_does_not_fake_catching_up() {
     for clock_trouble in [None, Some(Why::ClockBehind), Some(Why::VersionsAhead)] {
@@ -530,7 +532,7 @@ fn lagging_clock_does_not_fake_catching_up() {
     }
 }
 
-/// Its clock is right again, and it lacks nothing that it has acknowledged.
+/// The node's clock is correct again, and it is not missing any write that it acknowledged.
 #[test]
 fn versions_ahead_stop_no_routine_comparison() {
     for (why, does_end) in [(Why::VersionsAhead, true), (Why::ClockBehind, false)] {
@@ -545,7 +547,7 @@ fn versions_ahead_stop_no_routine_comparison() {
     }
 }
 
-/// Ranges of few versions would each cost a walk at both ends.
+/// Splitting into ranges of few versions would cost a scan on both nodes per range.
 #[test]
 fn caught_up_records_split_no_missing_range() {
     let own = copies(1_000);
@@ -560,7 +562,8 @@ fn caught_up_records_split_no_missing_range() {
     assert!(matches!(first_question(Timestamp::ZERO), Own::Digest(_)));
 }
 
-/// Seed 0x5385b: long after its damage was repaired, a node took a deleted record from a peer that was set back.
+/// Seed 0x5385b: long after its corruption was repaired, a node fetched a deleted record from a
+/// rolled-back peer.
 #[test]
 fn damaged_store_prefers_peers_that_lost_nothing() {
     for (count, is_taken) in [(3, false), (2, true)] {

@@ -1,4 +1,4 @@
-//! Coordinators and replicas under arbitrary messages from members of the cluster.
+//! Fuzzes coordinators and replicas with arbitrary messages from cluster members.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -34,13 +34,13 @@ const KEYS: [&[u8]; 4] = [b"a", b"b", b"{a}c", b""];
 const REASONS: [Reason; 5] =
     [Reason::Epoch, Reason::Frozen, Reason::Drift, Reason::Failed, Reason::Overloaded];
 
-/// The first view of a node.
+/// Generates a node's initial view.
 fn view(source: &mut Source<'_>) -> View {
     let topology = topology(1 + u16::from(source.byte() % 4), 1 + source.byte() % 4);
     seen_by(source, topology)
 }
 
-/// A later view, with other reachable members or another topology.
+/// Generates a later view with different reachable members or a new topology.
 fn view_after(source: &mut Source<'_>, before: &View) -> View {
     let topology = &before.topology;
     let number = 1 + u16::from(source.byte() % 6);
@@ -72,7 +72,7 @@ fn version(source: &mut Source<'_>, wall: WallTime) -> Version {
     Version { timestamp, node: NodeId(u16::from(source.byte() % 6)) }
 }
 
-/// A mutation as it comes over the network.
+/// Generates a serialized mutation as it would arrive from the network.
 fn archive(source: &mut Source<'_>, wall: WallTime) -> AlignedVec {
     let value = source.flag().then_some(&b"value"[..]);
     let expires_at =
@@ -112,7 +112,7 @@ fn answering(source: &mut Source<'_>, request: u64, wall: WallTime) -> Reply {
     Reply { request, kind, lease }
 }
 
-/// Passes a message through a frame; one that cannot be parsed is dropped.
+/// Possibly corrupts a message body and decodes it. A message that cannot be parsed is dropped.
 fn on_the_wire(source: &mut Source<'_>, body: &[u8], hear: impl FnOnce(Message<'_>)) {
     let mut damaged = body.to_vec();
     source.damage(&mut damaged);
@@ -123,7 +123,7 @@ fn on_the_wire(source: &mut Source<'_>, body: &[u8], hear: impl FnOnce(Message<'
     }
 }
 
-/// A store that is sometimes busy, and sometimes refuses.
+/// A store that is sometimes busy and sometimes rejects operations.
 struct Store {
     records: BTreeMap<Vec<u8>, AlignedVec>,
     promised: Version,
@@ -224,7 +224,7 @@ struct Rig {
     now: Now,
     requests: Vec<u64>,
     log: Vec<Archive>,
-    /// Changes that the driver was asked to compute, and computes later.
+    /// Requested computations that the driver will complete later.
     computing: Vec<OpId>,
     keys: BTreeMap<OpId, &'static [u8]>,
     begun: usize,
@@ -299,7 +299,7 @@ impl Rig {
             _ => Work::Change,
         };
         let token = Slot::of(key).first();
-        // A new operation may ask for a computation at once.
+        // A new operation may request a computation immediately.
         let op = self.coordinator.begin(
             self.now,
             crate::replication::ClientId(0),
@@ -327,7 +327,7 @@ impl Rig {
         });
     }
 
-    /// Executes the coordinator's outputs, one after the other.
+    /// Executes the coordinator's outputs in order.
     fn drain(&mut self, source: &mut Source<'_>) {
         let (mut count, mut feeds, mut computes) = (0, VecDeque::new(), VecDeque::new());
         loop {
@@ -363,7 +363,7 @@ impl Rig {
         }
         self.requests.drain(..self.requests.len().saturating_sub(64));
         assert!(self.ended <= self.begun, "an operation ends once");
-        // Bounded by the client operations, and by one batch for each fed peer.
+        // Bounded by the client operations plus one catch-up batch per peer.
         assert!(self.coordinator.op_count() <= CONFIG.op_count_max + 6 * LogSlice::COUNT_MAX);
     }
 

@@ -1,4 +1,5 @@
-//! The difference between two versions of a hash, which travels in place of the new one.
+//! Hash deltas: the difference between two versions of a hash, which is sent in place of the new
+//! version.
 //!
 //! ```text
 //!  0                  8           10           18             26         34
@@ -6,8 +7,8 @@
 //!                                   the result
 //! ```
 //!
-//! Both groups of fields are encoded as hashes. The delta is the value of a mutation that has the key, version and
-//! expiry of the new record.
+//! Both groups of fields are encoded as hashes. The delta is the value of a mutation that has the
+//! key, version and expiry of the new record.
 
 use std::rc::Rc;
 

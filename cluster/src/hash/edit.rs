@@ -1,4 +1,4 @@
-//! Changes of a hash: any number into a new value, or one where the value lies.
+//! Hash updates: any number of edits written to a new value, or a single edit applied in place.
 
 use std::ops::Range;
 
@@ -7,19 +7,19 @@ use smallvec::SmallVec;
 use super::{Field, Fields, HAS_EXPIRIES, IS_WIDE, LEADING_TIME_COUNT, NEVER, millis_of, width};
 use crate::time::WallTime;
 
-/// The change of one field.
+/// An edit of one field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Edit<'a> {
-    /// Adds or replaces it.
+    /// Adds or replaces the field.
     Set(Field<'a>),
-    /// Removes the field of this name, if there is one.
+    /// Removes the field with this name, if it exists.
     Remove(&'a [u8]),
-    /// Gives the field of this name another expiry, if there is one.
+    /// Sets the expiry of the field with this name, if it exists.
     Expire(&'a [u8], Option<WallTime>),
 }
 
 impl<'a> Edit<'a> {
-    /// The name of its field.
+    /// Returns the name of the edited field.
     #[must_use]
     pub const fn name(&self) -> &'a [u8] {
         match self {
@@ -27,7 +27,8 @@ impl<'a> Edit<'a> {
         }
     }
 
-    /// Orders edits as [`Fields::write`] needs them. Of several for one field the last one stays.
+    /// Sorts edits as [`Fields::write`] requires. Of several edits to one field, only the last is
+    /// kept.
     pub fn normalize<A: smallvec::Array<Item = Self>>(edits: &mut SmallVec<A>) {
         edits.reverse();
         edits.sort_by_key(Self::name);
@@ -35,21 +36,22 @@ impl<'a> Edit<'a> {
     }
 }
 
-/// A part of a new value.
+/// A segment of the new value.
 enum Piece<'a> {
-    /// Neighbours that stay: their indexes, and their entries.
+    /// A run of unchanged fields: their indexes and their entries.
     Kept(Range<usize>, &'a [u8]),
     New(Field<'a>),
 }
 
-/// The parts of a new value, and their sums.
+/// The segments of the new value and their totals.
 #[derive(Default)]
 struct Plan<'a> {
     pieces: SmallVec<[Piece<'a>; 8]>,
     count: usize,
     entry_bytes: usize,
     first_expiry: Option<u64>,
-    /// The end of the old entries that were taken: none is taken twice, whatever the index says.
+    /// End offset of the old entries used so far. It prevents reusing any bytes if the index is
+    /// corrupt.
     taken_bytes: usize,
 }
 
@@ -135,10 +137,10 @@ impl<'a> Plan<'a> {
 }
 
 impl<'a> Fields<'a> {
-    /// Appends to `out` the value with these edits, which are in the order of their names, one for each. Old fields that
-    /// have expired by `now` are left out. Returns the number of fields.
+    /// Appends the edited value to `out` and returns its number of fields. `edits` must be sorted
+    /// by name, with at most one per field. Old fields that have expired by `now` are dropped.
     ///
-    /// Neighbours that stay are copied at once, so the time is about that of copying the value.
+    /// Runs of unchanged fields are copied in bulk, so the cost is about that of copying the value.
     pub fn write(
         &self,
         edits: &[Edit<'a>],
@@ -173,15 +175,16 @@ impl<'a> Fields<'a> {
         plan.count
     }
 
-    /// The earliest expiry of these fields.
+    /// Returns the earliest expiry of these fields.
     fn first_millis(&self, indexes: Range<usize>) -> u64 {
         let times =
             self.times.get(LEADING_TIME_COUNT + indexes.start..LEADING_TIME_COUNT + indexes.end);
         times.unwrap_or_default().iter().map(|at| u64::from_le_bytes(*at)).fold(NEVER, u64::min)
     }
 
-    /// The first expiry of all fields after that of one has become `new`, or the field is removed (`None`). Returns
-    /// `None` if none would be left, or the record's own expiry might change.
+    /// Returns the earliest field expiry after one field's expiry is set to `new`, or after the
+    /// field is removed if `new` is `None`. Returns `None` if no expiry would remain or the
+    /// record's own expiry might change.
     fn first_after(&self, found: Result<usize, usize>, new: Option<u64>) -> Option<u64> {
         let (first, old) =
             (u64::from_le_bytes(self.times[1]), found.ok().map(|index| self.millis(index)));
@@ -198,8 +201,8 @@ impl<'a> Fields<'a> {
         Some(of_others.min(new.unwrap_or(NEVER))).filter(|it| *it != NEVER)
     }
 
-    /// Prepares one edit for the place where the value lies. `None` when it needs [`Fields::write`]: the index changes its
-    /// form, no field is left, one has expired, or the record's expiry may change.
+    /// Plans an in-place edit. Returns `None` if the edit needs [`Fields::write`]: the index format
+    /// changes, no field remains, a field has expired, or the record's expiry may change.
     #[inline]
     #[must_use]
     pub fn splice<'e>(&self, edit: Edit<'e>, now: WallTime) -> Option<Splice<'e>> {
@@ -238,27 +241,27 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// One edit of a value in its place: see [`Fields::splice`].
+/// An in-place edit of a value: see [`Fields::splice`].
 #[derive(Clone, Debug)]
 pub struct Splice<'a> {
-    /// `None` keeps the entry, or removes it.
+    /// The new field; `None` if the entry is kept or removed.
     field: Option<Field<'a>>,
-    /// The field's new expiry; `None` removes.
+    /// The field's new expiry; `None` if the field is removed.
     millis: Option<u64>,
-    /// That of all fields, if the value has times.
+    /// The earliest expiry of all fields, if the value stores expiries.
     first_expiry: Option<u64>,
     is_wide: bool,
     count: usize,
     entry_bytes: usize,
     index: usize,
     is_present: bool,
-    /// The entry that is replaced, among the entries.
+    /// Byte range of the replaced entry, relative to the first entry.
     old: Range<usize>,
     new_len: usize,
 }
 
 impl Splice<'_> {
-    /// True when the hash has the field before the edit.
+    /// Returns true if the field existed before the edit.
     #[must_use]
     pub const fn is_present(&self) -> bool {
         self.is_present
@@ -268,29 +271,31 @@ impl Splice<'_> {
         self.count + usize::from(self.millis.is_some()) - usize::from(self.is_present)
     }
 
-    /// Where the end of an index stands in the value.
+    /// Returns the offset in the value at which the end of field `index` is stored.
     const fn end_at(&self, index: usize) -> usize {
         1 + width(self.is_wide) * (1 + index)
     }
 
-    /// Where the time of an index stands in a value with `count` fields; behind the last one the entries begin.
+    /// Returns the offset of the expiry of field `index` in a value with `count` fields. The
+    /// entries start after the last expiry.
     const fn time_at(&self, count: usize, index: usize) -> usize {
         self.end_at(count)
             + if self.first_expiry.is_some() { 8 * (LEADING_TIME_COUNT + index) } else { 0 }
     }
 
-    /// The length of the value after the edit, in bytes.
+    /// Returns the length of the value after the edit, in bytes.
     #[must_use]
     pub fn value_len(&self) -> usize {
         self.time_at(self.new_count(), self.new_count()) + self.entry_bytes - self.old.len()
             + self.new_len
     }
 
-    /// Edits the value at the beginning of `bytes`. If a value replaces one of its length, nothing else moves.
+    /// Applies the edit to the value at the start of `bytes`. Replacing a field value with one of
+    /// equal length moves no other bytes.
     ///
     /// # Panics
     ///
-    /// When `bytes` is shorter than the value before or after.
+    /// Panics if `bytes` is shorter than the value before or after the edit.
     #[inline]
     pub fn apply(&self, bytes: &mut [u8]) {
         let (count, new_count, is_wide) = (self.count, self.new_count(), self.is_wide);
@@ -298,7 +303,8 @@ impl Splice<'_> {
             (self.time_at(count, count), self.index + usize::from(self.is_present));
         let later = self.index + usize::from(self.millis.is_some());
         let mut entry_at = self.time_at(new_count, new_count) + self.old.start;
-        // The later ends with the earlier times; the later times with the earlier entries; the later entries.
+        // Three regions move: the later ends with the earlier expiries, the later expiries with the
+        // earlier entries, and the later entries.
         let mut moves = [
             (self.end_at(behind)..self.time_at(count, self.index), self.end_at(later)),
             (
@@ -364,7 +370,7 @@ fn set_number(bytes: &mut [u8], number: usize, is_wide: bool) {
     }
 }
 
-/// Adds to each number of an index, modulo its width.
+/// Adds `shift` to each offset in an index, wrapping at the offset width.
 #[expect(clippy::cast_possible_truncation, reason = "a negative shift has wrapped")]
 fn add_to_all(numbers: &mut [u8], shift: usize, is_wide: bool) {
     if shift == 0 {

@@ -16,7 +16,7 @@ fn name() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![8 => vec(0_u8..3, 0..3), 1 => (126_usize..130).prop_map(|len| vec![1; len])]
 }
 
-/// Some values make the index wide.
+/// Some generated values are large enough to require a wide index.
 fn held(expiring: f64) -> impl Strategy<Value = Held> {
     let len = prop_oneof![6 => 0_usize..5, 2 => 3_000_usize..3_003, 1 => 32_700_usize..32_800];
     let expiry = option::weighted(expiring, (1_u64..6).prop_map(WallTime::from_millis));
@@ -51,7 +51,7 @@ fn record(value: &[u8], timestamp: u64) -> Mutation<'_> {
     Mutation { value_type: ValueType::Hash, ..Mutation::new(b"k", Some(value), version) }
 }
 
-/// Disks and other nodes have these bytes.
+/// This encoding is stored on disk and sent to other nodes, so it must not change.
 #[test]
 fn hash_is_encoded_as_ever() {
     let mut model =

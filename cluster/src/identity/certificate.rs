@@ -1,17 +1,18 @@
-//! Certificates: the cluster key's confirmation that a node belongs to its cluster.
+//! Certificates: the cluster key's signed statement that a node belongs to its cluster.
 //!
-//! The bytes of a certificate are the signature alone: each reader knows the node and the cluster
-//! from elsewhere. The text form is one line:
+//! The binary form is only the signature, because every verifier already knows the node and the
+//! cluster. The text form is one line:
 //!
 //! ```text
 //! gridkv-certificate-1 <signature: 128 hexadecimal digits>
 //! ```
 //!
-//! The signature covers the length of the cluster's name, the name, and the node's public key. So a
-//! certificate is useless for another node, and for another cluster, even one with the same key.
+//! The signature covers the length of the cluster name, the name, and the node's public key. A
+//! certificate is therefore invalid for any other node or cluster, even a cluster with the same
+//! key.
 //!
-//! A certificate does not expire: to shut a node out, give the cluster another key, or its nodes a
-//! list of the keys that they trust.
+//! Certificates do not expire. To ban a node, rotate the cluster key or give the nodes a list of
+//! trusted keys.
 
 use std::fmt;
 use std::str::FromStr;
@@ -38,27 +39,27 @@ impl Certificate {
     ///
     /// # Panics
     ///
-    /// When `cluster` is not a valid [name of a cluster](is_cluster_name).
+    /// Panics if `cluster` is not a valid [cluster name](is_cluster_name).
     #[must_use]
     pub fn issue(cluster_key: &Identity, node: PublicKey, cluster: &str) -> Self {
         assert!(is_cluster_name(cluster));
         Self { signature: cluster_key.sign(&digest(node, cluster)) }
     }
 
-    /// True when the owner of `cluster_key` has certified that `node` belongs to the cluster. Costs
-    /// about 60 us.
+    /// Returns true if the owner of `cluster_key` has certified that `node` belongs to the cluster.
+    /// Takes about 60 us.
     #[must_use]
     pub fn certifies(&self, cluster_key: PublicKey, node: PublicKey, cluster: &str) -> bool {
         cluster_key.has_signed(&digest(node, cluster), &self.signature)
     }
 
-    /// The bytes of the certificate.
+    /// Returns the binary form of the certificate.
     #[must_use]
     pub const fn to_bytes(&self) -> [u8; CERTIFICATE_BYTES] {
         self.signature
     }
 
-    /// Any bytes are a certificate until [`Self::certifies`] checks them.
+    /// Wraps bytes as a certificate without verifying them. Use [`Self::certifies`] to verify.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; CERTIFICATE_BYTES]) -> Self {
         Self { signature: bytes }
@@ -84,9 +85,9 @@ impl fmt::Debug for Certificate {
     }
 }
 
-/// The text is not a certificate.
+/// The text is not a valid certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a certificate, which is one line: {LABEL} and 128 hexadecimal digits")]
+#[error("not a certificate: expected one line with {LABEL} and 128 hexadecimal digits")]
 pub struct CertificateError;
 
 impl FromStr for Certificate {
@@ -107,7 +108,7 @@ mod tests {
         Identity::from_secret([seed; 32])
     }
 
-    /// A certificate is for one node of one cluster by one key.
+    /// A certificate is valid for exactly one node, one cluster and one signing key.
     #[test]
     fn certificate_binds_node_cluster_and_key() {
         let (key, node) = (identity(1), identity(2).public());

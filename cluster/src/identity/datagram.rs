@@ -1,4 +1,4 @@
-//! Authenticated datagrams: proof of the sender, and protection against replays.
+//! Authenticated datagrams: sender authentication and replay protection.
 //!
 //! ```text
 //!  0      4        5      6      8
@@ -13,46 +13,49 @@
 //!  | key | sequence | wall | certificate (mode 2) | signature | payload ... |
 //! ```
 //!
-//! Integers are little-endian. The tag is xxh3-64 of the cluster's name, `sender` a member's id,
-//! `check` xxh3-64 of all before it and the payload, `wall` the sender's clock in milliseconds since
-//! 1970. The signature covers the cluster's name, all before it and the payload.
+//! Integers are little-endian. The tag is the xxh3-64 of the cluster name, `sender` is a member ID,
+//! `check` is the xxh3-64 of the preceding bytes and the payload, and `wall` is the sender's clock
+//! in milliseconds since the Unix epoch. The signature covers the cluster name, the preceding bytes
+//! and the payload.
 //!
-//! `sequence` grows with each datagram. It begins at the start time of the process in milliseconds,
+//! `sequence` increases with each datagram. It starts at the process start time in milliseconds
 //! times 65,536, so that a restarted process continues above its earlier numbers.
 //!
-//! # Order of the checks
+//! # Order of checks
 //!
-//! Length and format; the cluster; whether both ends sign; the clocks; the key, if checking it is
-//! free; the sequence; the certificate of a new sender; the signature. The expensive checks come
-//! last, and a datagram with a wrong signature leaves no state behind.
+//! A datagram is checked for length and format, cluster, matching security mode, clock offset, a
+//! trusted key (if that check is cheap), sequence number, the certificate of a new sender, and
+//! finally the signature. The expensive checks come last, and a datagram with an invalid signature
+//! leaves no state behind.
 //!
 //! # Datagrams with this node's own key
 //!
-//! A datagram signed with this node's own key is accepted like any other: it was sent by this node,
-//! or by a process with a copy of its data directory. The membership protocol distinguishes the
-//! two, and needs the datagrams of both.
+//! A datagram signed with this node's own key is accepted like any other. It was sent either by
+//! this node or by a process with a copy of its data directory. The membership protocol
+//! distinguishes the two and needs the datagrams of both.
 //!
-//! # Floods
+//! # Flood protection
 //!
-//! A verification costs about 60 us, so it is rationed per second:
+//! A verification takes about 60 us, so verifications are rate-limited per second:
 //!
 //! | datagrams | budget |
 //! |---|---|
-//! | of a sender, from its own address | [`VERIFICATIONS_PER_SENDER`] for each sender |
-//! | of members not heard yet, from their addresses in the topology | as many for all together |
-//! | all others | as many for all together |
+//! | from a known sender at its own address | [`VERIFICATIONS_PER_SENDER`] per sender |
+//! | from members not seen yet, at their topology addresses | the same amount, shared |
+//! | all others | the same amount, shared |
 //!
-//! A sender's own address is the one of its last verified datagram, and the one in the topology. So
-//! a forger who writes from elsewhere silences no member, in whoever's name. One who can also forge
-//! source addresses silences the members that they belong to; the membership then hears those
-//! members by their links. There is a limit for all together, so a flood takes a part of one core.
+//! A sender's own addresses are the source of its last verified datagram and its address in the
+//! topology. An attacker at any other address therefore cannot starve a member, whichever identity
+//! it claims. An attacker that can also spoof source addresses starves the members at those
+//! addresses, and the membership protocol then relies on their links. A global limit restricts a
+//! flood to a fraction of one core.
 //!
-//! # Replays
+//! # Replay protection
 //!
-//! For each sender the window of sequences is kept. A datagram is refused when its clock differs
-//! from the receiver's by more than [`CLOCK_DIFFERENCE_MAX`]. After twice this time without a
-//! datagram, all earlier ones are too old to be accepted again, so the window restarts. A node
-//! whose clock was set back over a restart is then heard again.
+//! A sliding window of sequence numbers is kept for each sender. A datagram is rejected if its
+//! timestamp differs from the receiver's clock by more than [`CLOCK_DIFFERENCE_MAX`]. After twice
+//! that time without a datagram, all earlier ones are too old to be replayed, so the window is
+//! reset. A node whose clock was set back across a restart is then accepted again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -70,17 +73,18 @@ use super::{Local, Sender, hash_name};
 use crate::model::MemberId;
 use crate::time::WallTime;
 
-/// Longest payload, in bytes.
+/// Maximum payload size in bytes.
 pub const PAYLOAD_BYTES_MAX: usize = 1_200;
-/// Longest datagram, in bytes: small enough to pass common networks in one piece.
+/// Maximum datagram size in bytes. It is small enough to avoid fragmentation on common networks.
 pub const DATAGRAM_BYTES_MAX: usize = 1_400;
-/// Most bytes before a payload.
+/// Maximum number of bytes before the payload.
 pub const OVERHEAD_BYTES_MAX: usize = SIGNED_BYTES + CERTIFICATE_BYTES + SIGNATURE_BYTES;
-/// Largest accepted difference between clocks.
+/// Maximum accepted clock offset between sender and receiver.
 pub const CLOCK_DIFFERENCE_MAX: Duration = Duration::from_secs(30);
-/// Most signatures verified per second.
+/// Maximum number of signatures verified per second.
 pub const VERIFICATIONS_PER_SECOND: u32 = 2_000;
-/// Share of one sender, of all members not heard yet, or of all others.
+/// Per-second verification budget of one sender, of all members not seen yet, and of all other
+/// sources.
 pub const VERIFICATIONS_PER_SENDER: u32 = 250;
 
 const MAGIC: [u8; 4] = *b"GKVD";
@@ -89,7 +93,7 @@ const HEADER_BYTES: usize = 16;
 const UNSIGNED_BYTES: usize = HEADER_BYTES + 8 + 8;
 const SIGNED_BYTES: usize = HEADER_BYTES + KEY_BYTES + 8 + 8;
 const CHECK_AT: usize = UNSIGNED_BYTES - 8;
-/// Most senders remembered: the largest number of members in a cluster.
+/// Maximum number of tracked senders. It equals the maximum size of the membership list.
 const SENDERS_MAX: usize = 10_000;
 const CONTEXT: &str = "gridkv 1 datagram";
 
@@ -98,36 +102,36 @@ const _: () = assert!(UNSIGNED_BYTES < OVERHEAD_BYTES_MAX);
 const _: () = assert!(PAYLOAD_BYTES_MAX + OVERHEAD_BYTES_MAX <= DATAGRAM_BYTES_MAX);
 const _: () = assert!(VERIFICATIONS_PER_SENDER < VERIFICATIONS_PER_SECOND);
 
-/// Why a datagram was dropped.
+/// The reason why a datagram was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DatagramError {
-    /// The bytes are not a datagram of a node.
-    #[error("not a datagram between nodes, or damaged")]
+    /// The bytes are not a valid GridKV datagram.
+    #[error("malformed datagram")]
     Malformed,
     /// The datagram is from a cluster with another name.
-    #[error("of another cluster")]
+    #[error("datagram from another cluster")]
     Foreign,
-    /// The datagram is signed and this node does not sign, or the other way round.
-    #[error("signed where this node does not sign, or not signed where it does")]
+    /// The datagram is signed and this node does not sign, or vice versa.
+    #[error("only one of the sender and this node signs datagrams")]
     Security,
     /// The sender's clock differs too much from this node's.
     #[error("the sender's clock differs by more than {} seconds", CLOCK_DIFFERENCE_MAX.as_secs())]
     Skewed,
     /// The sender is not trusted.
-    #[error("of a sender that is not trusted")]
+    #[error("datagram from an untrusted sender")]
     Untrusted,
-    /// The datagram was accepted before, or is too old to tell.
-    #[error("a repetition")]
+    /// The datagram was already accepted, or is too old for the replay window.
+    #[error("replayed datagram")]
     Replayed,
-    /// The signature is wrong.
-    #[error("the signature does not fit")]
+    /// The signature is invalid.
+    #[error("invalid datagram signature")]
     Forged,
-    /// This node has reached its limit of verifications.
-    #[error("more datagrams than are verified")]
+    /// This node has reached its verification rate limit.
+    #[error("datagram verification rate limit exceeded")]
     Throttled,
 }
 
-/// Whether bytes look like a datagram between nodes, of any format.
+/// Returns true if the bytes look like a GridKV datagram of any format version.
 #[must_use]
 pub fn is_datagram(bytes: &[u8]) -> bool {
     bytes.starts_with(&MAGIC)
@@ -138,11 +142,11 @@ pub fn is_datagram(bytes: &[u8]) -> bool {
 pub struct DatagramStats {
     /// Datagrams accepted.
     pub accepted: u64,
-    /// Datagrams whose sequence was accepted before, or is too old to tell.
+    /// Datagrams whose sequence number was already accepted or is too old for the replay window.
     pub replayed: u64,
-    /// Datagrams with a wrong signature.
+    /// Datagrams with an invalid signature.
     pub forged: u64,
-    /// Datagrams from senders that are not trusted, or do not sign as this node does.
+    /// Datagrams from untrusted senders or with a different security mode.
     pub untrusted: u64,
     /// Datagrams from clusters with other names.
     pub foreign: u64,
@@ -155,7 +159,7 @@ pub struct DatagramStats {
 }
 
 impl DatagramStats {
-    /// Number of datagrams that were not accepted.
+    /// Returns the number of datagrams that were not accepted.
     #[must_use]
     pub const fn refused(&self) -> u64 {
         self.replayed
@@ -168,12 +172,12 @@ impl DatagramStats {
     }
 }
 
-/// The time and the source of a received datagram.
+/// The arrival time and source of a received datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Arrival {
-    /// The wall clock of the receiver, not that of the sender.
+    /// The receiver's wall clock.
     pub wall: WallTime,
-    /// The address that the datagram came from, which may be forged.
+    /// The source address, which may be spoofed.
     pub from: SocketAddr,
 }
 
@@ -195,26 +199,26 @@ pub struct DatagramSeal {
 struct KnownSender {
     window: Window,
     heard_at: WallTime,
-    /// Whether its certificate was verified, where it needs one.
+    /// True if the sender's certificate has been verified, where one is required.
     is_certified: bool,
-    /// The source of its last verified datagram.
+    /// Source address of the sender's last verified datagram.
     address: SocketAddr,
     budget: Budget,
 }
 
 impl KnownSender {
-    /// True when all accepted datagrams of the sender are too old to be accepted again.
+    /// Returns true if all datagrams accepted from the sender are too old to be replayed.
     fn is_silent(&self, wall: WallTime) -> bool {
         wall.saturating_since(self.heard_at) > 2 * CLOCK_DIFFERENCE_MAX
     }
 }
 
 impl DatagramSeal {
-    /// The state for a process that started at `run`, in milliseconds since 1970.
+    /// Creates the state for a process that started at `run`, in milliseconds since the Unix epoch.
     ///
     /// # Panics
     ///
-    /// When `run` is above [`WallTime::MAX`].
+    /// Panics if `run` exceeds [`WallTime::MAX`].
     #[must_use]
     pub fn new(run: u64) -> Self {
         assert!(run <= WallTime::MAX.as_millis());
@@ -229,22 +233,24 @@ impl DatagramSeal {
         }
     }
 
-    /// Verifies the certificate of each sender again with its next datagram. Called when the trust has changed.
+    /// Forces each sender's certificate to be verified again with its next datagram. Called when
+    /// the trusted keys change.
     pub fn ask_for_certificates(&mut self) {
         self.senders.values_mut().for_each(|sender| sender.is_certified = false);
     }
 
-    /// The senders whose certificates were verified by the present trust.
+    /// Returns the senders whose certificates were verified under the current trusted keys.
     pub fn certified(&self) -> impl Iterator<Item = MemberId> {
         self.senders.iter().filter(|(_, it)| it.is_certified).map(|(key, _)| key.id())
     }
 
-    /// Sets the addresses from which members write: their datagrams are verified first.
+    /// Sets the members' addresses. Datagrams from these addresses get a separate verification
+    /// budget.
     pub fn set_members(&mut self, members: impl Iterator<Item = (MemberId, SocketAddr)>) {
         self.members = members.collect();
     }
 
-    /// The counts since this value was created.
+    /// Returns the counters since creation.
     #[must_use]
     pub const fn stats(&self) -> DatagramStats {
         self.stats
@@ -254,7 +260,7 @@ impl DatagramSeal {
     ///
     /// # Panics
     ///
-    /// When the payload is longer than [`PAYLOAD_BYTES_MAX`].
+    /// Panics if the payload exceeds [`PAYLOAD_BYTES_MAX`].
     #[must_use]
     pub fn seal(&mut self, local: &Local, wall: WallTime, payload: &[u8]) -> Vec<u8> {
         assert!(payload.len() <= PAYLOAD_BYTES_MAX);
@@ -279,11 +285,11 @@ impl DatagramSeal {
         bytes
     }
 
-    /// The sender of a datagram, as far as it is proven, and the payload.
+    /// Verifies a datagram and returns its sender, as far as it is authenticated, and its payload.
     ///
     /// # Errors
     ///
-    /// [`DatagramError`]: drop the datagram.
+    /// Returns a [`DatagramError`] if the datagram must be dropped.
     pub fn open<'a>(
         &mut self,
         local: &Local,
@@ -341,7 +347,7 @@ impl DatagramSeal {
         }
         let sender = self.senders.get(&key);
         let takes_certificate = match trust {
-            // The node's own key need not be on its list.
+            // The node's own key need not be in its list.
             Trust::Keys(_) if key == local.identity.public() => false,
             Trust::Keys(_) => {
                 trust.judge(key, None, &local.cluster).map_err(|_| DatagramError::Untrusted)?;
@@ -367,7 +373,7 @@ impl DatagramSeal {
         self.remember(key, sequence, arrival)
     }
 
-    /// Takes one verification from the budgets, before it is done.
+    /// Charges one verification to the budgets before it is performed.
     fn spend(&mut self, key: PublicKey, arrival: Arrival) -> Result<(), DatagramError> {
         let Arrival { wall, from } = arrival;
         let is_member = self.members.contains(&(key.id(), from));
@@ -381,7 +387,7 @@ impl DatagramSeal {
         if may { Ok(()) } else { Err(DatagramError::Throttled) }
     }
 
-    /// Notes the sequence after the signature was verified.
+    /// Records the sequence number after the signature has been verified.
     fn remember(
         &mut self,
         key: PublicKey,
@@ -392,7 +398,7 @@ impl DatagramSeal {
             if sender.window.is_new(sequence) {
                 sender.window.mark(sequence);
             } else {
-                assert!(sender.is_silent(wall), "a replaced sender is silent");
+                assert!(sender.is_silent(wall), "only an idle sender's window is reset");
                 sender.window = Window::starting_anew_at(sequence);
             }
             sender.heard_at = sender.heard_at.max(wall);
@@ -443,7 +449,7 @@ impl<'a> Signed<'a> {
     }
 }
 
-/// Parses the header: mode, tag and the rest.
+/// Parses the header and returns the mode, the cluster tag and the remaining bytes.
 fn read_header(bytes: &[u8]) -> Option<(Mode, u64, &[u8])> {
     if bytes.len() > DATAGRAM_BYTES_MAX {
         return None;
@@ -481,7 +487,7 @@ fn check(covered: &[u8], payload: &[u8]) -> u64 {
     hash.digest()
 }
 
-/// The digest that is signed. The length of `covered` follows from the mode in it.
+/// Returns the digest to sign. The length of `covered` is determined by the mode byte in it.
 fn digest(local: &Local, covered: &[u8], payload: &[u8]) -> Digest {
     let mut hash = blake3::Hasher::new_derive_key(CONTEXT);
     hash_name(&mut hash, &local.cluster);

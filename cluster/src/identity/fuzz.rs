@@ -1,4 +1,4 @@
-//! Handshakes and signed datagrams under arbitrary input: see [`crate::fuzz`].
+//! Fuzzes handshakes and signed datagrams: see [`crate::fuzz`].
 
 use super::*;
 use crate::fuzz::{self, Source};
@@ -10,7 +10,7 @@ fn identity(number: u8) -> Identity {
     Identity::from_secret([number; 32])
 }
 
-/// A node with one of the three kinds of security; no other node trusts number 4.
+/// Returns a node with one of the three security modes. No other node trusts node 4.
 fn local(number: u8, security: usize) -> Local {
     let identity = identity(number);
     let security = match security {
@@ -34,7 +34,8 @@ fn hello(source: &mut Source<'_>, number: u8) -> Hello {
     Hello { address, store: number.into(), epoch: source.number(), run: 1_000, cluster_id }
 }
 
-/// Several handshakes at once, whose messages may reach the wrong node, late, twice or damaged.
+/// Runs several concurrent handshakes whose messages may be misrouted, delayed, duplicated or
+/// corrupted.
 fn whoever_shakes_hands(source: &mut Source<'_>) {
     let kinds = [source.below(3), source.below(3)];
     let (mut ends, mut messages) = (Vec::new(), vec![Vec::new()]);
@@ -74,7 +75,7 @@ fn whoever_shakes_hands(source: &mut Source<'_>) {
     }
 }
 
-/// A few senders, one of them unknown, and a receiver that gets their datagrams in any order, at any time.
+/// Delivers datagrams from a few senders, one of them untrusted, in any order and at any time.
 fn whoever_sends_datagrams(source: &mut Source<'_>) {
     let kind = source.below(3);
     let receiver = local(1, kind);
@@ -91,7 +92,7 @@ fn whoever_sends_datagrams(source: &mut Source<'_>) {
         };
         if source.is_rare(3) || caught.is_empty() {
             let (local, seal) = &mut senders[source.below(3)];
-            // Each datagram has another payload.
+            // Each datagram has a distinct payload.
             let payload = [&caught.len().to_le_bytes()[..], &source.bytes(4)].concat();
             caught.push(seal.seal(local, wall, &payload));
         }

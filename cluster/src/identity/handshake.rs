@@ -1,36 +1,36 @@
-//! The handshake of two nodes at the beginning of a connection: each proves its identity.
+//! The mutual authentication handshake at the start of a connection between two nodes.
 //!
 //! ```text
 //!  initiator                                        responder
 //!     | introduction: key, ephemeral, nonce, hello     |
-//!     |----------------------------------------------->|  is it trusted?
-//!     | introduction of its own, signature             |
+//!     |----------------------------------------------->|  checks trust
+//!     | introduction, signature                        |
 //!     |<-----------------------------------------------|
 //!     | signature                                      |
 //!     |----------------------------------------------->|  peer, keys
 //!   peer, keys
 //! ```
 //!
-//! The bytes are drawn in `introduction.rs`. Each message is the body of a frame with a checksum;
-//! all frames after the last one are under the session's keys. A node that refuses the other sends
-//! the reason ([`Refusal::encode`]) in place of its next message.
+//! The message format is documented in `introduction.rs`. Each message is the body of a checksummed
+//! frame, and all later frames are authenticated with the session keys. A node that rejects its
+//! peer sends the reason ([`Refusal::encode`]) instead of its next message.
 //!
-//! # The signed data
+//! # The signed transcript
 //!
-//! Both ends sign the hash of both introductions, each in its role of responder or initiator: the
-//! version, the roles, the cluster's name, both keys, ephemerals, nonces and hellos, and the
-//! target. Both ephemerals are fresh, so a signature is useless on another connection; and a byte
-//! that is changed on the way changes the data that one of the two has signed.
+//! Each end signs the hash of both introductions together with its role. The hash covers the
+//! version, the roles, the cluster name, the target, and both ends' public keys, ephemeral keys,
+//! nonces and hellos. Both ephemeral keys are fresh, so a signature cannot be replayed on another
+//! connection, and modifying any byte in transit invalidates one of the signatures.
 //!
-//! The session's keys, one for each direction, come from the secret that the ephemerals share and
-//! from the same hash.
+//! The session keys, one per direction, are derived from the Diffie-Hellman secret of the ephemeral
+//! keys and from the same hash.
 //!
-//! # Cost of unknown nodes
+//! # Cost of unauthenticated peers
 //!
-//! A key that is not on the list is refused before any computation. If the cluster key certifies
-//! nodes, it takes the verification of one signature. A node that presents another's trusted key
-//! makes the responder sign once, and is refused at the proof. Nothing outside the handshake
-//! changes before its end, so a replayed message leaves no trace.
+//! A key that is not in the trust list is rejected before any cryptographic work. With
+//! certificates, rejection costs one signature verification. A peer that presents another node's
+//! trusted key makes the responder sign once and is rejected at the proof. No state outside the
+//! handshake changes until it completes, so a replayed message has no effect.
 
 use std::fmt;
 use std::mem;
@@ -84,31 +84,31 @@ enum HandshakeState {
 /// The next step of a handshake.
 #[derive(Debug)]
 pub enum Step {
-    /// Send this message, and wait for the answer.
+    /// Send this message and wait for the reply.
     Send(Vec<u8>),
-    /// The other end is known. After `send`, if there is one, frames use the keys of the session.
+    /// The handshake is complete. After `send`, if present, frames use the session keys.
     Finished {
         /// The last message to send.
         send: Option<Vec<u8>>,
-        /// The proved identity of the other end.
+        /// The identity of the peer.
         peer: Peer,
     },
 }
 
-/// The other end of a connection. Without signatures its identity is not proved.
+/// The other end of a connection. Its identity is authenticated only if signing is enabled.
 #[derive(Clone, Debug)]
 pub struct Peer {
     /// Identity of the node.
     pub id: MemberId,
     /// Public key of the node.
     pub key: PublicKey,
-    /// Description of the node by itself.
+    /// The node's description of itself.
     pub hello: Hello,
-    /// The keys of the connection; `None` without signatures.
+    /// The session keys; `None` without signing.
     pub keys: Option<Keys>,
 }
 
-/// The keys of a connection, as seen from one end.
+/// The session keys of a connection, as seen from one end.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Keys {
     /// The key for frames that this end sends.
@@ -135,12 +135,12 @@ impl fmt::Debug for Handshake {
 }
 
 impl Handshake {
-    /// Starts a handshake as the end that has connected to shard `target` of the other node.
-    /// Returns the first message. `random` must be used only once.
+    /// Starts a handshake as the end that connected to shard `target` of the peer, and returns the
+    /// first message. `random` must never be reused.
     ///
     /// # Panics
     ///
-    /// When the cluster's name is not valid, see [`Local::check`].
+    /// Panics if the cluster name is invalid: see [`Local::check`].
     #[must_use]
     pub fn initiate(local: &Local, hello: Hello, random: [u8; 32], target: u16) -> (Self, Vec<u8>) {
         let (secret, introduction) = introduce(local, Kind::Initiator, hello, &random, target);
@@ -153,20 +153,21 @@ impl Handshake {
         (Self { state }, introduction)
     }
 
-    /// Starts a handshake as the end that was connected to, at shard `target`. `random` must be
-    /// used only once.
+    /// Starts a handshake as the end that accepted a connection for shard `target`. `random` must
+    /// never be reused.
     ///
     /// # Panics
     ///
-    /// When the cluster's name is not valid, see [`Local::check`].
+    /// Panics if the cluster name is invalid: see [`Local::check`].
     #[must_use]
     pub fn respond(local: &Local, hello: Hello, random: [u8; 32], target: u16) -> Self {
         assert!(is_cluster_name(&local.cluster));
         Self { state: HandshakeState::AwaitInitiator { hello, random, target } }
     }
 
-    /// The initiator's description of itself, checked but not proved yet. It is useful when the
-    /// initiator ends the connection as soon as it knows the responder.
+    /// Returns the initiator's description of itself, which is validated but not authenticated yet.
+    /// This is useful when the initiator closes the connection as soon as it has identified the
+    /// responder.
     #[must_use]
     pub const fn claimed(&self) -> Option<&Hello> {
         match &self.state {
@@ -175,7 +176,7 @@ impl Handshake {
         }
     }
 
-    /// The identity that the initiator claims, as for [`Handshake::claimed`].
+    /// Returns the identity that the initiator claims, like [`Handshake::claimed`].
     #[must_use]
     pub fn claimed_id(&self) -> Option<MemberId> {
         match &self.state {
@@ -184,11 +185,12 @@ impl Handshake {
         }
     }
 
-    /// Handles the other end's next message. `local` must be the same each time.
+    /// Handles the peer's next message. `local` must be the same in every call.
     ///
     /// # Errors
     ///
-    /// [`Refusal`]: the handshake is over. Send the reason to the other end ([`Refusal::encode`]) and close.
+    /// Returns a [`Refusal`] if the handshake has failed. Send it to the peer ([`Refusal::encode`])
+    /// and close the connection.
     pub fn on_message(&mut self, local: &Local, bytes: &[u8]) -> Result<Step, Refusal> {
         let state = mem::replace(&mut self.state, HandshakeState::Over);
         if let Some(reason) = Refusal::decode(bytes) {
@@ -211,7 +213,7 @@ impl Handshake {
     }
 }
 
-/// The responder's answer to the initiator's introduction.
+/// Builds the responder's reply to the initiator's introduction.
 fn answer(
     local: &Local,
     hello: Hello,
@@ -232,7 +234,7 @@ fn answer(
     Ok((Step::Send(message), HandshakeState::AwaitProof { secret, transcript, peer }))
 }
 
-/// The initiator's answer to the responder's introduction.
+/// Verifies the responder's introduction and builds the initiator's proof.
 fn prove(
     local: &Local,
     hello: &Hello,
@@ -260,7 +262,7 @@ fn prove(
     Ok(Step::Finished { send, peer: known(&peer, Some(keys)) })
 }
 
-/// The responder checks the initiator's proof.
+/// Verifies the initiator's proof on the responder.
 fn finish(
     local: &Local,
     secret: &StaticSecret,
@@ -269,7 +271,7 @@ fn finish(
     bytes: &[u8],
 ) -> Result<Step, Refusal> {
     let signs = peer.mode.is_signed();
-    // The introduction was checked before, but the settings of this node may have changed since.
+    // The introduction was already checked, but this node's settings may have changed since.
     if signs != local.security.is_signing() {
         return Err(Refusal::Security { signs });
     }
@@ -284,7 +286,7 @@ fn finish(
     Ok(Step::Finished { send: None, peer: known(peer, Some(keys)) })
 }
 
-/// Checks the introduction of the other end. The most expensive check comes last.
+/// Validates the peer's introduction. The most expensive check comes last.
 fn judge(local: &Local, hello: &Hello, target: u16, peer: &Introduction) -> Result<(), Refusal> {
     if peer.cluster != local.cluster {
         return Err(Refusal::OtherCluster { name: peer.cluster.clone() });
@@ -311,7 +313,7 @@ fn judge(local: &Local, hello: &Hello, target: u16, peer: &Introduction) -> Resu
     Ok(())
 }
 
-/// Creates the ephemeral secret of one end, and its introduction.
+/// Creates one end's ephemeral secret and its introduction.
 fn introduce(
     local: &Local,
     kind: Kind,
@@ -319,7 +321,7 @@ fn introduce(
     random: &[u8; 32],
     target: u16,
 ) -> (StaticSecret, Vec<u8>) {
-    // The node's own secret is mixed in, so that the key cannot be guessed even if the random bytes can.
+    // Mixing in the node's secret keeps the key unpredictable even if the random bytes are not.
     let secret =
         blake3::derive_key(EPHEMERAL, &[&random[..], &local.identity.secret()[..]].concat());
     let secret = StaticSecret::from(secret);
@@ -338,7 +340,7 @@ fn introduce(
     (secret, introduction.encode())
 }
 
-/// The hash of both introductions, each of which contains its own length.
+/// Returns the hash of both introductions. Each determines its own length.
 fn transcript(initiator: &[u8], responder: &[u8]) -> Digest {
     let mut hash = blake3::Hasher::new_derive_key(TRANSCRIPT);
     hash.update(initiator);
@@ -354,7 +356,7 @@ fn sign(identity: &Identity, role: &str, transcript: &Digest) -> [u8; 64] {
     identity.sign(&signed(role, transcript))
 }
 
-/// The keys for frames to the responder and to the initiator.
+/// Derives the session keys for frames to the responder and to the initiator.
 fn session_keys(
     secret: &StaticSecret,
     peer: &Introduction,

@@ -1,6 +1,6 @@
-//! Bytes as hexadecimal digits, the text form of keys.
+//! Hexadecimal encoding, the text form of keys.
 
-/// Two lowercase digits per byte.
+/// Encodes bytes as two lowercase digits each.
 #[must_use]
 pub fn encode(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 16] = b"0123456789abcdef";
@@ -8,7 +8,7 @@ pub fn encode(bytes: &[u8]) -> String {
     bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 0xf)]).collect()
 }
 
-/// Exactly `N` bytes; `None` for any other text. Uppercase digits are accepted, too.
+/// Decodes exactly `N` bytes from digits of either case. Returns `None` for any other text.
 #[must_use]
 pub fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
     let digits = text.as_bytes();

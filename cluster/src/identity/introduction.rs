@@ -1,4 +1,4 @@
-//! The bytes of a handshake. Integers are little-endian.
+//! The format of handshake messages. Integers are little-endian.
 //!
 //! ```text
 //!  0      1      2         4                          8
@@ -19,12 +19,12 @@
 //!  | zero |
 //! ```
 //!
-//! `mode` is 0 unsigned, 1 signed, 2 signed and certified. `family` is 4 or 6; an IPv4 address has 4
-//! bytes and 12 zeros. The name is filled with zeros up to 64 bytes.
+//! `mode` is 0 for unsigned, 1 for signed, and 2 for signed and certified. `family` is 4 or 6; an
+//! IPv4 address is 4 bytes followed by 12 zeros. The name is zero-padded to 64 bytes.
 //!
-//! A message is valid as a whole or not at all: each field is in its range, padding is zero, and no
-//! byte remains. So each valid message has one form only, and a hash over the bytes covers the
-//! meaning. Each is a multiple of 8 bytes long, as the bodies of frames are.
+//! A message is accepted or rejected as a whole: every field must be in range, padding must be
+//! zero, and no bytes may remain. The encoding is therefore canonical, and a hash of the bytes
+//! covers their meaning. Like every frame body, each message is a multiple of 8 bytes long.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -34,9 +34,9 @@ use super::public_key::{KEY_BYTES, PublicKey};
 use super::trust::Mode;
 use super::{CLUSTER_NAME_BYTES_MAX, is_cluster_name};
 
-/// The version of the handshake.
+/// The handshake protocol version.
 pub(super) const VERSION: u16 = 1;
-/// Longest message of a handshake, in bytes.
+/// Maximum size of a handshake message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = INTRODUCTION_BYTES + CERTIFICATE_BYTES + SIGNATURE_BYTES;
 
 const HEADER_BYTES: usize = 8;
@@ -54,15 +54,15 @@ const _: () = assert!(SIGNATURE_BYTES.is_multiple_of(8));
 /// A node's description of itself in a handshake, covered by its signature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// Address at which it listens for other nodes.
+    /// Address on which the node listens for other nodes.
     pub address: SocketAddr,
-    /// Identity of its store, which changes when the data is lost.
+    /// Identity of the node's store, which changes when its data is lost.
     pub store: u64,
-    /// Epoch of the topology that it knows.
+    /// Epoch of the node's topology.
     pub epoch: u64,
-    /// Start time of its process, in milliseconds since 1970.
+    /// Start time of the node's process, in milliseconds since the Unix epoch.
     pub run: u64,
-    /// Number of its cluster; 0 while it knows none.
+    /// ID of the node's cluster; 0 if it has none.
     pub cluster_id: u64,
 }
 
@@ -75,7 +75,7 @@ pub(super) enum Kind {
     Refusal = 4,
 }
 
-/// Reason why bytes are not the expected message.
+/// The reason why bytes could not be parsed as the expected message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DecodeError {
     Malformed,
@@ -96,7 +96,7 @@ pub(super) struct Introduction {
 }
 
 impl Introduction {
-    /// The bytes of the introduction, without a signature.
+    /// Serializes the introduction without a signature.
     pub(super) fn encode(&self) -> Vec<u8> {
         assert!(is_cluster_name(&self.cluster));
         assert_eq!(self.certificate.is_some(), self.mode == Mode::Certified);
@@ -127,7 +127,7 @@ impl Introduction {
         bytes
     }
 
-    /// Parses an introduction of this kind, and returns the bytes behind it.
+    /// Parses an introduction of this kind and returns it with the remaining bytes.
     pub(super) fn decode(kind: Kind, bytes: &[u8]) -> Result<(Self, &[u8]), DecodeError> {
         let mut rest = bytes;
         let mode = take_header(&mut rest, kind)?;
@@ -163,7 +163,7 @@ impl Introduction {
     }
 }
 
-/// The bytes of the initiator's last message.
+/// Serializes the initiator's final message.
 pub(super) fn encode_proof(mode: Mode, signature: Option<[u8; SIGNATURE_BYTES]>) -> Vec<u8> {
     assert_eq!(signature.is_some(), mode.is_signed());
     let mut bytes = Vec::with_capacity(HEADER_BYTES + SIGNATURE_BYTES);
@@ -173,7 +173,7 @@ pub(super) fn encode_proof(mode: Mode, signature: Option<[u8; SIGNATURE_BYTES]>)
     bytes
 }
 
-/// The signature in the initiator's last message; `None` in a mode without signatures.
+/// Parses the initiator's final message and returns its signature, or `None` in unsigned mode.
 pub(super) fn decode_proof(
     mode: Mode,
     bytes: &[u8],
@@ -187,7 +187,7 @@ pub(super) fn decode_proof(
     take_signature(mode, rest)
 }
 
-/// The signature at the end of a message, in a mode that has one; otherwise no byte may remain.
+/// Parses the signature at the end of a message. In unsigned mode, no bytes may remain.
 pub(super) fn take_signature(
     mode: Mode,
     rest: &[u8],
@@ -205,7 +205,8 @@ pub(super) fn encode_refusal(reason: u8) -> Vec<u8> {
     bytes
 }
 
-/// The reason of a refusal, and the version of the node that refuses; `None` for any other message.
+/// Parses a refusal and returns its reason and the sender's version. Returns `None` for any other
+/// message.
 pub(super) fn decode_refusal(bytes: &[u8]) -> Option<(u8, u16)> {
     let [kind, reason, version_low, version_high, 0, 0, 0, 0] = *bytes else { return None };
     (kind == Kind::Refusal as u8).then(|| (reason, u16::from_le_bytes([version_low, version_high])))
@@ -226,7 +227,7 @@ fn take_header(rest: &mut &[u8], kind: Kind) -> Result<u8, DecodeError> {
     if version == VERSION { Ok(mode) } else { Err(DecodeError::Version(version)) }
 }
 
-/// The next `N` bytes.
+/// Removes and returns the next `N` bytes.
 pub(super) fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     let (first, after) = rest.split_first_chunk()?;
     *rest = after;
@@ -319,7 +320,6 @@ mod tests {
         }
     }
 
-    /// A message that is too short or too long is refused.
     #[test]
     fn introduction_of_wrong_length_is_refused() {
         let bytes = introduction(Mode::Certified, "[::1]:1".parse().unwrap(), "blue").encode();

@@ -1,11 +1,11 @@
-//! The identity of a node: an Ed25519 key pair. Other nodes know the public half; the secret half
+//! A node's identity: an Ed25519 key pair. Other nodes know the public key, and the secret key
 //! stays in the node's data directory.
 //!
-//! Only digests of 32 bytes are signed. They are made by BLAKE3 in its mode for deriving keys, with
-//! a context for the purpose. So a signature for one purpose is useless for another.
+//! Only 32-byte digests are signed. They are computed with BLAKE3 in key derivation mode, with a
+//! separate context for each purpose, so a signature for one purpose is invalid for any other.
 //!
-//! Verification is strict: it refuses keys and nonces of small order, with which one signature is
-//! valid for many messages.
+//! Verification is strict: it rejects keys and nonces of small order, which would make one
+//! signature valid for many messages.
 
 use std::fmt;
 use std::str::FromStr;
@@ -20,32 +20,32 @@ pub(super) const SIGNATURE_BYTES: usize = 64;
 
 pub(super) type Digest = [u8; 32];
 
-/// An Ed25519 key pair. Its memory is cleared when it is dropped.
+/// An Ed25519 key pair. Its memory is zeroed on drop.
 #[derive(Clone)]
 pub struct Identity {
     pair: SigningKey,
 }
 
 impl Identity {
-    /// The key pair that belongs to a secret: 32 random bytes.
+    /// Derives the key pair from a secret of 32 random bytes.
     #[must_use]
     pub fn from_secret(secret: [u8; KEY_BYTES]) -> Self {
         Self { pair: SigningKey::from_bytes(&secret) }
     }
 
-    /// The secret key, which must not leave the node.
+    /// Returns the secret key, which must never leave the node.
     #[must_use]
     pub fn secret(&self) -> &[u8; KEY_BYTES] {
         self.pair.as_bytes()
     }
 
-    /// The public key.
+    /// Returns the public key.
     #[must_use]
     pub fn public(&self) -> PublicKey {
         PublicKey(self.pair.verifying_key().to_bytes())
     }
 
-    /// The short form of the public key.
+    /// Returns the member ID derived from the public key.
     #[must_use]
     pub fn id(&self) -> MemberId {
         self.public().id()
@@ -63,7 +63,7 @@ impl fmt::Debug for Identity {
 }
 
 impl PublicKey {
-    /// True when the owner of this key has signed `digest`. Costs about 60 us, so make cheaper
+    /// Returns true if the owner of this key signed `digest`. Takes about 60 us, so run cheaper
     /// checks first.
     pub(super) fn has_signed(&self, digest: &Digest, signature: &[u8; SIGNATURE_BYTES]) -> bool {
         let signature = Signature::from_bytes(signature);
@@ -73,9 +73,9 @@ impl PublicKey {
     }
 }
 
-/// The text is not a public key.
+/// The text is not a valid public key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a public key, which is 64 hexadecimal digits")]
+#[error("not a public key: expected 64 hexadecimal digits")]
 pub struct KeyError;
 
 impl FromStr for PublicKey {
@@ -83,7 +83,7 @@ impl FromStr for PublicKey {
 
     fn from_str(text: &str) -> Result<Self, KeyError> {
         let bytes = hex::decode(text).ok_or(KeyError)?;
-        // Otherwise a typing error could put a key on the list that no node can have.
+        // Otherwise a typo could add a key to the trust list that no node can own.
         VerifyingKey::from_bytes(&bytes).map_err(|_| KeyError)?;
         Ok(Self(bytes))
     }
@@ -111,7 +111,7 @@ mod tests {
         assert_eq!(public.to_string().parse(), Ok(public));
         assert_eq!("".parse::<PublicKey>(), Err(KeyError));
         assert_eq!("0".repeat(63).parse::<PublicKey>(), Err(KeyError));
-        // No point of the curve has y = 2.
+        // No point on the curve has y = 2.
         assert_eq!(format!("02{}", "00".repeat(31)).parse::<PublicKey>(), Err(KeyError));
     }
 
@@ -131,8 +131,8 @@ mod tests {
 
     #[test]
     fn key_of_small_order_signs_nothing() {
-        // The neutral element as key and as nonce, with the scalar 0, is valid for every message if
-        // verification is not strict.
+        // Without strict verification, the identity element as both key and nonce, with the scalar
+        // 0, is a valid signature for every message.
         let mut point = [0; 32];
         point[0] = 1;
         let mut signature = [0; SIGNATURE_BYTES];

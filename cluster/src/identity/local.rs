@@ -1,16 +1,16 @@
-//! The settings with which a node proves who it is.
+//! The local node's authentication settings.
 
 use super::{Identity, Security, Trust};
 
-/// Longest name of a cluster, in bytes.
+/// Maximum length of a cluster name, in bytes.
 pub const CLUSTER_NAME_BYTES_MAX: usize = 64;
 
-/// A node's identity, trust and cluster.
+/// A node's identity, security settings and cluster name.
 #[derive(Clone, Debug)]
 pub struct Local {
     /// The key pair of the node.
     pub identity: Identity,
-    /// The node's trust in others.
+    /// Whether the node authenticates its peers, and which keys it trusts.
     pub security: Security,
     /// Name of the cluster: see [`is_cluster_name`].
     pub cluster: String,
@@ -19,26 +19,27 @@ pub struct Local {
 /// An error in a node's settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LocalError {
-    /// The name of the cluster is not valid.
+    /// The cluster name is invalid.
     #[error(
-        "the cluster's name must be 1 to {CLUSTER_NAME_BYTES_MAX} ASCII letters, digits or marks, \
-         without blanks"
+        "the cluster's name must be 1 to {CLUSTER_NAME_BYTES_MAX} ASCII letters, digits or \
+         punctuation characters, without spaces"
     )]
     Name,
     /// No other node would trust this node's certificate.
     #[error(
-        "this node's certificate is not for its key, for another cluster's name, or not signed by \
-         the cluster's key"
+        "this node's certificate is not for its key, is for a different cluster name, or was not \
+         signed by the cluster's key"
     )]
     Certificate,
 }
 
 impl Local {
-    /// Finds errors at the start that other nodes would refuse later.
+    /// Validates the settings at startup, to catch errors that would make other nodes reject this
+    /// one.
     ///
     /// # Errors
     ///
-    /// [`LocalError`].
+    /// Returns a [`LocalError`] if the cluster name or the certificate is invalid.
     pub fn check(&self) -> Result<(), LocalError> {
         if !is_cluster_name(&self.cluster) {
             return Err(LocalError::Name);
@@ -54,15 +55,15 @@ impl Local {
     }
 }
 
-/// True when a text can be the name of a cluster: 1 to [`CLUSTER_NAME_BYTES_MAX`] visible ASCII
-/// characters. So a log can show the name of another cluster unchanged.
+/// Returns true if `name` is a valid cluster name: 1 to [`CLUSTER_NAME_BYTES_MAX`] visible ASCII
+/// characters. The name of another cluster can therefore be logged without escaping.
 #[must_use]
 pub fn is_cluster_name(name: &str) -> bool {
     (1..=CLUSTER_NAME_BYTES_MAX).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
-/// Adds a name with its length to a hash, so that its end is unambiguous.
+/// Adds a length-prefixed name to a hash, so that its end is unambiguous.
 pub(super) fn hash_name(hash: &mut blake3::Hasher, name: &str) {
     hash.update(&(name.len() as u64).to_le_bytes());
     hash.update(name.as_bytes());

@@ -1,15 +1,16 @@
-//! The identity of a node, and its trust in other nodes.
+//! Node identity and authentication between nodes.
 //!
-//! - [`Identity`]: a key pair; other nodes know its [`PublicKey`] and the short form of that
-//! - [`Certificate`]: the cluster key's confirmation that a node belongs to the cluster
-//! - [`cluster_key`]: the key that confirms it, from a secret that all nodes share
-//! - [`Security`], [`Trust`]: whether nodes prove their identity, and which keys are trusted
-//! - [`Handshake`]: the proof at the beginning of a connection
-//! - [`DatagramSeal`]: the proof in each datagram
-//! - [`Sender`]: what is proven of the sender of a message
+//! - [`Identity`]: a key pair. Other nodes know its [`PublicKey`] and the member ID derived from
+//!   it.
+//! - [`Certificate`]: the cluster key's statement that a node belongs to the cluster.
+//! - [`cluster_key`]: derives the cluster key from a secret that all nodes share.
+//! - [`Security`], [`Trust`]: whether nodes authenticate, and which keys are trusted.
+//! - [`Handshake`]: authenticates a connection.
+//! - [`DatagramSeal`]: authenticates each datagram.
+//! - [`Sender`]: the authenticated sender of a message.
 //!
-//! Callers pass in random bytes and the time. No state is kept about a node before it has proved
-//! its identity.
+//! Callers supply random bytes and the time. No state is kept about a node until it has
+//! authenticated.
 
 mod certificate;
 mod datagram;

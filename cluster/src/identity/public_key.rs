@@ -1,4 +1,4 @@
-//! The name under which other nodes know a node.
+//! The public key by which other nodes identify a node.
 
 use std::fmt;
 
@@ -10,12 +10,12 @@ use crate::model::MemberId;
 /// Length of a public key and of a secret key, in bytes.
 pub const KEY_BYTES: usize = 32;
 
-/// The public half of an [`Identity`](super::Identity): 64 hexadecimal digits as text.
+/// The public key of an [`Identity`](super::Identity). Its text form is 64 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PublicKey(pub [u8; KEY_BYTES]);
 
 impl PublicKey {
-    /// The short form of the key: xxh3-64.
+    /// Returns the member ID, which is the xxh3-64 hash of the key.
     #[must_use]
     pub fn id(&self) -> MemberId {
         MemberId(xxh3_64(&self.0))

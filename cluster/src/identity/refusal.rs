@@ -1,133 +1,136 @@
-//! Reasons why a handshake fails, as sentences for an operator.
+//! Handshake failures, with messages for operators.
 //!
-//! A node that refuses sends the reason to the other end as its last message, in one byte, so both
-//! ends can log the cause. This message is not signed. A forged one does no harm: the connection
-//! ends, and nothing else changes.
+//! A node that rejects its peer sends a one-byte reason as its last message, so that both ends can
+//! log the cause. The message is not signed. Forging it is harmless, because its only effect is to
+//! close the connection.
 
 use super::introduction::{self, DecodeError, VERSION};
 use super::public_key::PublicKey;
 use super::trust::Distrust;
 
-/// Reason why a handshake has failed.
+/// The reason why a handshake failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// The other end has another version.
-    #[error("it speaks version {version} of the handshake, this node version {VERSION}")]
+    /// The peer uses a different handshake version.
+    #[error("the peer uses handshake version {version}, but this node uses version {VERSION}")]
     Version {
-        /// Version of the other end.
+        /// The peer's version.
         version: u16,
     },
-    /// The other end belongs to a cluster with another name.
-    #[error("it belongs to the cluster {name:?}, this node to another: compare cluster.name")]
+    /// The peer belongs to a cluster with a different name.
+    #[error(
+        "the peer belongs to the cluster {name:?}, but this node belongs to another: compare cluster.name"
+    )]
     OtherCluster {
-        /// Name of its cluster.
+        /// Name of the peer's cluster.
         name: String,
     },
-    /// The other end belongs to another cluster with the same name.
+    /// The peer belongs to a different cluster with the same name.
     #[error(
-        "it belongs to another cluster of the same name (number {cluster_id:016x}): the two were \
-         started apart or restored by different plans, and one must join the other with an empty data directory"
+        "the peer belongs to another cluster of the same name (ID {cluster_id:016x}): the two \
+         were created separately or restored from different plans, and one must join the other \
+         with an empty data directory"
     )]
     OtherClusterId {
-        /// Number of its cluster.
+        /// ID of the peer's cluster.
         cluster_id: u64,
     },
-    /// One end signs, the other does not.
+    /// Only one of the two ends signs.
     #[error("{}", describe_security(*.signs))]
     Security {
-        /// True when the other end signs.
+        /// True if the peer signs.
         signs: bool,
     },
-    /// The other end wants another shard than the connection was opened for.
-    #[error("it speaks of shard {target}, but the connection was opened for another")]
+    /// The peer requests a different shard than the connection was opened for.
+    #[error("the peer requests shard {target}, but the connection was opened for another")]
     OtherTarget {
-        /// Number of the shard that it wants.
+        /// Number of the requested shard.
         target: u16,
     },
-    /// The other end has this node's key.
+    /// The peer has this node's key.
     #[error(
-        "it has this node's own key: the node has connected to itself, or a data directory was \
-         copied"
+        "the peer has this node's own key: the node has connected to itself, or a data directory \
+         was copied"
     )]
     Own,
-    /// The key of the other end is not on the list.
-    #[error("its key {0} is not among the trusted keys")]
+    /// The peer's key is not in the trust list.
+    #[error("the peer's key {0} is not among the trusted keys")]
     Untrusted(PublicKey),
-    /// The other end has no certificate.
-    #[error("it shows no certificate for its key {0}, and this node trusts the cluster's key only")]
-    NoCertificate(PublicKey),
-    /// The key of the other end was revoked.
-    #[error("its key was revoked")]
-    Revoked,
-    /// The certificate is from another cluster key, for another cluster or for another node.
-    #[error("its certificate for the key {0} is not one of this cluster's key for this cluster")]
-    BadCertificate(PublicKey),
-    /// The other end does not own the key that it presents, or a message was changed on the way.
+    /// The peer presented no certificate.
     #[error(
-        "its signature does not fit: it does not own the key it shows, or messages were changed"
+        "the peer presented no certificate for its key {0}, and this node trusts only the cluster key"
     )]
+    NoCertificate(PublicKey),
+    /// The peer's key was revoked.
+    #[error("the peer's key was revoked")]
+    Revoked,
+    /// The certificate was signed by another cluster key, or issued for another cluster or node.
+    #[error(
+        "the peer's certificate for the key {0} was not issued by this cluster's key for this cluster"
+    )]
+    BadCertificate(PublicKey),
+    /// The peer does not own the key that it presents, or a message was modified in transit.
+    #[error("the peer's signature is invalid: it does not own its key, or messages were modified")]
     BadSignature,
-    /// The other end's part of the session key would make the key known to everyone.
-    #[error("its part of the session key is invalid")]
+    /// The peer's ephemeral key would make the session key predictable.
+    #[error("the peer's part of the session key is invalid")]
     WeakKey,
     /// The bytes are not the expected message.
-    #[error("it sent a malformed or unexpected handshake message")]
+    #[error("the peer sent a malformed or unexpected handshake message")]
     Malformed,
-    /// The other end has refused, with this reason.
-    #[error("the other node refuses: {0}")]
+    /// The peer rejected this node for this reason.
+    #[error("the peer refused the connection: {0}")]
     ByPeer(Reason),
 }
 
 fn describe_security(signs: bool) -> &'static str {
     if signs {
-        "it signs and this node does not: compare cluster_secret and cluster_security"
+        "the peer signs and this node does not: compare cluster_secret and cluster_security"
     } else {
-        "it does not sign and this node does: compare cluster_secret and cluster_security"
+        "the peer does not sign and this node does: compare cluster_secret and cluster_security"
     }
 }
 
-/// The other end's reason for its refusal, which is not proved.
+/// The peer's unauthenticated reason for rejecting this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Reason {
     /// See [`Refusal::Version`].
-    #[error("it speaks version {version} of the handshake, this node version {VERSION}")]
+    #[error("it uses handshake version {version}, but this node uses version {VERSION}")]
     Version {
-        /// Version of the other end.
+        /// The peer's version.
         version: u16,
     },
     /// See [`Refusal::OtherCluster`].
-    #[error("it belongs to a cluster of another name")]
+    #[error("it belongs to a cluster with a different name")]
     OtherCluster,
     /// See [`Refusal::OtherClusterId`].
     #[error("it belongs to another cluster of the same name")]
     OtherClusterId,
     /// See [`Refusal::Security`].
-    #[error("of this node and it, one signs and the other does not: compare cluster_secret")]
+    #[error("only one of the two nodes signs: compare cluster_secret")]
     Security,
     /// See [`Refusal::OtherTarget`].
-    #[error("the shard asked for is not the one the connection was opened for")]
+    #[error("the requested shard is not the one the connection was opened for")]
     OtherTarget,
     /// See [`Refusal::Own`].
     #[error("it has the same key as this node")]
     Own,
     /// See [`Refusal::Untrusted`].
-    #[error("it does not trust this node's key: add it to the trusted keys there")]
+    #[error("it does not trust this node's key: add the key to its trusted keys")]
     Untrusted,
     /// See [`Refusal::Revoked`].
     #[error(
-        "this node's key was revoked there: `gridkv keygen` makes another one in an empty data directory"
+        "it has revoked this node's key: create a new one with `gridkv keygen` in an empty data directory"
     )]
     Revoked,
     /// See [`Refusal::NoCertificate`].
-    #[error("it wants a certificate of the cluster's key, and this node has shown none")]
+    #[error("it requires a certificate from the cluster key, and this node presented none")]
     NoCertificate,
     /// See [`Refusal::BadCertificate`].
-    #[error(
-        "this node's certificate is not one of the cluster's key there: compare cluster_secret"
-    )]
+    #[error("this node's certificate was not issued by its cluster key: compare cluster_secret")]
     BadCertificate,
     /// See [`Refusal::BadSignature`].
-    #[error("this node's signature does not fit there: messages were changed on the way")]
+    #[error("it could not verify this node's signature: messages were modified in transit")]
     BadSignature,
     /// See [`Refusal::WeakKey`].
     #[error("this node's part of the session key is invalid")]
@@ -136,12 +139,12 @@ pub enum Reason {
     #[error("it cannot read this node's handshake message")]
     Malformed,
     /// A reason that this version does not know.
-    #[error("for a reason that this version does not know ({0})")]
+    #[error("unknown reason code {0}")]
     Unknown(u8),
 }
 
 impl Refusal {
-    /// The last message to the other end; `None` when the other end has refused.
+    /// Serializes the final message to the peer. Returns `None` if the peer sent the refusal.
     #[must_use]
     pub fn encode(&self) -> Option<Vec<u8>> {
         let reason = match self {
@@ -163,8 +166,8 @@ impl Refusal {
         Some(introduction::encode_refusal(reason))
     }
 
-    /// The reason in a message, if it is a refusal of any version. [`Handshake`](super::Handshake)
-    /// checks its messages itself; this is for a refusal after the handshake.
+    /// Returns the reason if `bytes` is a refusal of any version. [`Handshake`](super::Handshake)
+    /// checks its own messages, so this is for refusals that arrive after the handshake.
     #[must_use]
     pub fn decode(bytes: &[u8]) -> Option<Reason> {
         let (reason, version) = introduction::decode_refusal(bytes)?;

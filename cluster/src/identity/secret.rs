@@ -1,9 +1,10 @@
-//! The key of a cluster, from a secret that its nodes share.
+//! Derives the cluster key from a secret that the nodes share.
 //!
-//! Each node derives the same key pair, and certifies its own key with it: no file has to be made or copied. Who talks
-//! to a node sees its certificate, and can try secrets against it without asking anybody. So the derivation is made slow
-//! with Argon2id (RFC 9106), by the least parameters that OWASP recommends: 19 MiB, two passes, some 20 ms. A secret
-//! that people can remember is still found by a patient one; a random one is not.
+//! Every node derives the same key pair and uses it to certify its own key, so no file has to be
+//! created or copied. Anyone who connects to a node sees its certificate and can guess secrets
+//! against it offline. The derivation therefore uses Argon2id (RFC 9106) with the minimum
+//! parameters that OWASP recommends: 19 MiB and two passes, about 20 ms. A memorable secret can
+//! still be brute-forced; a random one cannot.
 
 use argon2::{Algorithm, Argon2, Params, Version};
 
@@ -16,7 +17,8 @@ const MEMORY_KIB: u32 = 19 << 10;
 const PASS_COUNT: u32 = 2;
 const LANE_COUNT: u32 = 1;
 
-/// The key pair of the cluster of this name whose nodes share `secret`. Takes some 20 ms and 19 MiB of memory.
+/// Derives the key pair of the cluster with this name and `secret`. Takes about 20 ms and 19 MiB of
+/// memory.
 #[must_use]
 pub fn cluster_key(secret: &str, cluster: &str) -> Identity {
     let mut salt = blake3::Hasher::new_derive_key(CONTEXT);
@@ -40,7 +42,7 @@ pub fn cluster_key(secret: &str, cluster: &str) -> Identity {
 mod tests {
     use super::*;
 
-    /// The bytes are fixed: nodes of two releases must derive the same key.
+    /// The expected key is fixed, because all releases must derive the same key.
     #[test]
     fn cluster_key_depends_on_secret_and_name() {
         let key = |secret, cluster| cluster_key(secret, cluster).public().to_string();

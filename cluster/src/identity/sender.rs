@@ -1,20 +1,20 @@
-//! The sender of a message, as far as it is proven.
+//! The authenticated sender of a message.
 
 use super::PublicKey;
 use crate::model::MemberId;
 
-/// The sender of a message. What a message says about its sender is believed only where
-/// [`Sender::may_be`] allows it: a signature says who has signed, not whom the signed bytes name.
+/// The sender of a message. Trust a message's claims about its sender only where [`Sender::may_be`]
+/// allows it: a signature proves who signed the bytes, not whom the bytes name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sender {
-    /// The node has proven this identity.
+    /// The node has authenticated with this identity.
     Proven(MemberId),
-    /// Nodes do not prove who they are here: see [`Security::Off`](super::Security::Off).
+    /// Authentication is disabled: see [`Security::Off`](super::Security::Off).
     Unproven,
 }
 
 impl Sender {
-    /// True unless another identity than `id` is proven.
+    /// Returns false if the sender authenticated with an identity other than `id`.
     #[must_use]
     pub fn may_be(self, id: MemberId) -> bool {
         match self {
@@ -23,7 +23,7 @@ impl Sender {
         }
     }
 
-    /// True unless another key than this one is proven.
+    /// Returns false if the sender authenticated with a key other than `key`.
     #[must_use]
     pub fn may_have(self, key: PublicKey) -> bool {
         self.may_be(key.id())

@@ -1,36 +1,35 @@
 //! The keys that a node trusts.
 //!
-//! A node trusts a list of keys, or the keys that a key of the cluster has certified. Cheap checks
-//! come first: a look at the list costs nothing, a certificate costs the verification of a
-//! signature.
+//! A node trusts either a list of keys or every key that a cluster key has certified. Cheap checks
+//! come first: a list lookup is nearly free, while a certificate costs one signature verification.
 
 use super::certificate::Certificate;
 use super::public_key::PublicKey;
 
-/// Decides whether nodes prove their identity.
+/// Determines whether nodes authenticate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Security {
-    /// No proof: every node that reaches the cluster's port belongs to the cluster.
+    /// No authentication. Any node that can reach the cluster port is trusted.
     Off,
-    /// Datagrams and handshakes are signed, and frames carry a code under a session key.
+    /// Datagrams and handshakes are signed, and frames carry a MAC under a session key.
     Sign(Trust),
 }
 
-/// The keys whose signatures count.
+/// The keys whose signatures are trusted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Trust {
-    /// The keys on this list, which may contain the node's own.
+    /// The keys in this list, which may include the node's own.
     Keys(Vec<PublicKey>),
-    /// The keys that a key of the cluster has certified.
+    /// Every key that a cluster key has certified.
     ClusterKeys {
-        /// The cluster's keys: one, and others while one replaces another.
+        /// The cluster keys. Normally one, and more during key rotation.
         keys: Vec<PublicKey>,
-        /// This node's own certificate, by the first of these keys.
+        /// This node's own certificate, signed by the first of these keys.
         certificate: Certificate,
     },
 }
 
-/// The proof that a node sends.
+/// The kind of authentication that a node sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Mode {
@@ -54,7 +53,7 @@ impl Mode {
     }
 }
 
-/// Reason why a key is not trusted.
+/// The reason why a key is not trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Distrust {
     NotListed,
@@ -63,14 +62,14 @@ pub(super) enum Distrust {
 }
 
 impl Security {
-    /// True when nodes prove their identity.
+    /// Returns true if nodes authenticate.
     #[must_use]
     pub const fn is_signing(&self) -> bool {
         matches!(self, Self::Sign(_))
     }
 
-    /// True when a key of the cluster counted `before`, and does not any more. What was certified with it has to be
-    /// proven anew.
+    /// Returns true if a cluster key that was trusted `before` is no longer trusted. Peers
+    /// certified by that key must then authenticate again.
     #[must_use]
     pub fn is_without_a_key_of(&self, before: &Self) -> bool {
         match (before, self) {
@@ -90,7 +89,7 @@ impl Security {
         }
     }
 
-    /// This node's own certificate.
+    /// Returns this node's own certificate.
     pub(super) const fn certificate(&self) -> Option<Certificate> {
         match self {
             Self::Sign(Trust::ClusterKeys { certificate, .. }) => Some(*certificate),
@@ -100,7 +99,8 @@ impl Security {
 }
 
 impl Trust {
-    /// Checks a key. Verifies a signature only when there is no list, and a certificate was sent.
+    /// Checks whether a key is trusted. Verifies a signature only if trust is based on cluster keys
+    /// and a certificate was sent.
     pub(super) fn judge(
         &self,
         key: PublicKey,
@@ -128,7 +128,7 @@ mod tests {
         Identity::from_secret([seed; 32])
     }
 
-    /// A list trusts those on it whatever certificate they show.
+    /// A trust list accepts exactly its keys, regardless of certificates.
     #[test]
     fn trust_list_ignores_certificates() {
         let certificate = Certificate::issue(&identity(9), identity(3).public(), "blue");
@@ -138,7 +138,7 @@ mod tests {
         assert_eq!(trust.judge(stranger, Some(certificate), "blue"), Err(Distrust::NotListed));
     }
 
-    /// A cluster key trusts those it has certified for this cluster.
+    /// A cluster key trusts the nodes that it has certified for this cluster.
     #[test]
     fn cluster_key_trusts_its_own_certificates() {
         let (cluster_key, node) = (identity(9), identity(1).public());

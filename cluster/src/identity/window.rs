@@ -1,12 +1,12 @@
-//! The sequence numbers seen from a sender, and a budget for the work done for it.
+//! The replay window for a sender's sequence numbers, and the rate limit on work done for a sender.
 
 use crate::time::WallTime;
 
-/// Largest distance of a number behind the newest one: datagrams may overtake each other.
+/// Size of the replay window, which allows for reordered datagrams.
 pub(super) const WINDOW_LEN: u64 = 64;
 
-/// The newest number seen, and one bit for each of the [`WINDOW_LEN`] numbers up to it, with the
-/// newest in bit 0. Older numbers count as seen.
+/// The highest sequence number seen, and a bitmap of the [`WINDOW_LEN`] numbers up to it, with the
+/// highest in bit 0. Older numbers count as seen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Window {
     newest: u64,
@@ -16,13 +16,14 @@ pub(super) struct Window {
 const _: () = assert!(WINDOW_LEN == u64::BITS as u64);
 
 impl Window {
-    /// A window that has seen one number.
+    /// Creates a window that has seen only `sequence`.
     pub(super) const fn starting_at(sequence: u64) -> Self {
         Self { newest: sequence, seen: 1 }
     }
 
-    /// A new window after numbers that are too old to be accepted again. If this node's clock is
-    /// set back later, they could be accepted, so all numbers within the new window count as seen.
+    /// Creates a window for a sender whose earlier datagrams are too old to be replayed. They could
+    /// become acceptable again if this node's clock is set back, so all numbers in the new window
+    /// count as seen.
     pub(super) const fn starting_anew_at(sequence: u64) -> Self {
         Self { newest: sequence, seen: u64::MAX }
     }
@@ -35,7 +36,7 @@ impl Window {
         age < WINDOW_LEN && self.seen & (1 << age) == 0
     }
 
-    /// Marks a number that is new.
+    /// Marks a new sequence number as seen.
     pub(super) fn mark(&mut self, sequence: u64) {
         assert!(self.is_new(sequence));
         if sequence > self.newest {
@@ -48,7 +49,7 @@ impl Window {
     }
 }
 
-/// A number of units per second of the wall clock.
+/// A rate limit in units per wall-clock second.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Budget {
     second: u64,
@@ -56,7 +57,7 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    /// Takes one unit. Returns false when none is left in this second.
+    /// Consumes one unit. Returns false if this second's budget is exhausted.
     pub(super) const fn spend(&mut self, wall: WallTime, per_second: u32) -> bool {
         let second = wall.as_millis() / 1_000;
         if second != self.second {
@@ -79,7 +80,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// A number is new once and not when it is too old.
+        /// A number is accepted once, and only within the window.
         #[test]
         fn window_rejects_repeated_and_old_numbers(
             start in 200_u64..1_000,

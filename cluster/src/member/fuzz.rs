@@ -1,4 +1,4 @@
-//! The composed membership under arbitrary input: see [`crate::fuzz`]. Its two machines create the
+//! Fuzzes the composed membership state machine: see [`crate::fuzz`]. Its two parts generate the
 //! messages between them.
 
 use super::*;
@@ -10,7 +10,8 @@ use crate::topology::agreement::fuzz::{
     request_on_the_wire,
 };
 
-/// A sender that may have proven the identity in its message, another one, or none.
+/// Generates a sender that is authenticated as the identity in its message, as another one, or not
+/// at all.
 fn sender(source: &mut Source<'_>) -> Sender {
     if source.flag() { Sender::Unproven } else { Sender::Proven(MemberId(source.below(6) as u64)) }
 }

@@ -1,24 +1,26 @@
-//! A node's membership: failure detection ([`swim`]) and the agreed topology ([`agreement`]),
-//! composed.
+//! A node's membership: composes failure detection ([`swim`]) and topology consensus
+//! ([`agreement`]).
 //!
 //! ```text
 //!   datagrams, exchanges ---> Swim -------- a newer epoch ------+
 //!                              ^                                v
-//!                              +--- epoch, addresses ---- Agreement <--- requests, answers, change requests
+//!                              +--- epoch, addresses ---- Consensus <--- requests, replies, change requests
 //!                              |                                |
-//!                              +------------> ClusterState <-----------+
+//!                              +------------> ClusterState <----+
 //! ```
 //!
-//! Each machine is drained before the other goes on. The topology, the members that answer and the standing
-//! of this node leave as one [`ClusterState`] whenever one of them has changed; before a [`MemberOutput::Survey`] the
-//! state says that the node takes no writes. Nodes and the simulator drive the same machine.
+//! Each state machine is drained before the other continues. Whenever the topology, the reachable
+//! members or this node's replica state change, they are published together as one
+//! [`ClusterState`]. A state that freezes writes always precedes a [`MemberOutput::Survey`]. Real
+//! nodes and the simulator drive the same state machine.
 //!
-//! Where nodes prove who they are, each input from another node says who that is. A message in the name
-//! of a third one is refused: a vote, a request to join or a sign of life counts only for its sender.
+//! If authentication is enabled, every input from another node carries the sender's identity. A
+//! message on behalf of a third node is rejected: a vote, a join request or a liveness signal
+//! counts only for its sender.
 //!
-//! A write to disk takes a while, and the node keeps serving clients. Outputs that depend on the
-//! write wait in the machine until it is done ([`Input::Kept`]). Datagrams and exchanges do not
-//! wait, since they promise nothing.
+//! The node keeps serving clients while state is written to disk. Outputs that depend on the write
+//! are held until it completes ([`Input::Kept`]). Datagrams and exchanges are not held, because
+//! they promise nothing.
 
 #[cfg(test)]
 mod fuzz;
@@ -47,96 +49,99 @@ use crate::topology::placement::Placement;
 use crate::topology::slots::Filled;
 use crate::topology::{self, Change, Epoch, Refusal, Topology, is_nowhere};
 
-/// Time for which a member counts as alive that was not heard since this node was started, or since
-/// the member joined. A round trip settles whether it answers.
+/// Time for which a member is presumed alive if it has not been heard from since this node started
+/// or since the member joined. One round trip establishes whether it is reachable.
 const UNHEARD: Duration = Duration::from_secs(3);
-/// Interval between two searches for members to evict.
+/// Interval between checks for members to evict.
 const LOOK: Duration = Duration::from_secs(5);
 
-/// Settings of the machine.
+/// Settings of the membership state machine.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Config {
-    /// Silence after which a member is removed, if most voters have not heard of it either. `None`
-    /// for never.
+    /// Time for which a member must be unreachable before it is evicted, provided that most voters
+    /// cannot reach it either. `None` disables eviction.
     pub evict_after: Option<Duration>,
 }
 
-/// The way back for this node's requests to itself.
+/// The reply address for this node's requests to itself.
 const VIA_OWN: Via = Via(0);
 
-/// An event for the machine.
+/// An input event for the state machine.
 #[derive(Debug)]
 pub enum Input<'a> {
-    /// The time of [`Member::poll_timeout`] has come.
+    /// The deadline returned by [`Member::poll_timeout`] has passed.
     Timeout,
-    /// The bytes of [`MemberOutput::Keep`] are on disk.
+    /// The bytes of [`MemberOutput::Keep`] are durable.
     Kept,
-    /// A datagram, without its signature.
+    /// A datagram arrived. Its signature has been removed.
     Datagram {
-        /// The sender's address, to which an answer goes.
+        /// The sender's address, to which replies are sent.
         from: SocketAddr,
-        /// The identity that the sender has proven.
+        /// The sender's authenticated identity.
         sender: Sender,
-        /// The packet of the membership protocol.
+        /// The SWIM packet.
         bytes: &'a [u8],
     },
-    /// An exchange request or reply of the membership protocol, from a connection.
+    /// A SWIM exchange request or reply arrived on a connection.
     Exchange {
-        /// The identity that the sender has proven.
+        /// The sender's authenticated identity.
         sender: Sender,
-        /// The packet of the membership protocol.
+        /// The SWIM packet.
         bytes: &'a [u8],
     },
-    /// Another frame of this member arrived on a link that its control core serves.
+    /// Any other frame from this member arrived on a link that its control core serves.
     HeardByLink(MemberId),
-    /// Another node's request about the topology. The way back is neither [`Via`] 0 nor [`Via::OWN_SURVEY`].
+    /// Another node's topology request. The reply address must be neither [`Via`] 0 nor
+    /// [`Via::OWN_SURVEY`].
     Request(Via, Sender, Request),
-    /// The answer of the node at this address.
+    /// A reply from the node at this address.
     Answer(SocketAddr, Sender, Answer),
-    /// The answer to [`MemberOutput::Survey`], sent after every core has stopped taking writes.
+    /// The result of [`MemberOutput::Survey`], sent after every core has stopped accepting writes.
     Surveyed(Via, Survey),
-    /// This node wants a change of the topology.
+    /// Propose a topology change.
     ChangeRequest(Tag, Change),
-    /// As [`Input::ChangeRequest`], even if acknowledged writes are lost by the change: see [`Topology::lost_by`].
+    /// Like [`Input::ChangeRequest`], but proceed even if the change loses acknowledged writes: see
+    /// [`Topology::lost_by`].
     ChangeRequestWithLoss(Tag, Change),
-    /// The node at this address says that it belongs to a cluster of this name, in this epoch.
+    /// The node at this address reports that it belongs to a cluster with this name, in this epoch.
     Heard(SocketAddr, Epoch),
-    /// A process at this address seems to have this node's identity.
+    /// A process at this address appears to have this node's identity.
     DuplicateIdentity(SocketAddr),
-    /// The new addresses of the seeds: a host name may resolve to others over time.
+    /// Replaces the seed addresses. A host name may resolve to different addresses over time.
     Seeds(Vec<SocketAddr>),
-    /// Leave: other members are told.
+    /// Announce to the other members that this node is leaving.
     Leave,
-    /// A core has compared its shards with enough peers to lack nothing that they have.
+    /// A core has merged from enough peers to hold every record that they have.
     CaughtUp {
-        /// Number of the core.
+        /// Index of the core.
         core: usize,
-        /// Cores of the node.
+        /// Number of cores on the node.
         core_count: usize,
     },
-    /// This node's store has less than it has acknowledged, so it counts as a new store with this number.
+    /// This node's store is missing acknowledged writes, so it is treated as a new store with this
+    /// identity.
     DataLossSuspected(u64),
-    /// A core has filled slots that are moving to this node.
+    /// A core has backfilled slots that are migrating to this node.
     Filled(Vec<Filled>),
-    /// A core has compared all its copies in a round of the collection.
+    /// A core has completed its comparisons in a garbage collection round.
     Settled {
-        /// Number of the core.
+        /// Index of the core.
         core: usize,
-        /// Cores of the node.
+        /// Number of cores on the node.
         core_count: usize,
         /// The round, and the time up to which all writes had arrived.
         settled: Settled,
     },
 }
 
-/// Most outputs that wait for the disk; beyond that, requests are put off.
+/// Maximum number of outputs held for the disk. Beyond it, requests are deferred.
 const HELD_COUNT_MAX: usize = 1_024;
 
-/// An action for the driver; the order matters.
+/// An action for the driver. Actions must be executed in order.
 #[derive(Clone, Debug)]
 pub enum MemberOutput {
-    /// Store these bytes durably in place of the last ones, then send [`Input::Kept`]. Outputs that
-    /// depend on them come only after that.
+    /// Durably replace the persisted state with these bytes, then send [`Input::Kept`]. Outputs
+    /// that depend on them are held until then.
     Keep(Vec<u8>),
     /// Send a datagram.
     Datagram {
@@ -149,76 +154,78 @@ pub enum MemberOutput {
     Exchange {
         /// Address of the receiver.
         to: SocketAddr,
-        /// The packet of the membership protocol.
+        /// The SWIM packet.
         bytes: Vec<u8>,
     },
     /// Send a request to another node.
     Ask(SocketAddr, Request),
-    /// Answer a request.
+    /// Send a reply.
     Answer(Via, Answer),
-    /// Answer with [`Input::Surveyed`], once no core takes writes any more.
+    /// Send [`Input::Surveyed`] once all cores have stopped accepting writes.
     Survey(Via),
-    /// The state from here on.
+    /// The new cluster state.
     State(ClusterState),
-    /// A topology was installed; the state that follows contains it.
+    /// A topology was installed. The next state contains it.
     Installed(Arc<Topology>),
-    /// The installed topology names another store of this node: the old data is lost.
+    /// The installed topology names a different store for this node, so the old data is lost.
     Lost,
-    /// Another member is new, or has changed.
+    /// Another member has joined or changed.
     Changed(swim::Member),
-    /// A member that was dead for long is forgotten.
+    /// A long-dead member has been removed from the SWIM membership list.
     Forgotten(MemberId),
-    /// Another process with this node's identity runs at this address, and it started before this one.
+    /// Another process with this node's identity is running at this address, and it started before
+    /// this one.
     Conflict(SocketAddr),
     /// The result of a change request.
     Done(Tag, Result<Epoch, Failure>),
-    /// The member at this address does not admit this node. Reported when the reason changes.
+    /// The member at this address refuses to admit this node. Reported when the reason changes.
     Rejected(SocketAddr, Refusal),
-    /// This node has left the topology, as it was told to.
+    /// This node has left the topology as requested.
     Left,
 }
 
-/// The membership machine of one node.
+/// The membership state machine of one node.
 pub struct Member {
     swim: Swim,
     agreement: Agreement,
-    /// The latest topology installed here, as it was decided.
+    /// The latest installed topology, exactly as it was chosen.
     agreed: Option<Arc<Topology>>,
     whereabouts: Whereabouts,
-    /// The last state created; its output may still wait for the disk.
+    /// The most recently built state. Its output may still be held for the disk.
     state: Option<ClusterState>,
-    /// The last state polled by the driver.
+    /// The most recent state that the driver has polled.
     told: Option<ClusterState>,
-    /// News from the agreement for the failure detection.
+    /// Pending updates from consensus to the failure detector.
     new_epoch: Option<u64>,
     new_members: Option<Vec<SocketAddr>>,
-    /// Requests of this node to itself.
+    /// This node's requests to itself.
     to_own: VecDeque<Request>,
-    /// Dead members that [`Swim`] has forgotten: they do not count as alive, unlike members not
-    /// heard yet.
+    /// Dead members that [`Swim`] has forgotten. Unlike members not heard from yet, they are not
+    /// presumed alive.
     gone: BTreeSet<MemberId>,
     config: Config,
-    /// Members that do not answer, with the start of their silence.
+    /// Unreachable members, with the time at which they became unreachable.
     silent: BTreeMap<MemberId, Instant>,
-    /// Time at which the next member that was never heard counts as silent.
+    /// Time at which the next member that was never heard from stops being presumed alive.
     unheard_until: Option<Instant>,
-    /// Time of the next search for members to evict.
+    /// Time of the next check for members to evict.
     look_at: Option<Instant>,
     /// The last reported reason why this node is not admitted.
     told_refusal: Option<Refusal>,
-    /// The next timeout of [`Swim`], stored because it takes a while to compute.
+    /// The next timeout of [`Swim`], cached because it is expensive to compute.
     swim_due: Option<Instant>,
-    /// Cores that lack nothing.
+    /// Cores that have caught up.
     whole: BTreeSet<usize>,
-    /// Results of the cores that have compared all their copies in the present round of the collection.
+    /// Reports of the cores that have completed their comparisons in the current garbage collection
+    /// round.
     settled: BTreeMap<usize, Settled>,
     outputs: VecDeque<MemberOutput>,
-    /// Outputs that wait for the disk; `None` while no write is under way.
+    /// Outputs held for the disk; `None` while no write is in flight.
     held: Option<VecDeque<MemberOutput>>,
 }
 
 impl MemberOutput {
-    /// True when the output depends on a write to disk.
+    /// Returns true if the output must wait for a pending disk write.
     const fn depends_on_disk(&self) -> bool {
         !matches!(
             self,
@@ -232,7 +239,7 @@ impl MemberOutput {
 }
 
 impl Member {
-    /// Composes the two machines of a node that starts. First outputs can be polled at once.
+    /// Composes the two state machines at startup. Outputs may be available immediately.
     #[must_use]
     pub fn new(now: Now, swim: Swim, agreement: Agreement, config: Config) -> Self {
         let mut machine = Self {
@@ -267,7 +274,7 @@ impl Member {
     ///
     /// # Panics
     ///
-    /// When an output is left to poll.
+    /// Panics if outputs have not been drained.
     pub fn handle(&mut self, now: Now, input: Input<'_>) {
         assert!(self.outputs.is_empty(), "outputs are polled before the next input");
         match input {
@@ -318,7 +325,7 @@ impl Member {
         self.assert_invariants();
     }
 
-    /// Holds back the outputs that depend on a write to disk.
+    /// Holds the outputs that depend on a pending disk write.
     fn hold(&mut self) {
         for output in std::mem::take(&mut self.outputs) {
             match &mut self.held {
@@ -332,8 +339,8 @@ impl Member {
         }
     }
 
-    /// Releases the outputs that waited for the disk, up to the next write. Of several waiting
-    /// writes only the last is done: it contains the others.
+    /// Releases the held outputs up to the next write. Of several queued writes, only the last is
+    /// performed, because it supersedes the others.
     fn on_kept(&mut self) {
         let is_keep = |output: &MemberOutput| matches!(output, MemberOutput::Keep(_));
         let mut held = self.held.take().expect("outputs are held during a write");
@@ -348,12 +355,13 @@ impl Member {
         self.outputs.append(&mut held);
     }
 
-    /// Members of the cluster that do not answer, with the start of their silence.
+    /// Returns the unreachable members, with the time at which they became unreachable.
     pub fn silent(&self) -> impl Iterator<Item = (MemberId, Instant)> {
         self.silent.iter().map(|(id, since)| (*id, *since))
     }
 
-    /// Proposes to evict a member that was silent for too long. Only the first live voter does this.
+    /// Proposes to evict a member that has been unreachable for too long. Only the first live voter
+    /// does this.
     fn evict_silent(&mut self, now: Now) {
         self.look_at = self.config.evict_after.map(|_| now.at + LOOK);
         let Some((after, state)) = self.config.evict_after.zip(self.state.as_ref()) else { return };
@@ -375,7 +383,7 @@ impl Member {
         }
     }
 
-    /// The next output, oldest first.
+    /// Returns the next output, oldest first.
     pub fn poll_output(&mut self) -> Option<MemberOutput> {
         let output = self.outputs.pop_front();
         if let Some(MemberOutput::State(state)) = &output {
@@ -384,46 +392,46 @@ impl Member {
         output
     }
 
-    /// Time at which [`Input::Timeout`] is due.
+    /// Returns the time at which [`Input::Timeout`] is due.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let agreement = self.agreement.poll_timeout();
         [self.swim_due, agreement, self.look_at, self.unheard_until].into_iter().flatten().min()
     }
 
-    /// The state that is on disk: a machine whose member is missing here may be thrown away. `None`
-    /// before there is a topology.
+    /// Returns the durable cluster state, or `None` without a topology. A machine whose member is
+    /// absent from it can safely be discarded.
     #[must_use]
     pub const fn state(&self) -> Option<&ClusterState> {
         self.told.as_ref()
     }
 
-    /// The failure detection of this node.
+    /// Returns this node's failure detector.
     #[must_use]
     pub const fn swim(&self) -> &Swim {
         &self.swim
     }
 
-    /// True while this node waits to form a cluster, in case it hears of an existing one.
+    /// Returns true while this node listens for an existing cluster before bootstrapping one.
     #[must_use]
     pub fn is_listening(&self) -> bool {
         self.agreement.is_listening()
     }
 
-    /// The last reason why this node is not admitted to the cluster; `None` once it is a member.
+    /// Returns the last reason why this node was refused admission, or `None` once it is a member.
     #[must_use]
     pub fn refusal(&self) -> Option<Refusal> {
         self.told_refusal.filter(|_| self.agreement.must_join())
     }
 
-    /// True while the node takes no writes because the topology is changing.
+    /// Returns true while the node accepts no writes because the topology is changing.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
         self.agreement.is_frozen()
     }
 
-    /// True while no majority is known to live, or this node is not admitted yet: it keeps
-    /// trying its seeds.
+    /// Returns true while the node keeps trying its seeds, because no majority is known to be live
+    /// or it has not been admitted.
     #[must_use]
     pub fn needs_seeds(&self) -> bool {
         self.agreement.must_join() || self.swim.is_seeking()
@@ -475,7 +483,7 @@ impl Member {
         self.agreement.handle(now.at, now.wall, input);
     }
 
-    /// Passes the outputs of each machine to the other until none is left.
+    /// Passes each state machine's outputs to the other until none remain.
     fn drain(&mut self, now: Now) {
         loop {
             self.drain_swim(now);
@@ -563,13 +571,13 @@ impl Member {
                 self.tell_again(now);
                 MemberOutput::Survey(via)
             }
-            // The change of standing is reported after all outputs are handled.
+            // The new replica state is published after all outputs have been handled.
             AgreementOutput::Thaw => return,
             AgreementOutput::Install(topology) => return self.install(now, topology),
             AgreementOutput::Done(tag, result) => MemberOutput::Done(tag, result),
             AgreementOutput::Left => MemberOutput::Left,
             AgreementOutput::Rejected(from, refusal) => {
-                // The node repeats its request; the reason is reported once.
+                // The node retries its request, but each reason is reported only once.
                 if self.told_refusal.replace(refusal) == Some(refusal) {
                     return;
                 }
@@ -586,7 +594,7 @@ impl Member {
         self.silent.retain(|id, _| topology.member(*id).is_some());
         let own = self.agreement.own().member.id();
         for member in topology.members.iter().filter(|member| member.id() != own) {
-            // A member that was never heard may have been away since before this node was started.
+            // A member that was never heard from may have been down since before this node started.
             if self.swim.member(member.id()).is_none() {
                 self.silent.entry(member.id()).or_insert(now.at);
             }
@@ -601,7 +609,7 @@ impl Member {
         }
     }
 
-    /// As [`Member::tell`], for the present topology.
+    /// Like [`Member::tell`], for the current topology.
     fn tell_again(&mut self, now: Now) {
         if let Some(state) = &self.state {
             let (topology, placement) = (Arc::clone(&state.topology), Arc::clone(&state.placement));
@@ -646,7 +654,7 @@ impl Member {
         self.outputs.push_back(MemberOutput::State(state));
     }
 
-    /// The standing of this node in a topology.
+    /// Returns this node's replica state in a topology.
     fn replica_state(&self, topology: &Topology) -> ReplicaState {
         let own = &self.agreement.own().member;
         let has_lost_data = |member: &topology::Member| member.store != own.store;

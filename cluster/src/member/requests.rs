@@ -1,4 +1,4 @@
-//! Requests of other nodes about the topology: which of them reach the agreement.
+//! Filters other nodes' topology requests before they reach the consensus state machine.
 
 use super::{HELD_COUNT_MAX, Member, MemberOutput, VIA_OWN};
 use crate::identity::Sender;
@@ -10,13 +10,13 @@ use crate::topology::{Change, Refusal};
 
 impl Member {
     pub(super) fn on_request(&mut self, now: Now, via: Via, sender: Sender, request: Request) {
-        assert_ne!(via, VIA_OWN, "the node itself asks without a driver");
+        assert_ne!(via, VIA_OWN, "local requests bypass the driver");
         assert_ne!(via, Via::OWN_SURVEY, "the survey is for another node");
         let is_disk_still = self.held.as_ref().is_some_and(|held| held.len() >= HELD_COUNT_MAX);
         let refusal = if !request.may_come_from(sender) {
             Answer::Rejected(Refusal::Invalid)
         } else if is_disk_still || self.would_evict_the_living(&request) {
-            // The asking node will ask again.
+            // The requester will retry.
             Answer::Pending
         } else if self.would_replace_the_living(&request) {
             Answer::Rejected(Refusal::IsAlive)
@@ -29,7 +29,7 @@ impl Member {
         self.outputs.push_back(MemberOutput::Answer(via, refusal));
     }
 
-    /// True when a newcomer wants to replace a member that is alive.
+    /// Returns true if a joining node wants to replace a member that is alive.
     fn would_replace_the_living(&self, request: &Request) -> bool {
         let Request::Join { member, replaces, .. } = request else { return false };
         let present = self.state.as_ref().map(|state| &state.topology);
@@ -40,7 +40,7 @@ impl Member {
         seen.is_some_and(|it| it.state == swim::State::Alive)
     }
 
-    /// True when other members want to evict a member that answers this node.
+    /// Returns true if the request would evict a member that this node can reach.
     fn would_evict_the_living(&self, request: &Request) -> bool {
         let Request::Accept { change: Change::Evict(id), .. } = request else { return false };
         !self.silent.contains_key(&MemberId(*id))

@@ -1,4 +1,4 @@
-//! Nodes on a network without loss or delay.
+//! Tests of nodes on a network without loss or delay.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +22,7 @@ fn key_of(number: u64) -> PublicKey {
     PublicKey(key)
 }
 
-/// A message on its way.
+/// A message in flight.
 enum Packet {
     Datagram(Vec<u8>),
     Exchange(Vec<u8>),
@@ -33,7 +33,7 @@ enum Packet {
 struct Node {
     member: Member,
     kept: Option<Vec<u8>>,
-    /// The standings reported, with `None` for each survey.
+    /// The reported replica states, with `None` for each survey.
     told: Vec<Option<ReplicaState>>,
     vias: BTreeMap<Via, SocketAddr>,
 }
@@ -44,7 +44,7 @@ struct Net {
     packets: VecDeque<(SocketAddr, SocketAddr, Packet)>,
     via_count: u64,
     now: Duration,
-    /// While true, writes to disk do not end.
+    /// While true, disk writes do not complete.
     is_disk_slow: bool,
     evict_after: Option<Duration>,
 }
@@ -54,12 +54,12 @@ impl Net {
         Now::new(Instant::ZERO + self.now, WallTime::from_millis(1_700_000_000_000) + self.now)
     }
 
-    /// Starts a node; the first one forms the cluster.
+    /// Starts a node. The first one bootstraps the cluster.
     fn start(&mut self, number: u16, store: u64, kept: Option<Vec<u8>>) {
         self.start_as(u64::from(number) + 1_000, number, store, kept);
     }
 
-    /// Starts the owner of a key, which a number stands for.
+    /// Starts a node with the key derived from the number `key`.
     fn start_as(&mut self, key: u64, number: u16, store: u64, kept: Option<Vec<u8>>) {
         let seeds = if number == 1 { Vec::new() } else { vec![address(1)] };
         self.start_at(address(number), key, number, store, kept, seeds);
@@ -104,7 +104,7 @@ impl Net {
         self.drain(address);
     }
 
-    /// Kills all nodes, and starts the node with each number at the address given for it.
+    /// Kills all nodes and restarts each at the corresponding address.
     fn restart_at(&mut self, addresses: &[SocketAddr]) {
         let kept = |number| self.nodes.remove(&address(number)).unwrap().kept;
         let kept: Vec<_> = (1..).take(addresses.len()).map(kept).collect();
@@ -115,7 +115,7 @@ impl Net {
         }
     }
 
-    /// What the node at an address proves with each message.
+    /// Returns the authenticated identity of the node at an address.
     fn sender(&self, at: SocketAddr) -> Sender {
         let member = self.nodes.get(&at).map(|node| node.member.agreement.own().member.id());
         member.map_or(Sender::Unproven, Sender::Proven)
@@ -146,7 +146,7 @@ impl Net {
                     continue;
                 }
                 MemberOutput::Survey(via) => {
-                    // A node that surveys itself is no member.
+                    // A node that surveys itself is not a member.
                     if via != Via::OWN_SURVEY {
                         node.told.push(None);
                     }
@@ -229,7 +229,7 @@ fn nodes_meet_and_agree_on_state() {
     }
 }
 
-/// The host name of a seed may get another address while the node waits to be admitted.
+/// A seed's host name may resolve to a new address while the node waits to be admitted.
 #[test]
 fn node_whose_seeds_are_found_elsewhere_asks_there() {
     let mut net = Net::default();
@@ -246,13 +246,13 @@ fn node_whose_seeds_are_found_elsewhere_asks_there() {
     net.run(Duration::from_secs(10));
     assert_eq!(net.state(2).alive.len(), 2);
     assert!(!net.nodes[&address(2)].member.needs_seeds());
-    // All other nodes are gone, and may come back at other addresses.
+    // All other nodes are down and may return at different addresses.
     net.nodes.remove(&address(1));
     net.run(Duration::from_secs(10));
     assert!(net.nodes[&address(2)].member.needs_seeds());
 }
 
-/// Nothing is written from before a survey until it is decided.
+/// Writes are frozen from before a survey until the decision.
 #[test]
 fn survey_freezes_writes_until_the_decision() {
     let mut net = Net::three();
@@ -266,7 +266,7 @@ fn survey_freezes_writes_until_the_decision() {
     }
 }
 
-/// Who is gone is told as gone and who is back as back.
+/// The published state tracks members that go down and return.
 #[test]
 fn state_follows_members_leaving_and_returning() {
     let mut net = Net::three();
@@ -281,7 +281,7 @@ fn state_follows_members_leaving_and_returning() {
     assert_eq!((net.state(1).alive.len(), net.state(3).alive.len()), (3, 3));
 }
 
-/// Operations turn to other members long before a suspected one is declared dead.
+/// Operations prefer other members long before a suspect is declared dead.
 #[test]
 fn silent_member_is_suspected_before_dead() {
     let mut net = Net::three();
@@ -298,7 +298,7 @@ fn silent_member_is_suspected_before_dead() {
     assert!(state.suspected.contains(&gone) && state.alive.contains(&gone));
 }
 
-/// Who has lost its store says so until it was taken in again.
+/// A node reports a lost store until it has been readmitted.
 #[test]
 fn lost_store_is_reported_until_readmission() {
     let mut net = Net::three();
@@ -327,7 +327,7 @@ fn outputs_are_polled_before_the_next_input() {
     node.member.handle(now, Input::Timeout);
 }
 
-/// Those whose seed is gone find each other by the topology that they have kept.
+/// Members whose seed is down find each other through their persisted topology.
 #[test]
 fn members_without_seed_meet_by_stored_topology() {
     let mut net = Net::three();
@@ -343,7 +343,7 @@ fn members_without_seed_meet_by_stored_topology() {
     }
 }
 
-/// Who was gone for so long that it is forgotten is not told as alive.
+/// A member that has been down long enough to be forgotten is not reported as alive.
 #[test]
 fn forgotten_member_is_not_reported_alive() {
     let mut net = Net::three();
@@ -358,7 +358,7 @@ fn forgotten_member_is_not_reported_alive() {
     assert_eq!((net.state(1).alive.len(), net.state(3).alive.len()), (3, 3));
 }
 
-/// The same command on a new disk: a node with a new identity at the address of a member.
+/// Restarting the same command on a new disk creates a new identity at a member's address.
 #[test]
 fn erased_first_node_forms_no_second_cluster() {
     let mut net = Net::three();
@@ -377,8 +377,8 @@ fn erased_first_node_forms_no_second_cluster() {
     }
 }
 
-/// The others have declared it dead, and probe it only now and then; but they connect to it for as
-/// long as it is a member.
+/// The other members have declared the node dead and rarely probe it, but they keep dialing it
+/// while it is a member.
 #[test]
 fn dialled_node_forms_no_second_cluster() {
     let mut net = Net::three();
@@ -394,7 +394,7 @@ fn dialled_node_forms_no_second_cluster() {
     assert_eq!(told.refusal(), Some(Refusal::AddressTaken));
 }
 
-/// A slow disk: nothing that depends on it is sent before the write ends, and probes go on meanwhile.
+/// With a slow disk, no dependent output is sent before the write completes, and probes continue.
 #[test]
 fn outputs_wait_for_the_state_on_disk() {
     let mut net = Net::three();
@@ -402,7 +402,7 @@ fn outputs_wait_for_the_state_on_disk() {
     net.is_disk_slow = true;
     net.handle(address(1), Input::ChangeRequest(Tag(1), Change::Replicas(2, 0)));
     net.run(Duration::from_secs(1));
-    // No vote is on disk yet, neither its own nor another's.
+    // No vote is durable yet on any node.
     assert!((1..=3).all(|number| net.state(number).topology.epoch == epoch));
     assert_eq!(net.state(1).alive.len(), 3, "probes are answered");
     net.is_disk_slow = false;
@@ -413,7 +413,7 @@ fn outputs_wait_for_the_state_on_disk() {
     assert!((1..=3).all(|number| net.state(number).topology.replica_count == 2));
 }
 
-/// Of what is to be kept while the disk is busy only the last is.
+/// Of the states queued while the disk is busy, only the last is written.
 #[test]
 fn busy_disk_gets_only_the_latest_state() {
     let mut net = Net::three();
@@ -437,7 +437,7 @@ fn busy_disk_gets_only_the_latest_state() {
     assert_eq!(seen, Vec::<Vec<String>>::from(expected));
 }
 
-/// Who is silent for too long goes by itself and never one of the last.
+/// Members that stay unreachable are evicted automatically, but never below the replication factor.
 #[test]
 fn eviction_removes_silent_members_but_keeps_enough() {
     let mut net = Net { evict_after: Some(Duration::from_secs(60)), ..Net::default() };
@@ -450,13 +450,13 @@ fn eviction_removes_silent_members_but_keeps_enough() {
     }
     net.run(Duration::from_secs(50));
     assert_eq!(members(&net).len(), 5, "they may come back");
-    // The nodes keep no keys, so each leaves at once.
+    // The nodes hold no keys, so each leaves immediately.
     net.run(Duration::from_secs(30));
     assert_eq!(members(&net), [address(1), address(2), address(3)]);
     net.nodes.remove(&address(3));
     net.run(Duration::from_secs(200));
     assert_eq!(members(&net).len(), 3, "as many stay as there are to be copies");
-    // With data on the nodes, the second one waits until others have the data of the first.
+    // With data, the second eviction waits until the first member's data is re-replicated.
     let five = topology::tests::topology(5, 3);
     let one = five.after(&Change::Evict(five.members[4].id)).unwrap().unwrap();
     assert_eq!(one.gone, [5]);
@@ -470,7 +470,7 @@ fn eviction_spares_members_that_most_voters_hear() {
     net.run(Duration::from_secs(10));
     let base = net.state(2).topology.clone();
     let fourth = net.nodes[&address(4)].member.agreement.own().member.id;
-    // The first node believes the member dead, and proposes to evict it.
+    // The first node believes that the member is dead and proposes to evict it.
     let now = net.now();
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
     member.tell_agreement(now, agreement::Input::Want(Change::Evict(fourth)));
@@ -481,7 +481,7 @@ fn eviction_spares_members_that_most_voters_hear() {
     assert_eq!(net.state(2).topology.gone, base.gone);
 }
 
-/// It stands still, and the others were restarted: none of them has ever heard of it.
+/// The member is stalled and the others have restarted, so none of them has ever heard from it.
 #[test]
 fn unheard_member_soon_stops_counting_as_alive() {
     let mut net = Net::three();
@@ -495,8 +495,9 @@ fn unheard_member_soon_stops_counting_as_alive() {
     assert_eq!((net.state(1).alive.len(), net.state(2).alive.len()), (2, 2));
 }
 
-/// Seed 0x43aea8: an operator saw that a member had left, and reused its machine. The only other
-/// member was killed before it had written that down, and knew the old member again.
+/// Seed 0x43aea8: an operator saw that a member had left and reused its machine. The only other
+/// member was killed before it had persisted the change, and restarted with the old member in its
+/// topology.
 #[test]
 fn topology_is_shown_only_when_durable() {
     let mut net = Net::three();
@@ -514,7 +515,8 @@ fn topology_is_shown_only_when_durable() {
     assert_eq!(epoch(member), before.map(|epoch| epoch + 1));
 }
 
-/// A vote or a change request to join counts for the node that has proven itself, whoever the message names.
+/// A vote or join request counts only for the authenticated sender, regardless of whom the message
+/// names.
 #[test]
 fn requests_in_anothers_name_are_refused() {
     let mut net = Net::three();
@@ -545,8 +547,8 @@ fn requests_in_anothers_name_are_refused() {
     assert!(Answer::Accepted { voter: victim.id, ballot }.may_come_from(net.sender(address(2))));
 }
 
-/// Pods that were deleted together, containers that get addresses in the order of their start, other ports, another
-/// family of addresses: no member is where the topology says.
+/// No member is at its topology address. Causes include pods deleted together, containers addressed
+/// in start order, and different ports or address families.
 #[test]
 fn members_find_each_other_wherever_they_restart() {
     let numbers = |numbers: &[u16]| numbers.iter().copied().map(address).collect::<Vec<_>>();
@@ -583,7 +585,7 @@ fn members_find_each_other_wherever_they_restart() {
     }
 }
 
-/// Two of five are no majority, and serve some keys all the same.
+/// Two of five members are not a majority but can still serve some keys.
 #[test]
 fn members_follow_each_other_without_a_majority() {
     let mut net = Net::default();
@@ -608,7 +610,7 @@ fn members_follow_each_other_without_a_majority() {
     }
 }
 
-/// Its operator has given it the address of another member by mistake.
+/// An operator has given the node another member's address by mistake.
 #[test]
 fn claimed_address_moves_no_member() {
     let mut net = Net::three();
@@ -631,7 +633,8 @@ fn claimed_address_moves_no_member() {
     assert_eq!(present, [address(1), address(2), address(2)]);
 }
 
-/// Two of five find each other first. The others start later, and know no present address of these two.
+/// Two of five members find each other first. The others start later without knowing the current
+/// addresses of those two.
 #[test]
 fn minority_keeps_trying_its_seeds() {
     let mut net = Net::default();
@@ -651,7 +654,7 @@ fn minority_keeps_trying_its_seeds() {
     assert_eq!([11, 12, 13, 14, 15].map(|it| net.state(it).alive.len()), [5; 5]);
 }
 
-/// A topology is reported once, with the address at which its owner was then (seed 0x83933).
+/// An epoch is reported only once, with the sender's address at that time (seed 0x83933).
 #[test]
 fn newcomer_follows_a_first_node_that_moves() {
     let mut net = Net::default();
@@ -663,7 +666,7 @@ fn newcomer_follows_a_first_node_that_moves() {
     net.handle(address(2), Input::Heard(address(1), epoch));
     let now = net.now();
     let newcomer = &mut net.nodes.get_mut(&address(2)).unwrap().member;
-    // Its failure detection reports no later epoch from here on.
+    // From here on, its failure detector reports no later epoch.
     newcomer.tell_swim(now, swim::Input::Topology { epoch: u64::MAX >> 1, member_count: 0 });
     net.start_at(address(11), 1_001, 1, 1, kept, vec![address(2)]);
     net.run(Duration::from_secs(10));

@@ -1,16 +1,18 @@
-//! The present addresses of members, which need no agreement.
+//! Tracks the current addresses of members, which do not require consensus.
 //!
-//! A member is known by its key. Its address is news that only the member itself makes: it is in everything that the
-//! member sends, and others pass it on. So nodes find each other again even if all of them were restarted elsewhere at
-//! the same time. The agreed topology has the addresses at which members were when it was decided, and follows once a
-//! majority answers; until then it is only the place to look first.
+//! A member is identified by its key. Only the member itself announces its address: it is included
+//! in everything the member sends, and other nodes gossip it. Nodes therefore find each other even
+//! if all of them restart at new addresses at the same time. The agreed topology holds the
+//! addresses from the time it was chosen and is updated once a majority is reachable. Until then it
+//! only provides the first address to try.
 //!
 //! # Invariants
 //!
-//! - Of two addresses of a member, the one of its later process counts.
-//! - An address is a hint: a handshake proves who answers there. So two members may be told at one address, until the
-//!   one that was there before is heard elsewhere. A node that is told a wrong address keeps nobody from being found.
-//! - No other member is at this node's own address.
+//! - Of two addresses for a member, the one from the later process wins.
+//! - An address is only a hint; the handshake proves which node is there. Two members may therefore
+//!   appear at the same address until the previous occupant is seen elsewhere. A wrong address
+//!   never prevents another node from being found.
+//! - No other member is listed at this node's own address.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -23,21 +25,21 @@ use crate::time::Now;
 use crate::topology::endpoint::Endpoint;
 use crate::topology::{self, Topology, agreement, is_nowhere, nowhere};
 
-/// News about the addresses of members.
+/// Address information that is newer than the agreed topology.
 #[derive(Debug, Default)]
 pub(super) struct Whereabouts {
     /// The latest known process of each member.
     processes: BTreeMap<MemberId, Process>,
-    /// The addresses for clients that processes have told, while the members do not agree on them yet.
+    /// Client addresses that processes have announced but that the topology does not contain yet.
     clients: BTreeMap<MemberId, (Process, Option<Endpoint>)>,
 }
 
-/// The start of a member's process, and its address.
+/// The start time and address of a member's process.
 type Process = (u64, SocketAddr);
 
 impl Whereabouts {
-    /// Forgets what is older than a topology that was decided. Of a member that is believed alive, the failure
-    /// detection knows better.
+    /// Discards addresses that a newly chosen topology supersedes. For a live member, the failure
+    /// detector's address takes precedence.
     fn install(
         &mut self,
         before: &Topology,
@@ -51,7 +53,7 @@ impl Whereabouts {
         self.processes.retain(|id, _| is_live(*id) || is_as_before(*id) || is_lost(*id));
     }
 
-    /// The topology with the present addresses of its members, as far as they are known to this node.
+    /// Returns the topology with the members' current addresses, as far as this node knows them.
     fn apply(&self, agreed: &Topology, own: &topology::Member) -> Topology {
         let mut present = agreed.clone();
         for member in &mut present.members {
@@ -74,8 +76,8 @@ impl Whereabouts {
 }
 
 impl Member {
-    /// Takes in what the failure detection knows of another node. Returns true when it is
-    /// news where the node is.
+    /// Records the failure detector's view of another node. Returns true if the node's address is
+    /// new or has changed.
     pub(super) fn hear_of(&mut self, node: &swim::Member) -> bool {
         let before = self.whereabouts.processes.insert(node.id, (node.run, node.address));
         let present = self.state.as_ref().and_then(|state| state.topology.member(node.id));
@@ -83,14 +85,14 @@ impl Member {
         before != Some(node.address)
     }
 
-    /// Forgets the address of a node that is no member.
+    /// Forgets the address of a node unless it is a member.
     pub(super) fn forget_address(&mut self, id: MemberId) {
         if self.agreed.as_ref().is_none_or(|agreed| agreed.member(id).is_none()) {
             self.whereabouts.processes.remove(&id);
         }
     }
 
-    /// Takes in how a member describes itself, when it asks for that to be agreed on.
+    /// Records the client address from a member's request to update its description.
     pub(super) fn hear_description(&mut self, now: Now, member: &topology::Member) {
         let (Some(state), id) = (&self.state, member.id()) else { return };
         let is_news = state.topology.member(id).is_some_and(|it| it.clients != member.clients);
@@ -102,7 +104,7 @@ impl Member {
         }
     }
 
-    /// Takes in a topology that was decided. Returns it with the present addresses.
+    /// Installs a chosen topology and returns it with the current addresses applied.
     pub(super) fn place_members(&mut self, agreed: Topology) -> Arc<Topology> {
         if let Some(before) = &self.agreed {
             let is_live = |id| self.swim.member(id).is_some_and(|it| it.state.is_live());
@@ -112,7 +114,7 @@ impl Member {
         self.present_topology().expect("the topology is set")
     }
 
-    /// Reports the state with the present addresses.
+    /// Publishes the cluster state with the current addresses.
     pub(super) fn tell_addresses(&mut self, now: Now) {
         let placement = self.state.as_ref().map(|state| Arc::clone(&state.placement));
         if let (Some(topology), Some(placement)) = (self.present_topology(), placement) {
@@ -125,7 +127,8 @@ impl Member {
         self.new_members = Some(self.others());
     }
 
-    /// Addresses where other nodes may be: those of members, before and after they have moved, and seeds.
+    /// Returns all addresses where other nodes may be: the members' agreed and current addresses,
+    /// and the seeds.
     pub(super) fn others(&self) -> Vec<SocketAddr> {
         let own = self.agreement.own();
         let present = self.state.as_ref().map(|state| &state.topology);
@@ -141,7 +144,7 @@ impl Member {
     fn present_topology(&mut self) -> Option<Arc<Topology>> {
         let others = self.whereabouts.processes.iter().map(|(id, (_, address))| (*id, *address));
         let Some(agreed) = &self.agreed else {
-            // Any of them may have the first topology.
+            // Any of these nodes may be able to provide the first topology.
             self.agreement.set_moved(others.collect());
             return None;
         };
@@ -149,7 +152,7 @@ impl Member {
         let pairs = agreed.members.iter().zip(&present.members);
         let moved = pairs.filter(|(agreed, present)| agreed.address != present.address);
         let moved = moved.map(|(_, present)| (present.id(), present.address));
-        // A newcomer may move while the members agree on it, and has a vote on that.
+        // A joining node votes on its own admission and may change its address meanwhile.
         let newcomers = others.filter(|(id, _)| agreed.member(*id).is_none());
         let moved = moved.chain(newcomers).collect();
         let topology = if present == **agreed { Arc::clone(agreed) } else { Arc::new(present) };

@@ -1,6 +1,7 @@
-//! Counts the bytes that operations hold.
+//! Memory accounting for in-flight operations.
 //!
-//! Each holder of bytes owns a [`Charge`] for them, so the sum is right however the holder ends.
+//! Each holder of bytes owns a [`Charge`] for them, so the total stays correct however the holder
+//! is dropped.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -11,7 +12,7 @@ pub(super) struct Account {
     bytes: Rc<Cell<usize>>,
 }
 
-/// A number of bytes, counted for as long as the charge lives.
+/// A number of bytes that count against the account until the charge is dropped.
 #[derive(Debug)]
 pub(super) struct Charge {
     account: Rc<Cell<usize>>,
@@ -19,12 +20,12 @@ pub(super) struct Charge {
 }
 
 impl Account {
-    /// The bytes charged at the moment.
+    /// Returns the bytes currently charged.
     pub(super) fn bytes(&self) -> usize {
         self.bytes.get()
     }
 
-    /// Charges bytes until the last copy of the charge is dropped.
+    /// Charges `bytes` until the last reference to the charge is dropped.
     pub(super) fn charge(&self, bytes: usize) -> Rc<Charge> {
         self.bytes.set(self.bytes.get() + bytes);
         Rc::new(Charge { account: Rc::clone(&self.bytes), bytes })

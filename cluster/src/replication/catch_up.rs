@@ -1,9 +1,9 @@
-//! Finds the writes that peers have missed, and feeds them to the peers when they are back.
+//! Catch-up (hinted handoff): tracks the writes that peers have missed and resends them when the
+//! peers return.
 //!
-//! Each core keeps the writes that it has coordinated in its sync log. For each peer it knows the
-//! first entry that the peer may lack. When the peer can be reached, all later entries for keys
-//! that the peer stores are sent again, one batch at a time, so that a returning node is not
-//! flooded.
+//! Each core keeps the writes that it has coordinated in its sync log, and records for each peer
+//! the first entry that the peer may have missed. Once the peer is reachable, all later entries for
+//! keys that it stores are resent, one batch at a time so that a returning node is not flooded.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,12 +12,12 @@ use crate::model::NodeId;
 use crate::probe;
 use crate::time::Instant;
 
-/// Entries read from the log at a time.
+/// Number of entries read from the sync log per batch.
 pub(super) const BATCH_COUNT: usize = 128;
-/// Pause before a peer is fed again after a failure.
+/// Delay before catch-up of a peer resumes after a failure.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// Where a slice of the sync log has ended.
+/// The position at which a slice of the sync log ended.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SliceEnd {
     pub(super) next: u64,
@@ -28,9 +28,9 @@ pub(super) struct SliceEnd {
 /// The writes that a peer has missed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Missed {
-    /// Sequence number of the first entry of the sync log that the peer may lack.
+    /// Sequence number of the first sync log entry that the peer may have missed.
     pub from: u64,
-    /// Entries that were overwritten before they could be sent.
+    /// Number of entries that were overwritten before they could be sent.
     pub lost_count: u64,
 }
 
@@ -47,20 +47,21 @@ struct Batch {
     next: u64,
     outstanding: usize,
     has_failed: bool,
-    /// The log was read to its end: the peer lacks nothing once this batch is confirmed.
+    /// True if the batch reaches the end of the log, so that the peer is up to date once it
+    /// confirms the batch.
     is_last: bool,
     /// The first entry that the peer has missed since the batch was read.
     missed_since: Option<u64>,
 }
 
-/// The feeds of all peers.
+/// The catch-up state of all peers.
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
     feeds: BTreeMap<NodeId, PeerCatchUp>,
 }
 
 impl CatchUp {
-    /// Notes that a peer may lack an entry.
+    /// Records that a peer may have missed an entry.
     pub(super) fn missed(&mut self, peer: NodeId, sequence: u64) {
         let feed = self.feeds.entry(peer).or_insert(PeerCatchUp {
             from: None,
@@ -76,12 +77,12 @@ impl CatchUp {
         *first = Some(first.map_or(sequence, |first| first.min(sequence)));
     }
 
-    /// Drops the feeds of nodes that are no members.
+    /// Drops the state of nodes that are no longer members.
     pub(super) fn keep(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.feeds.retain(|peer, feed| feed.batch.is_some() || is_member(*peer));
     }
 
-    /// The next peer to feed, and the entry to start from.
+    /// Returns the next peer that is due for catch-up, and the entry to start from.
     pub(super) fn due(
         &self,
         now: Instant,
@@ -94,15 +95,16 @@ impl CatchUp {
         })
     }
 
-    /// Time at which the next feed may go on: after a failure it pauses.
+    /// Returns the earliest time at which a peer's catch-up may resume. Catch-up backs off after a
+    /// failure.
     pub(super) fn resume_at(&self, is_reachable: impl Fn(NodeId) -> bool) -> Option<Instant> {
         let waiting = |feed: &&PeerCatchUp| feed.from.is_some() && feed.batch.is_none();
         let feeds = self.feeds.iter().filter(|(peer, feed)| waiting(feed) && is_reachable(**peer));
         feeds.map(|(_, feed)| feed.resume_at).min()
     }
 
-    /// Starts a batch read from the log, of which `outstanding` entries were sent. Entries missed
-    /// since the log was asked for may not be in it.
+    /// Starts a batch from the sync log, of which `outstanding` entries were sent. The batch may
+    /// not include entries missed since the read was requested.
     pub(super) fn started(
         &mut self,
         now: Instant,
@@ -114,7 +116,7 @@ impl CatchUp {
         let feed = self.feeds.get_mut(&peer).expect("the peer is catching up");
         assert!(
             feed.from.is_some_and(|from| from <= next),
-            "a batch goes on where the log was left"
+            "a batch continues where the previous one ended"
         );
         feed.lost_count += lost_count;
         let missed_since = feed.batch.take().and_then(|asked| asked.missed_since);
@@ -124,7 +126,7 @@ impl CatchUp {
         }
     }
 
-    /// Notes that the peer has confirmed an entry of its batch, or has failed to.
+    /// Records whether the peer confirmed one entry of its batch.
     pub(super) fn on_answer(&mut self, now: Instant, peer: NodeId, is_confirmed: bool) {
         let Some(batch) = self.feeds.get_mut(&peer).and_then(|feed| feed.batch.as_mut()) else {
             return;
@@ -140,7 +142,7 @@ impl CatchUp {
     fn finish(&mut self, now: Instant, peer: NodeId) {
         let feed = self.feeds.get_mut(&peer).expect("the peer is catching up");
         let batch = feed.batch.take().expect("the peer has a batch");
-        assert_eq!(batch.outstanding, 0, "all of it was heard of");
+        assert_eq!(batch.outstanding, 0, "every entry of the batch has a result");
         if batch.has_failed {
             feed.resume_at = now + PAUSE;
         } else {
@@ -150,7 +152,7 @@ impl CatchUp {
         feed.from = first;
     }
 
-    /// The missed writes of each peer that has any.
+    /// Returns the missed writes of each lagging peer.
     pub(super) fn lags(&self) -> impl Iterator<Item = (NodeId, Missed)> {
         self.feeds.iter().filter_map(|(peer, feed)| {
             let from = feed.from?;
@@ -158,7 +160,7 @@ impl CatchUp {
         })
     }
 
-    /// Entries that were overwritten before every peer had them.
+    /// Returns the number of entries that were overwritten before every peer had received them.
     pub(super) fn lost_count(&self) -> u64 {
         self.feeds.values().map(|feed| feed.lost_count).sum()
     }
@@ -170,13 +172,12 @@ mod tests {
 
     const PEER: NodeId = NodeId(2);
 
-    /// What is missed while the log is being read is not forgotten.
     #[test]
     fn write_missed_during_log_read_is_remembered() {
         let (mut catch_up, now) = (CatchUp::default(), Instant::ZERO);
         catch_up.missed(PEER, 5);
         assert_eq!(catch_up.due(now, |_| true), Some((PEER, 5)));
-        // The driver is first asked for the log, and then has read it to its end.
+        // First the read is requested from the driver, then the driver returns the rest of the log.
         catch_up.started(now, PEER, SliceEnd { next: 5, lost_count: 0, is_last: false }, 1);
         catch_up.missed(PEER, 9);
         catch_up.started(now, PEER, SliceEnd { next: 8, lost_count: 0, is_last: true }, 3);
@@ -189,7 +190,7 @@ mod tests {
 
     const OTHER: NodeId = NodeId(3);
 
-    /// The first entry that a peer has missed, if any.
+    /// Returns the first entry that a peer has missed, if any.
     fn missed_from(catch_up: &CatchUp, peer: NodeId) -> Option<u64> {
         catch_up.lags().find(|it| it.0 == peer).map(|(_, missed)| missed.from)
     }
@@ -242,7 +243,7 @@ mod tests {
         assert_eq!(catch_up.lags().count(), 0, "what answers nothing changes nothing");
     }
 
-    /// A batch that was not confirmed is sent again after a pause.
+    /// An unconfirmed batch is resent after a delay.
     #[test]
     fn unconfirmed_batch_is_sent_again() {
         for confirmed in [[true, false], [false, true], [false, false]] {
@@ -260,7 +261,7 @@ mod tests {
         }
     }
 
-    /// A peer that is away is fed when it is back and holds up no other.
+    /// An unreachable peer catches up when it returns and does not delay other peers.
     #[test]
     fn absent_peer_delays_no_other_catch_up() {
         let mut catch_up = CatchUp::default();

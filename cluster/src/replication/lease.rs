@@ -1,40 +1,47 @@
-//! Read leases: the first replica of a key answers linearizable reads from its own copy.
+//! Read leases: the first replica of a key serves linearizable reads locally.
 //!
 //! ```text
 //!   holder    read sent at S ---.             .--> a majority has version V: until S + 0.8 T, a read that
-//!                                \           /     finds V in the own copy needs no message
-//!   replica                       arrives at R     until R + T, its answers about the slot name the holder
+//!                                \           /     finds V in the local replica needs no message
+//!   replica                       arrives at R     until R + T, its replies for the slot name the holder
 //!
-//!   any coordinator    counts such an answer once the holder has answered, too, or the lease has ended
+//!   any coordinator    counts such a reply only after the holder has replied or the lease has expired
 //! ```
 //!
-//! T is the allowed drift of clocks. Leases: Gray and Cheriton, 1989. That writers wait for the holder's copy, and need
-//! not ask it to give the lease up: Moraru et al., "Paxos Quorum Leases", 2014.
+//! T is the allowed clock drift. Leases are from Gray and Cheriton, 1989. Writers wait for the
+//! holder's replica instead of revoking the lease, as in Moraru et al., "Paxos Quorum Leases",
+//! 2014.
 //!
-//! # Why a read under a lease is linearizable
+//! # Why a lease read is linearizable
 //!
-//! V was chosen, since a majority has agreed on it. Take any operation that has ended with a version W before the read
-//! began. Its majority has a replica in common with the one that has granted the lease.
+//! V was chosen, because a majority agreed on it. Consider any operation that completed with
+//! version W before the read started. Its majority shares a replica with the majority that granted
+//! the lease.
 //!
-//! - That replica has answered the operation first. Then it had W or more when it answered the holder, so W <= V.
-//! - It has answered the holder first, so its answer to the operation names the lease. The lease had not ended, so the
-//!   coordinator has waited until the holder had W or more. The holder still has V, so W <= V.
+//! - If that replica replied to the operation first, it had at least W when it replied to the
+//!   holder, so W <= V.
+//! - If it replied to the holder first, its reply to the operation names the lease. The lease had
+//!   not expired, so the coordinator waited until the holder had at least W. The holder still has
+//!   V, so W <= V.
 //!
-//! A lease is never renewed: it takes another read of a majority. So nothing has to be revoked, and a dead holder
-//! delays nobody for longer than T. One that only a coordinator cannot reach gets new leases, and delays each round trip
-//! of that coordinator by up to T.
+//! A lease is never renewed; a new one requires another majority read. Nothing has to be revoked,
+//! and a dead holder delays no operation for longer than T. A holder that is unreachable from only
+//! one coordinator keeps obtaining leases, and delays each of that coordinator's round trips by up
+//! to T.
 //!
 //! # Clocks
 //!
-//! Only durations travel, so wall clocks may be wrong by any amount. A monotonic clock may run up to a quarter faster
-//! than the holder's. That of a suspended machine stands still, so a holder also gives up when its wall clock has passed
-//! the end. The time of an event must be read after the event has arrived.
+//! Only durations are transmitted, so wall clocks may be arbitrarily wrong. A monotonic clock may
+//! run up to 25% faster than the holder's. The monotonic clock of a suspended machine stops, so a
+//! holder also abandons a lease when its wall clock passes the end. The time of an event must be
+//! read after the event has arrived.
 //!
-//! # Restarts and moves
+//! # Restarts and slot migration
 //!
-//! A replica that is started may have forgotten leases: for T, all its answers name a holder that never answers. No
-//! lease is granted while slots move, and a newcomer is not filled from a replica before its leases have ended: so no
-//! majority comes about that has no replica in common with the one that has granted a lease.
+//! A replica that has just started may have forgotten leases, so for T all its replies name a
+//! holder that never replies. No lease is granted while slots are migrating, and a new replica does
+//! not backfill from a replica until that replica's leases have expired. Every majority therefore
+//! intersects the one that granted a lease.
 
 use std::collections::VecDeque;
 use std::rc::Rc;

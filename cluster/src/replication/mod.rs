@@ -1,32 +1,33 @@
-//! Replication of each key: coordinators execute client requests with the help of replicas, which
-//! hold the copies.
+//! Per-key quorum replication. Coordinators execute client operations against replicas, which store
+//! the data.
 //!
 //! ```text
 //!   client -- begin --> Coordinator -- Write, Read, Prepare, Accept --> Replica -- Records (a store)
 //!          <-- Done --              <-- Written, Found, Promised, .. --
 //! ```
 //!
-//! A [`Coordinator`] lives on each core of each node, a [`Replica`] beside each shard's store.
-//! Neither sends, waits or reads a clock; the driver, real or simulated, executes their outputs and
-//! holds an answer until the store's log is durable as far as the answer's [`Hold`] says.
+//! Every core of every node has a [`Coordinator`], and every shard's store has a [`Replica`].
+//! Neither performs I/O, blocks or reads a clock. The driver, real or simulated, executes their
+//! outputs and delays each reply until the store's write-ahead log is durable as far as the reply's
+//! [`Hold`] requires.
 //!
 //! # One register per key
 //!
-//! A key's version is its ballot: a write is accepted by a replica unless it has promised, or
-//! accepted, something larger. A change that depends on what it replaces asks for a promise first
-//! (CASPaxos: Rystsov, "CASPaxos: Replicated State Machines without logs", 2018); a plain write does
-//! not, which is why only agreed operations are linearizable among each other.
+//! A key's version is its ballot: a replica accepts a write unless it has promised or accepted a
+//! higher one. A read-modify-write, whose result depends on the old value, first obtains promises
+//! (Rystsov, "CASPaxos: Replicated State Machines without logs", 2018). A plain write does not,
+//! which is why only consensus operations are linearizable with respect to each other.
 //!
 //! # Guarantees
 //!
-//! - A write is acknowledged when as many *distinct* replicas hold it as its level asks, each as
-//!   durably as the option of its log says.
-//! - A write that begins after another was acknowledged gets a larger version if their quorums
-//!   intersect, whatever the clocks show within the allowed drift.
-//! - A write with too few reachable replicas is refused before anything is sent. A write that was
-//!   sent and not decided is *unknown*, never failed.
-//! - A key with an expiry ends once at `linearizable`: only its coordinator judges.
-//! - Every mutation that reaches a replica is merged by version, so repeats and reordering are
+//! - A write is acknowledged when as many *distinct* replicas hold it as its consistency level
+//!   requires, each as durably as its write-ahead log is configured.
+//! - A write that starts after another was acknowledged gets a higher version if their quorums
+//!   intersect, for any clocks within the allowed drift.
+//! - A write with too few reachable replicas is rejected before anything is sent. A write that was
+//!   sent but not decided is reported as *unknown*, never as failed.
+//! - At `linearizable`, a key expires exactly once, because only the coordinator evaluates expiry.
+//! - Every mutation that reaches a replica is merged by version, so duplicates and reordering are
 //!   harmless.
 
 mod account;

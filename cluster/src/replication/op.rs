@@ -1,4 +1,4 @@
-//! Operations on one key, and their outcomes.
+//! Single-key operations and their outcomes.
 
 use std::rc::Rc;
 
@@ -14,158 +14,158 @@ use crate::wire::message::Reason;
 use super::account::Charge;
 use super::quorum::Quorum;
 
-/// The number of an operation; unique on its core for as long as its node runs.
+/// The ID of an operation. It is unique on its core for the lifetime of the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u64);
 
-/// The source of a sequence of operations, such as a connection. Its operations on one key take effect in the
-/// order in which they began, even if it does not wait for each result.
+/// Identifies a source of operations, such as a connection. Its operations on one key take effect
+/// in the order in which they started, even if they are pipelined.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct ClientId(pub u64);
 
-/// The replicas that an operation waits for.
+/// The consistency level: how many replicas an operation waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Level {
     /// One replica.
     One,
-    /// The number that the cluster is configured with, by default more than half.
+    /// The configured quorum size, by default a majority.
     Quorum,
     /// This number of replicas.
     Count(u8),
     /// All replicas.
     All,
-    /// More than half, in agreement: the key is a linearizable register.
+    /// A majority, with consensus. The key behaves as a linearizable register.
     Linearizable,
 }
 
-/// The work of an operation.
+/// The kind of an operation.
 #[derive(Clone, Debug)]
 pub enum Work {
     /// Read the record of the key.
     Read,
-    /// Write this value, whatever the key has.
+    /// Write this value unconditionally.
     Write(Draft),
-    /// Replace the record by the one that the driver computes from it, atomically.
+    /// Read-modify-write: atomically replace the record with one that the driver computes from it.
     Change,
 }
 
-/// The driver's answer to [`CoordinatorOutput::Compute`](super::CoordinatorOutput::Compute).
+/// The driver's result for [`CoordinatorOutput::Compute`](super::CoordinatorOutput::Compute).
 #[derive(Clone, Debug)]
 pub enum Computed {
-    /// Keep the record as it is.
+    /// Leave the record unchanged.
     Keep,
-    /// Keep the record as it is, after a deletion found nothing to delete. A write that only a minority
-    /// of the replicas holds must not appear later.
+    /// Leave the record unchanged after a deletion found nothing to delete. A write held by only a
+    /// minority of the replicas must not reappear later.
     KeepDeleted,
-    /// Replace the record by this one.
+    /// Replace the record with this one.
     Put(Draft),
 }
 
-/// The end of an operation.
+/// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The operation was done.
+    /// The operation took effect.
     Acknowledged {
-        /// True when it replaced a live value, as far as the replicas that have answered know.
+        /// True if it replaced a live value on any replica that replied.
         replaced: bool,
         /// The version of the record written, or of the record read if nothing was written.
         version: Version,
     },
-    /// The operation was not done, and will not be.
+    /// The operation did not take effect and never will.
     NotApplied(Why),
-    /// The operation may have been done, or may take effect later.
+    /// The operation may have taken effect, or may still do so.
     Unknown(Why),
 }
 
-/// Why an operation was not done, or may not have been.
+/// The reason why an operation failed or has an unknown outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Why {
-    /// Too few replicas can be reached.
+    /// Too few replicas are reachable.
     #[error("{reachable} replicas can be reached and {needed} are needed")]
     TooFew {
-        /// Replicas that can be reached.
+        /// Number of reachable replicas.
         reachable: usize,
-        /// Replicas that are needed.
+        /// Number of replicas required.
         needed: usize,
     },
-    /// The replicas did not answer in time.
-    #[error("{answered} replicas have answered in time and {needed} are needed")]
+    /// Too few replicas replied in time.
+    #[error("{answered} replicas replied in time and {needed} are needed")]
     TimedOut {
-        /// Replicas that have answered.
+        /// Number of replicas that replied.
         answered: usize,
-        /// Replicas that are needed.
+        /// Number of replicas required.
         needed: usize,
     },
-    /// A replica has refused the request.
+    /// A replica rejected the request.
     #[error("{}", describe(*.0))]
     Refused(Reason),
-    /// Another change came between, and the order of the two cannot be known.
-    #[error("another change of the key came between")]
+    /// A concurrent write intervened, and the order of the two cannot be determined.
+    #[error("a concurrent write to the key intervened")]
     Contended,
     /// The node does not belong to a cluster.
     #[error("the node is not a member of a cluster yet")]
     NoCluster,
-    /// This node's clock is ahead of the others'.
+    /// This node's clock is ahead of most other members' clocks.
     #[error("this node's clock is ahead of most others'")]
     ClockAhead,
-    /// Too few other members have shown their clocks since this node was started, or too little
-    /// time has passed.
+    /// Since this node started, too few members have reported their clocks, or too little time has
+    /// passed.
     #[error(
-        "this node was just started, and does not know yet how its clock stands beside the others'"
+        "this node has just started and has not yet checked its clock against the other members"
     )]
     ClocksUnheard,
-    /// This node has given out versions that are further ahead of its clock than the allowed drift.
-    #[error("this node has given out versions that are too far ahead of its clock")]
+    /// This node has issued versions that are ahead of its clock by more than the allowed drift.
+    #[error("this node has issued versions that are too far ahead of its clock")]
     VersionsAhead,
-    /// This node's clock is behind the others': its versions may be too old, and records that have
-    /// expired for other nodes have not expired for it.
+    /// This node's clock is behind most other members' clocks. Its versions may be too old, and it
+    /// considers records live that have expired on other nodes.
     #[error("this node's clock is behind most others'")]
     ClockBehind,
-    /// Too many operations or bytes are under way.
-    #[error("too many operations are under way")]
+    /// Too many operations or bytes are in flight.
+    #[error("too many operations are in flight")]
     Overloaded,
 }
 
-/// Describes a refusal in words.
+/// Returns the error message for a rejection.
 const fn describe(reason: Reason) -> &'static str {
     match reason {
         Reason::Epoch | Reason::Frozen | Reason::NotMine => "the topology is being changed",
         Reason::Empty => "the replicas have lost their data",
-        Reason::Behind => "the replicas may lack what they have acknowledged",
+        Reason::Behind => "the replicas are recovering and may be missing acknowledged writes",
         Reason::Drift => "this node's clock is too far ahead",
         Reason::DiskFull => "the disk of the replicas is full",
         Reason::OutOfMemory => "the memory of the replicas is full",
-        Reason::Failed => "the replicas cannot write, or read, their disks",
-        Reason::Overloaded => "the replicas have more to do than they can",
+        Reason::Failed => "the replicas cannot read or write their disks",
+        Reason::Overloaded => "the replicas are overloaded",
     }
 }
 
 /// The state of one replica in an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Status {
-    /// The replica could not be reached yet.
+    /// The request has not been sent, because the replica has not been reachable.
     Unsent,
-    /// The replica is to be asked again later: its topology differs, or is being changed.
+    /// The request must be retried later, because the replica's topology differs or is changing.
     Again(Reason),
     Asked,
     Yes,
     No(Reason),
     Outbid,
-    /// The replica has discarded a plain write for a newer record, which may have been acknowledged before the
-    /// write began.
+    /// The replica discarded a plain write in favor of a newer record, which may have been
+    /// acknowledged before the write started.
     Superseded,
-    /// The replica was asked, and will not answer.
+    /// The request was sent, but no reply will arrive.
     Lost,
 }
 
 impl Status {
-    /// True when the replica has said yes, or still may.
+    /// Returns true if the replica has acknowledged the request or still may.
     pub(super) const fn is_hopeful(self) -> bool {
         matches!(self, Self::Yes | Self::Asked | Self::Again(_))
     }
 
-    /// True when the replica would accept a larger version.
+    /// Returns true if the replica would accept a higher version.
     pub(super) const fn is_conflict(self) -> bool {
         matches!(self, Self::Outbid | Self::Superseded)
     }
@@ -175,7 +175,7 @@ impl Status {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Targets {
     pub(super) nodes: SmallVec<[(NodeId, Status); 5]>,
-    /// The first `present_count` nodes are the present set; bits of `next` mark those in the next set.
+    /// The first `present_count` nodes form the current set. The bits of `next` mark the next set.
     present_count: usize,
     next: u32,
     /// See [`ReplicaSet::since`].
@@ -193,13 +193,13 @@ impl Targets {
         }
     }
 
-    /// Only `node` of the set, which must have a whole copy.
+    /// Targets only `node`, which must be in the current set.
     pub(super) fn only(node: NodeId, set: &ReplicaSet) -> Self {
-        assert!(set.present().contains(&node), "a whole copy answers alone");
+        assert!(set.present().contains(&node), "a sole target is a current replica");
         Self::new(&ReplicaSet::stable([node].into_iter().collect(), set.since()))
     }
 
-    /// The epoch that requests to these replicas refer to.
+    /// Returns the epoch that requests to these replicas refer to.
     pub(super) const fn since(&self) -> u64 {
         self.since
     }
@@ -218,8 +218,8 @@ impl Targets {
         self.nodes.iter().filter(|it| is(it.1)).count()
     }
 
-    /// The first set with too few replicas for the quorum, as the count of those that match and the
-    /// count needed; `None` when both sets have enough.
+    /// Checks whether the replicas matching `is` form a quorum in both sets. Returns `None` if they
+    /// do, and otherwise the matching and required counts of the first set that falls short.
     #[inline]
     pub(super) fn lack(
         &self,
@@ -239,12 +239,12 @@ impl Targets {
         (next < quorum.next).then_some((next, quorum.next))
     }
 
-    /// Reason why an operation has failed whose time is up.
+    /// Returns the failure reason for an operation that has timed out.
     pub(super) fn timed_out(&self, quorum: Quorum) -> Why {
         match (self.refusal(), self.lack(quorum, |it| it == Status::Yes)) {
             (Some(reason), _) => Why::Refused(reason),
             (None, Some((answered, needed))) => Why::TimedOut { answered, needed },
-            // Enough have answered: the time has passed between two tries.
+            // Enough replicas replied, so the deadline passed between two attempts.
             (None, None) => Why::Contended,
         }
     }
@@ -253,12 +253,12 @@ impl Targets {
         self.count(|it| it == Status::Yes)
     }
 
-    /// True when a replica may have done the operation, or still may.
+    /// Returns true if a replica may have applied the operation or still may.
     pub(super) fn may_be_done(&self) -> bool {
         self.count(|it| matches!(it, Status::Yes | Status::Asked | Status::Lost)) > 0
     }
 
-    /// The last refusal, if there was one.
+    /// Returns the last rejection, if any.
     pub(super) fn refusal(&self) -> Option<Reason> {
         self.nodes.iter().rev().find_map(|it| match it.1 {
             Status::No(reason) | Status::Again(reason) => Some(reason),
@@ -275,7 +275,7 @@ impl Targets {
     }
 }
 
-/// Fields that all operations have.
+/// Fields common to all operations.
 #[derive(Clone, Debug)]
 pub(super) struct Common {
     pub(super) token: Token,
@@ -283,11 +283,11 @@ pub(super) struct Common {
     pub(super) client: ClientId,
     pub(super) level: Level,
     pub(super) until: Instant,
-    /// The charge for the key and for the value of the request.
+    /// The memory charge for the request's key and value.
     pub(super) charge: Option<Rc<Charge>>,
 }
 
-/// A record as a replica has returned it.
+/// A record as returned by one replica.
 #[derive(Clone, Debug)]
 pub(super) struct ReplicaCopy {
     pub(super) from: NodeId,
@@ -297,15 +297,16 @@ pub(super) struct ReplicaCopy {
     pub(super) charge: Option<Rc<Charge>>,
 }
 
-/// Decides between two copies of a key: the newer version wins, and of equal versions the copy
-/// whose value was not freed.
+/// Orders the replicas' records for a key. The newer version wins, and for equal versions, the
+/// record whose value was not freed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
     pub(super) version: Version,
     pub(super) has_value: bool,
 }
 
-/// The newest record that replicas have returned. Of equal ones only the first was kept whole.
+/// Returns the newest record that the replicas returned. Among equal records, only the first was
+/// retained in full.
 pub(super) fn newest(told: &[ReplicaCopy]) -> Option<&ReplicaCopy> {
     told.iter().rev().max_by_key(|it| (it.rank, it.record.is_some()))
 }
@@ -332,7 +333,7 @@ mod tests {
 
     #[test]
     fn replica_counts_by_what_is_known_of_it() {
-        // The columns: said yes, may say yes, may have done it, is settled, is to be asked again.
+        // Columns: acknowledged, may acknowledge, may have applied, is settled, needs a retry.
         let table = [
             (Status::Unsent, [false, false, false, true, false]),
             (MOVED, [false, true, false, false, true]),
@@ -352,7 +353,7 @@ mod tests {
         }
     }
 
-    /// A quorum is one of both sets and the set that lacks it is told.
+    /// A joint quorum needs both sets, and the result names the set that falls short.
     #[test]
     fn joint_quorum_names_the_lacking_set() {
         let nodes = |numbers: [u16; 3]| numbers.map(NodeId);
@@ -372,7 +373,7 @@ mod tests {
         assert_eq!(moving.lack(quorum, |it| it == Status::Yes), None, "those two are in both");
     }
 
-    /// Of two sets the one that was too slow is counted.
+    /// A timeout reports the counts of the set that was too slow.
     #[test]
     fn timeout_counts_the_slower_set() {
         let nodes = |numbers: [u16; 3]| numbers.map(NodeId);

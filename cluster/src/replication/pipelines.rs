@@ -1,12 +1,14 @@
-//! Keeps the order of one client's plain reads and writes of a key when a write is retried.
+//! Preserves the order of one client's plain reads and writes to a key when a write is retried.
 //!
-//! Pipelined operations are sent without waiting for each other. But a write that is retried with a larger
-//! version would overtake the operations behind it. So these are *blocked*: they collect replies and are not
-//! decided until the write is. If it is retried, they are all sent again, in their order.
+//! Pipelined operations are sent without waiting for each other, but a write that is retried with a
+//! higher version would overtake the operations after it. Those operations are therefore *blocked*:
+//! they collect replies but are not decided until the write is. If the write is retried, they are
+//! all resent in order.
 //!
 //! # Invariants
 //!
-//! - A pipeline begins with an undecided write, which is not blocked. All other operations in it are.
+//! - A pipeline starts with an undecided write, which is not blocked. All other operations in it
+//!   are blocked.
 
 use std::collections::hash_map::Entry as MapEntry;
 
@@ -16,24 +18,26 @@ use smallvec::SmallVec;
 use super::op::{ClientId, Common, OpId};
 use crate::token::Token;
 
-/// For each client and key with a write in flight: that write, and the operations that began after it.
+/// For each client and key with a write in flight: that write and the operations that started after
+/// it.
 #[derive(Debug, Default)]
 pub(super) struct Pipelines(FxHashMap<(Token, ClientId), SmallVec<[OpId; 2]>>);
 
 impl Pipelines {
-    /// Appends a write. Returns true when it is blocked.
+    /// Appends a write. Returns true if it is blocked.
     pub(super) fn add_write(&mut self, common: &Common, id: OpId) -> bool {
         let ops = self.0.entry((common.token, common.client)).or_default();
         ops.push(id);
         ops.len() > 1
     }
 
-    /// Appends a read if it follows a write. Returns true when it does, and so is blocked.
+    /// Appends a read if it follows a write, in which case it is blocked. Returns true if it was
+    /// appended.
     pub(super) fn add_read(&mut self, common: &Common, id: OpId) -> bool {
         self.0.get_mut(&(common.token, common.client)).map(|ops| ops.push(id)).is_some()
     }
 
-    /// The operations in the pipeline of a write, in order.
+    /// Returns the operations in a write's pipeline, in order.
     pub(super) fn of(&self, common: &Common) -> SmallVec<[OpId; 2]> {
         self.0[&(common.token, common.client)].clone()
     }
@@ -42,7 +46,7 @@ impl Pipelines {
         self.0.len()
     }
 
-    /// Removes an operation. Returns the new first one, if `id` was the first and others remain.
+    /// Removes an operation. If it was the first and others remain, returns the new first one.
     pub(super) fn remove(&mut self, common: &Common, id: OpId) -> Option<OpId> {
         let MapEntry::Occupied(mut entry) = self.0.entry((common.token, common.client)) else {
             unreachable!("the operation is in a pipeline")

@@ -1,24 +1,24 @@
-//! The number of replicas that must say yes: a quorum of a key's present set and, while its slot
-//! moves, a quorum of the next set.
+//! Quorum sizes. An operation needs a quorum of the key's current replica set and, while its slot
+//! is migrating, also of the next set.
 
 use super::op::Level;
 use crate::model::NodeId;
 use crate::topology::replica_set::ReplicaSet;
 
-/// Configured replica counts of [`Level::Quorum`]; `None` for more than half.
+/// The configured quorum sizes for [`Level::Quorum`]; `None` means a majority.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Quorums {
-    /// Replicas that a write waits for.
+    /// Number of replicas that must acknowledge a write.
     pub write: Option<u8>,
-    /// Replicas that a read asks.
+    /// Number of replicas that must reply to a read.
     pub read: Option<u8>,
 }
 
-/// The copies that an operation needs, by set. One replica may be in both sets.
+/// The number of replicas that an operation needs in each set. A replica may count in both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Quorum {
     pub(super) present: usize,
-    /// 0 when the slot does not move.
+    /// 0 unless the slot is migrating.
     pub(super) next: usize,
 }
 
@@ -26,25 +26,26 @@ pub(super) struct Quorum {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rule {
     pub(super) quorums: Quorums,
-    /// Fewest copies for an acknowledgement at [`Level::Quorum`], [`Level::All`] and [`Level::Linearizable`].
+    /// Minimum number of replicas that must acknowledge a write at [`Level::Quorum`],
+    /// [`Level::All`] and [`Level::Linearizable`].
     pub(super) copies_min: usize,
 }
 
 impl Quorums {
-    /// Replicas that a write waits for, in a set of `len`, with at least `copies_min` copies.
+    /// Returns the write quorum for a set of `len` replicas, which is at least `copies_min`.
     #[must_use]
     pub fn to_write(self, len: usize, copies_min: usize) -> usize {
         self.of(len).0.max(copies_min)
     }
 
-    /// Replicas that a read asks, in a set of `len`.
+    /// Returns the read quorum for a set of `len` replicas.
     #[must_use]
     pub fn to_read(self, len: usize) -> usize {
         self.of(len).1
     }
 
-    /// Write and read quorum with at least one replica in common. If the configured counts do not
-    /// ensure that, because the set has grown since, a quorum is more than half.
+    /// Returns write and read quorums that intersect. Falls back to majorities if the configured
+    /// sizes no longer intersect because the set has grown.
     fn of(self, len: usize) -> (usize, usize) {
         assert!(len > 0, "a slot has a replica");
         let majority = len / 2 + 1;
@@ -53,7 +54,7 @@ impl Quorums {
         if write + read > len { (write, read) } else { (majority, majority) }
     }
 
-    /// True when reads and writes find enough replicas of a slot.
+    /// Returns true if enough of a slot's replicas are reachable for both reads and writes.
     pub fn are_met(
         self,
         set: &ReplicaSet,
@@ -73,12 +74,12 @@ impl Quorums {
 }
 
 impl Quorum {
-    /// A quorum of `present` replicas in a set that does not move.
+    /// Returns a quorum of `present` replicas for a slot that is not migrating.
     pub(super) const fn of(present: usize) -> Self {
         Self { present, next: 0 }
     }
 
-    /// The quorum of an operation that writes, or takes part in an agreement.
+    /// Returns the quorum for a write or a consensus round.
     pub(super) fn to_write(level: Level, set: &ReplicaSet, rule: Rule) -> Self {
         Self::in_both(set, |len| match level {
             Level::One => 1,
@@ -89,7 +90,8 @@ impl Quorum {
         })
     }
 
-    /// The quorum of a plain read. One copy is enough if it is whole, as those of the present set are.
+    /// Returns the quorum for a plain read. At level `one`, a single replica of the current set
+    /// suffices, because it holds the full data.
     pub(super) fn to_read(level: Level, set: &ReplicaSet, rule: Rule) -> Self {
         match level {
             Level::One => Self::of(1),
@@ -133,7 +135,7 @@ mod tests {
         assert_eq!(Quorum::to_read(Level::Quorum, &moving, RULE), both);
     }
 
-    /// A young cluster acknowledges nothing with fewer copies than it is to.
+    /// A cluster that is still growing acknowledges no write with fewer replicas than the minimum.
     #[test]
     fn young_cluster_keeps_its_minimum_of_copies() {
         let young = set(&[1], &[1]);
@@ -146,7 +148,7 @@ mod tests {
         assert_eq!(Quorum::to_write(Level::Quorum, &young, alone), Quorum::of(1));
     }
 
-    /// Reads and writes have a replica in common in a set of any size.
+    /// Read and write quorums intersect for every set size.
     #[test]
     fn read_and_write_quorums_always_intersect() {
         for (write, read) in (0..=6).flat_map(|write| (0..=6).map(move |read| (write, read))) {

@@ -1,13 +1,14 @@
-//! One read: the newest record of `needed` distinct replicas, or the record that a majority agrees on.
+//! Quorum read: returns the newest record among `needed` distinct replicas or, for a linearizable
+//! read, the record that a majority agrees on.
 //!
-//! A leaf: it sends nothing; each call returns the progress of the read.
+//! A read sends nothing itself. Each call returns its progress.
 //!
-//! # Why agreement is enough for a linearizable read
+//! # Why a matching majority is enough for a linearizable read
 //!
-//! No smaller ballot can undo a version that a majority has accepted, and the proposer of every
-//! larger ballot has seen that version, or a larger one, in its own majority. A version that was
-//! acknowledged before the read began is held by a majority, and this read has asked at least one
-//! of its replicas; so the agreed version is not older.
+//! No lower ballot can undo a version that a majority has accepted, and the proposer of every
+//! higher ballot has seen that version, or a higher one, in its own majority. A version
+//! acknowledged before the read started is held by a majority, which intersects the read's
+//! majority, so the agreed version cannot be older.
 
 use std::time::Duration;
 
@@ -23,23 +24,25 @@ use crate::topology::replica_set::ReplicaSet;
 #[derive(Clone, Debug)]
 pub(super) enum ReadProgress {
     Pending,
-    /// The read has ended with this record.
+    /// The read completed with this record.
     Decided(Option<Archive>),
-    /// The replicas disagree. A round that changes nothing has to bring them to one record.
+    /// The replicas disagree. A consensus round that changes nothing must converge them on one
+    /// record.
     Disagreed,
     Failed(Why),
 }
 
-/// What a read has to do with a [lease](super::lease).
+/// A read's use of a [lease](super::lease).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Leasing {
     No,
-    /// All other replicas that have answered so far have granted one, of `term` at least.
+    /// The read requests a lease, and every remote replica that has replied so far granted at least
+    /// `term`.
     Asks {
         sent: Now,
         term: Duration,
     },
-    /// Only the own copy is asked, and must have this version.
+    /// The read holds a lease. Only the local replica is read, and it must have this version.
     Holds(Version),
 }
 
@@ -50,10 +53,10 @@ pub(super) struct QuorumRead {
     pub(super) quorum: Quorum,
     must_agree: bool,
     told: SmallVec<[ReplicaCopy; 5]>,
-    /// The number of the try; answers to earlier tries do not count.
+    /// The attempt number. Replies to earlier attempts are ignored.
     pub(super) attempt: u8,
     pub(super) is_decided: bool,
-    /// True while an earlier write of the same client and key is undecided.
+    /// True while an earlier write by the same client to the same key is undecided.
     pub(super) is_blocked: bool,
     pub(super) leasing: Leasing,
 }
@@ -65,12 +68,12 @@ impl QuorumRead {
         Self { common, targets, quorum, must_agree, told, attempt, is_decided, is_blocked, leasing }
     }
 
-    /// True when a record of this rank may be the answer, so that it has to be kept.
+    /// Returns true if a record of this rank may be the result and must be retained.
     pub(super) fn wants(&self, rank: Rank) -> bool {
         newest(&self.told).is_none_or(|newest| newest.rank < rank)
     }
 
-    /// Takes the record of a replica.
+    /// Handles a replica's record.
     pub(super) fn on_told(&mut self, told: ReplicaCopy) -> ReadProgress {
         let asked = matches!(self.targets.status(told.from), Some(Status::Asked));
         if !asked {
@@ -81,8 +84,8 @@ impl QuorumRead {
         self.evaluate()
     }
 
-    /// Moves the read to the present replicas of its key. If the set has changed, all of them are
-    /// asked again: one that counts only now may have answered before it was filled.
+    /// Retargets the read to the current replicas of its key. If the set has changed, all are read
+    /// again, because a replica that counts only now may have replied before it was backfilled.
     pub(super) fn move_to(&mut self, set: &ReplicaSet) {
         if set.since() != self.targets.since() {
             self.told.clear();
@@ -91,14 +94,14 @@ impl QuorumRead {
         }
     }
 
-    /// Drops all answers, so that the replicas are asked again.
+    /// Discards all replies so that the request is resent.
     pub(super) fn restart(&mut self) {
         self.told.clear();
         self.targets.nodes.iter_mut().for_each(|it| it.1 = Status::Unsent);
         self.attempt = self.attempt.wrapping_add(1);
     }
 
-    /// Drops the answers if one of them came from a store that the replica has lost since.
+    /// Discards all replies if one came from a store that the replica has since lost.
     pub(super) fn forget(&mut self, node: NodeId) {
         if self.told.iter().any(|told| told.from == node) {
             self.told.clear();
@@ -106,7 +109,7 @@ impl QuorumRead {
         }
     }
 
-    /// Notes that a replica will not answer.
+    /// Records that a replica rejected the request or will not reply.
     pub(super) fn on_failure(&mut self, from: NodeId, status: Status) -> ReadProgress {
         self.targets.set(from, status);
         self.evaluate()
@@ -139,7 +142,7 @@ impl QuorumRead {
         self.told.iter().all(|it| it.is_sure && it.rank.version == self.told[0].rank.version)
     }
 
-    /// Ends the read at its deadline.
+    /// Fails the read at its deadline.
     pub(super) fn on_timeout(&mut self) -> ReadProgress {
         if self.is_decided {
             return ReadProgress::Pending;
@@ -148,22 +151,23 @@ impl QuorumRead {
         ReadProgress::Failed(self.targets.timed_out(self.quorum))
     }
 
-    /// Drops the charges: the bytes of decided reads have a bound of their own.
+    /// Releases the memory charges. Decided reads have a separate byte limit.
     pub(super) fn release_charges(&mut self) {
         assert!(self.is_decided);
         self.common.charge = None;
         self.told.iter_mut().for_each(|told| told.charge = None);
     }
 
-    /// Bytes of the records that were kept.
+    /// Returns the total size of the retained records.
     pub(super) fn record_bytes(&self) -> usize {
         let records = self.told.iter().filter_map(|told| told.record.as_ref());
         records.map(|record| record.len()).sum()
     }
 
-    /// The newest record found, with the replicas that have returned an older one. Each replica is named once.
+    /// Returns the newest record and the replicas that returned an older one. Each replica is
+    /// returned only once.
     pub(super) fn take_stale(&mut self) -> Option<(Archive, SmallVec<[NodeId; 5]>)> {
-        assert!(self.is_decided, "copies are mended when it is known which is the newest");
+        assert!(self.is_decided, "read repair starts after the read is decided");
         let newest = newest(&self.told)?.clone();
         let record = newest.record?;
         let mut stale = SmallVec::new();
@@ -189,7 +193,7 @@ mod tests {
     use crate::token::Token;
     use crate::wire::message::Reason;
 
-    /// A read that has asked three replicas.
+    /// Returns a read that has been sent to three replicas.
     fn read(needed: usize, must_agree: bool) -> QuorumRead {
         let common = Common {
             token: Token::MIN,
@@ -210,7 +214,7 @@ mod tests {
         ReplicaSet::stable(nodes.into_iter().map(NodeId).collect(), 1)
     }
 
-    /// The answer of a replica: a version, with or without a value.
+    /// Returns a replica's reply: a version, with or without a value.
     fn told(from: u16, number: u64, value: Option<&[u8]>) -> ReplicaCopy {
         let version = Version { timestamp: Timestamp(number), node: NodeId(1) };
         let record = Mutation::new(b"k", value, version);
@@ -219,7 +223,7 @@ mod tests {
         ReplicaCopy { from: NodeId(from), rank, is_sure: true, record, charge: None }
     }
 
-    /// The progress of the read in one word, with the value found.
+    /// Summarizes the progress of a read as one word and the value found.
     fn outcome(progress: &ReadProgress) -> (&'static str, Option<Vec<u8>>) {
         match progress {
             ReadProgress::Pending => ("pending", None),
@@ -238,19 +242,20 @@ mod tests {
         ("decided", Some(value.to_vec()))
     }
 
-    /// The newest of as many distinct replicas as are needed is found.
+    /// The read returns the newest record among the required number of distinct replicas.
     #[test]
     fn read_finds_newest_of_distinct_replicas() {
         let mut read = read(2, false);
         assert_eq!(outcome(&read.on_told(told(1, 5, Some(b"old")))), PENDING);
         assert_eq!(outcome(&read.on_told(told(1, 5, Some(b"old")))), PENDING, "once");
-        assert_eq!(outcome(&read.on_told(told(9, 8, Some(b"foreign")))), PENDING, "a stranger");
+        assert_eq!(outcome(&read.on_told(told(9, 8, Some(b"foreign")))), PENDING, "not a replica");
         assert_eq!(outcome(&read.on_told(told(3, 7, Some(b"new")))), found(b"new"));
         assert_eq!(outcome(&read.on_told(told(2, 9, Some(b"late")))), PENDING, "it is decided");
         assert_eq!(outcome(&read.on_timeout()), PENDING);
     }
 
-    /// Of one version the copy with a value is found and only a newer one is kept.
+    /// For equal versions the record with a value wins, and only a higher-ranked record is
+    /// retained.
     #[test]
     fn read_prefers_values_and_newer_versions() {
         let mut read = read(2, false);
@@ -296,7 +301,7 @@ mod tests {
         assert!(matches!(progress, ReadProgress::Failed(why) if why == too_few), "{progress:?}");
     }
 
-    /// When its time is up it says how many have told.
+    /// A timeout reports how many replicas replied.
     #[test]
     fn read_timeout_counts_the_answers() {
         let mut silent = read(2, false);
@@ -315,7 +320,7 @@ mod tests {
         );
     }
 
-    /// Who has told an older version is named once with the newest copy.
+    /// A replica that returned an older version is reported once, with the newest record.
     #[test]
     fn stale_replica_is_repaired_once() {
         let mut silent = read(2, false);
@@ -328,10 +333,10 @@ mod tests {
         let (record, stale) = read.take_stale().unwrap();
         assert_eq!(mutation::access(&record).unwrap().value, Some(&b"new"[..]));
         assert_eq!(stale[..], [NodeId(1), NodeId(3)]);
-        assert!(read.take_stale().is_none(), "they were mended");
+        assert!(read.take_stale().is_none(), "they were repaired");
     }
 
-    /// What was told before the replicas changed counts no more.
+    /// Replies from before a replica set change are discarded.
     #[test]
     fn replica_change_voids_earlier_answers() {
         let mut read = read(2, false);

@@ -1,26 +1,28 @@
-//! A replica of one shard: answers coordinators from a store, and keeps the promises made to them.
+//! The replica of one shard, which acts as the CASPaxos acceptor: it serves coordinators from a
+//! store and keeps the promises made to them.
 //!
 //! # Invariants
 //!
 //! - No ballot below a promise is accepted from a coordinator.
-//! - Every promise is at most [`Records::promised`], which is durable. A single promise may be
-//!   forgotten in a crash, but is still kept by the *floor*: the highest promise that may have been
-//!   given.
+//! - Every promise is at most [`Records::promised`], which is durable. An individual promise may be
+//!   lost in a crash but is still honored through the *floor*, the highest promise that may have
+//!   been made.
 //!
-//! # Why promises are not written one by one
+//! # Why promises are not persisted individually
 //!
-//! A promise is as short-lived as the change that it is for, and ballots follow the clock. Instead
-//! the store makes an upper bound of all promises durable, once in [`LEASE`]: one small write for
-//! thousands of changes. After a restart everything up to that bound counts as promised. By then
-//! the clock has passed it, or does so within [`LEASE`].
+//! A promise lives only as long as its round, and ballots follow the clock. The store therefore
+//! persists an upper bound on all promises once per [`LEASE`], which is one small write for
+//! thousands of rounds. After a restart, every ballot up to that bound counts as promised. The
+//! clock has passed the bound by then, or will within [`LEASE`].
 //!
-//! # When a record is sure
+//! # Accepted and merged records
 //!
-//! A reader may take the version that a majority agrees on only if each of its replicas has
-//! accepted it. A repair also merges copies below a promise, since the promised proposer may never
-//! come back. If it does, it does not know of that copy, and goes on from the record before it. So
-//! the replica returns such a copy as not sure, and the reader needs a round. The same holds below
-//! the floor, where promises may be forgotten. The absence of a record is always sure.
+//! A reader may return the version that a majority agrees on only if each of those replicas has
+//! accepted it. A repair also merges records below a promise, because the promised proposer may
+//! never return. If it does return, it does not know of the merged record and continues from the
+//! previous one. The replica therefore returns such a record with `is_sure` unset, and the reader
+//! must run a round. The same applies below the floor, where promises may have been lost. An absent
+//! record always has `is_sure` set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,117 +39,120 @@ use crate::time::WallTime;
 use crate::token::Token;
 use crate::wire::message::{Ask, AskKind, Reason, Reply, ReplyKind, RequestId, encode_key};
 
-/// How far ahead of a new ballot the bound of promises is written, so that later promises need no write.
+/// How far beyond a new ballot the promise bound is persisted, so that later promises need no
+/// write.
 pub const LEASE: Duration = Duration::from_millis(250);
 
-/// Most promises kept by key. Beyond that, the oldest promises raise the floor.
+/// Maximum number of per-key promises. Beyond it, the oldest are folded into the floor.
 pub const PROMISE_COUNT_MAX: usize = 16 << 10;
 
-/// The part of a store that a replica needs.
+/// The store operations that a replica needs.
 pub trait Records {
-    /// The record of a key as it was accepted; `None` without one. Deletions are included, and so
-    /// are expired records with their expiry, whose value may have been freed.
+    /// Returns the record of a key as it was accepted, or `None` without one. Tombstones are
+    /// included, as are expired records, whose value may have been freed.
     ///
     /// # Errors
     ///
-    /// [`Unready::Busy`] when the record has to be read from disk first.
+    /// Returns [`Unready::Busy`] if the record must first be read from disk.
     fn latest<'a>(
         &'a mut self,
         token: Token,
         key: &'a [u8],
     ) -> Result<Option<Mutation<'a>>, Unready>;
 
-    /// The version of the key's record; [`Version::ZERO`] without one.
+    /// Returns the version of the key's record, or [`Version::ZERO`] without one.
     ///
     /// # Errors
     ///
-    /// [`Unready::Busy`] when only the disk knows it.
+    /// Returns [`Unready::Busy`] if the version must first be read from disk.
     fn version(&mut self, token: Token, key: &[u8]) -> Result<Version, Unready>;
 
     /// Merges a mutation.
     ///
     /// # Errors
     ///
-    /// [`Unready`]; nothing has changed.
+    /// Returns [`Unready`] and leaves the store unchanged.
     fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready>;
 
-    /// As [`Records::apply`], for a record that anti-entropy has fetched. The store may use its reserve.
+    /// Like [`Records::apply`], for a record fetched by anti-entropy. The store may use its
+    /// reserved space.
     ///
     /// # Errors
     ///
-    /// [`Unready`]; nothing has changed.
+    /// Returns [`Unready`] and leaves the store unchanged.
     fn repair(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready> {
         self.apply(token, mutation)
     }
 
-    /// Raises the bound up to which promises may be given.
+    /// Raises the bound up to which promises may be made.
     ///
     /// # Errors
     ///
-    /// [`Unready`]; nothing has changed.
+    /// Returns [`Unready`] and leaves the store unchanged.
     fn promise(&mut self, through: Version) -> Result<(), Unready>;
 
-    /// The durable bound set by [`Records::promise`].
+    /// Returns the durable bound set by [`Records::promise`].
     fn promised(&self) -> Version;
 
-    /// The version up to which everything was removed; mutations up to it are not taken.
+    /// Returns the version up to which all records were flushed. Mutations up to it are ignored.
     fn floor(&self) -> Version;
 }
 
 /// The result of merging a mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Applied {
-    /// The mutation is the key's record from here on.
+    /// The mutation is now the key's record.
     Won {
-        /// True when it replaced a live value.
+        /// True if it replaced a live value.
         replaced: bool,
     },
-    /// The key has this mutation already, or a newer one.
+    /// The key already has this mutation or a newer one.
     Superseded,
 }
 
-/// Reason why a store did not do its work.
+/// The reason why a store could not perform an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unready {
-    /// The store waits for its disk. Try again when it reports that it is ready.
+    /// The store is waiting for disk I/O. Retry when it reports that it is ready.
     Busy,
-    /// The store cannot do it.
+    /// The store rejected the operation.
     Refused(Reason),
 }
 
-/// The state of a node's copies.
+/// The state of a node's replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplicaState {
-    /// The node serves its copies.
+    /// The node serves all requests.
     Serving,
-    /// The node serves nothing while the topology is being changed.
+    /// The node serves no requests while the topology is changing.
     Frozen,
-    /// The node has lost its copies.
+    /// The node has lost its data.
     Empty,
-    /// The node may lack writes that it has acknowledged: it takes writes, and is not counted for
-    /// reads and votes.
+    /// The node is recovering and may be missing writes that it acknowledged. It accepts writes but
+    /// does not count towards read and consensus quorums.
     Behind,
-    /// The node is asking its peers whether it lacks writes: it takes writes, and reads and votes have to wait.
+    /// The node is checking with its peers whether it is missing writes. It accepts writes, but
+    /// reads and consensus requests must wait.
     Doubtful,
 }
 
-/// The surroundings of a replica, passed with each message.
+/// The node state that a replica needs, passed with each message.
 pub struct Context<'a> {
     /// The topology and the reachable members.
     pub view: &'a View,
-    /// The state of the node's copies.
+    /// The state of the node's replicas.
     pub replica_state: ReplicaState,
-    /// For a node that is behind: true when it has caught up on a token.
+    /// For a recovering node, returns true if it has caught up on a token.
     pub is_whole: &'a dyn Fn(Token) -> bool,
-    /// The present wall time.
+    /// The current wall time.
     pub wall: WallTime,
-    /// The wall time at which this process began to serve. Data that the node has lost was written before. Ignored
-    /// while the state is [`ReplicaState::Serving`].
+    /// The wall time at which this process started serving. Any data that the node has lost was
+    /// written earlier. Ignored in the state [`ReplicaState::Serving`].
     pub started: WallTime,
 }
 
 impl Context<'_> {
-    /// The state of the node's copies of one token.
+    /// Returns the state of the node's replica of one token.
     fn state_of(&self, token: Token) -> ReplicaState {
         match self.replica_state {
             ReplicaState::Behind if (self.is_whole)(token) => ReplicaState::Serving,
@@ -156,39 +161,39 @@ impl Context<'_> {
     }
 }
 
-/// The data that must be durable before an answer may leave.
+/// The data that must be durable before a reply may be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hold {
     /// No data.
     Nothing,
-    /// The record in the answer.
+    /// The record in the reply.
     Record,
-    /// The record in the answer, and the bound of the promises.
+    /// The record in the reply and the promise bound.
     Promise,
     /// Everything appended so far.
     Appended,
 }
 
-/// A replica's answer to a coordinator.
+/// A replica's response to a coordinator's request.
 #[derive(Clone, Debug)]
 pub struct Answer {
-    /// The reply; `None` when the coordinator wants none.
+    /// The reply; `None` if the coordinator requested none.
     pub reply: Option<Reply>,
-    /// The archived record in the answer.
+    /// The serialized record that accompanies the reply.
     pub record: Option<AlignedVec>,
-    /// The data that the answer has to wait for.
+    /// The data that must be durable first.
     pub hold: Hold,
 }
 
-/// The promise given for a key.
+/// The promise made for a key.
 #[derive(Clone, Copy, Debug)]
 struct Promise {
     ballot: Version,
-    /// A repair has merged a copy since, of which the proposer does not know.
+    /// True if a repair has since merged a record that the proposer does not know of.
     is_overtaken: bool,
 }
 
-/// The promises of one shard.
+/// The acceptor state of one shard: its promises.
 #[derive(Debug, Default)]
 pub struct Replica {
     by_key: BTreeMap<Box<[u8]>, Promise>,
@@ -198,23 +203,25 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// A replica on an opened store; `promised` is the store's durable bound.
+    /// Creates a replica for an opened store. `promised` is the store's durable promise bound.
     #[must_use]
     pub const fn new(promised: Version) -> Self {
         Self { by_key: BTreeMap::new(), by_version: BTreeSet::new(), floor: promised }
     }
 
-    /// Number of promises kept by key.
+    /// Returns the number of per-key promises.
     #[must_use]
     pub fn promise_count(&self) -> usize {
         self.by_key.len()
     }
 
-    /// Handles a coordinator's request. `mutation` came with the message, and `token` belongs to its key.
+    /// Handles a coordinator's request. `mutation` accompanies the request, and `token` is the
+    /// token of its key.
     ///
     /// # Errors
     ///
-    /// [`Busy`] when the store has to wait: nothing has changed, call again.
+    /// Returns [`Busy`] if the store must wait for I/O. Nothing has changed, and the call should be
+    /// repeated.
     pub fn handle(
         &mut self,
         records: &mut impl Records,
@@ -248,7 +255,8 @@ impl Replica {
             AskKind::Read | AskKind::ReadForLease => {
                 self.read(records, request, token, mutation.key)
             }
-            // Acknowledged writes below the fence are here already, or will arrive by a comparison.
+            // Acknowledged writes below the fence are already here or will arrive through
+            // anti-entropy.
             AskKind::Repair | AskKind::Write | AskKind::Prepare if version <= fence => {
                 probe!(kind == AskKind::Repair, "late for the fence");
                 let outbid = Answer::plain(request, ReplyKind::Outbid { by: fence.into() });
@@ -270,7 +278,8 @@ impl Replica {
             AskKind::Prepare | AskKind::PrepareBrief => {
                 self.prepare(records, ask, token, mutation.key, version)
             }
-            // Requests about ranges go to the owner of the store: see `comparable`. Marks go to its driver.
+            // Range requests are handled by the owner of the store (see `comparable`), and
+            // watermarks by its driver.
             AskKind::Clock | AskKind::Compare | AskKind::Mark | AskKind::ReadWatermark => {
                 return Ok(refused(Reason::NotMine));
             }
@@ -306,8 +315,8 @@ impl Replica {
         mutation: &Mutation<'_>,
         is_possible: impl Fn(Version) -> bool,
     ) -> Result<Answer, Unready> {
-        // A write that a removal of everything covers is not acknowledged: the coordinator retries
-        // it with a larger version.
+        // A write that a flush covers is not acknowledged. The coordinator retries it with a higher
+        // version.
         let bound = self.bound(mutation.key).max(records.floor());
         if mutation.version <= bound {
             return Ok(Answer::plain(request, ReplyKind::Outbid { by: bound.into() }));
@@ -318,8 +327,8 @@ impl Replica {
             Applied::Superseded => {
                 let newest = records.version(token, mutation.key)?;
                 if !is_possible(newest) {
-                    // Most clocks were wrong when it was written. It is no write of the same time, which this one
-                    // may lose against, and nobody can give out a version above it yet.
+                    // The record was written while most clocks were wrong. It is not a concurrent
+                    // write that may legitimately win, and no node can issue a higher version yet.
                     probe!(true, "a record from the future");
                     return Ok(Answer::plain(request, ReplyKind::Outbid { by: newest.into() }));
                 }
@@ -341,7 +350,8 @@ impl Replica {
         token: Token,
         mutation: &Mutation<'_>,
     ) -> Result<Answer, Unready> {
-        // Catch-up would fill the reserve with writes that have expired or were overwritten since.
+        // Only anti-entropy may use the reserve. Catch-up would fill it with writes that have since
+        // expired or been overwritten.
         let applied = match kind {
             AskKind::Merge => records.repair(token, mutation)?,
             _ => records.apply(token, mutation)?,
@@ -370,7 +380,8 @@ impl Replica {
         let accepted = records.version(token, mutation.key)?;
         let removed = records.floor().max(fence);
         let bound = self.bound(mutation.key).max(accepted).max(removed);
-        // A copy merged by a repair was not accepted: the promised proposer does not know of it.
+        // A record merged by a repair was not accepted, and the promised proposer does not know of
+        // it.
         let is_overtaken = self.is_overtaken(mutation.key);
         probe!(is_overtaken && accepted == ballot, "overtaken accept");
         let is_repeated = accepted == ballot && ballot > self.floor && !is_overtaken;
@@ -379,7 +390,7 @@ impl Replica {
             return Ok(Answer::plain(request, ReplyKind::Outbid { by: bound.into() }));
         }
         let applied = records.apply(token, mutation)?;
-        // Otherwise the proposer would count a copy that does not exist.
+        // Otherwise the proposer would count a replica that does not hold the value.
         let has_won = matches!(applied, Applied::Won { .. });
         assert!(has_won || accepted == ballot, "the accepted ballot is the key's version");
         probe!(promise.is_none() && !is_repeated, "accept without a promise");
@@ -439,7 +450,7 @@ impl Replica {
         Ok(Answer { reply: Some(Reply::new(request, kind)), record, hold: Hold::Promise })
     }
 
-    /// The version that a plain write of the key must exceed.
+    /// Returns the version that a plain write to the key must exceed.
     fn bound(&self, key: &[u8]) -> Version {
         self.promise_of(key).unwrap_or(Version::ZERO).max(self.floor)
     }
@@ -448,7 +459,7 @@ impl Replica {
         self.by_key.get(key).map(|promise| promise.ballot)
     }
 
-    /// True when the key's record was accepted, and not merged by a repair.
+    /// Returns true if the key's record was accepted, not merged by a repair.
     fn is_sure(&self, key: &[u8], found: Option<&Mutation<'_>>) -> bool {
         let Some(found) = found else { return true };
         probe!(found.version <= self.floor, "unsure below the floor");
@@ -461,7 +472,8 @@ impl Replica {
 
     fn note(&mut self, key: &[u8], ballot: Version) {
         let before = self.by_key.get(key).copied();
-        // The key stays overtaken: another proposer may still go on from the promise before.
+        // The key stays overtaken, because another proposer may still continue from the earlier
+        // promise.
         let is_overtaken = before.is_some_and(|before| before.is_overtaken);
         self.by_key.insert(key.into(), Promise { ballot, is_overtaken });
         if let Some(before) = before {
@@ -476,7 +488,7 @@ impl Replica {
         }
     }
 
-    /// Drops the promise of a key when its version has reached it.
+    /// Drops a key's promise once the key's version has reached it.
     fn release(&mut self, mutation: &Mutation<'_>) {
         if let Some(promise) = self.promise_of(mutation.key)
             && promise <= mutation.version
@@ -494,11 +506,12 @@ impl Replica {
     }
 }
 
-/// True when a replica that is compared with another surely has every write that it has acknowledged.
+/// Checks that the replica can serve an anti-entropy request. Returns true if it is known to hold
+/// every write that it acknowledged.
 ///
 /// # Errors
 ///
-/// The refusal, when the replica cannot be compared.
+/// Returns the rejection to send if the replica cannot serve the request.
 pub fn comparable(context: &Context<'_>, ask: Ask, token: Token) -> Result<bool, ReplyKind> {
     match unfit(context, ask, token) {
         None => Ok(context.state_of(token) == ReplicaState::Serving),
@@ -506,11 +519,11 @@ pub fn comparable(context: &Context<'_>, ask: Ask, token: Token) -> Result<bool,
     }
 }
 
-/// The store has to wait; nothing has changed.
+/// The store must wait for I/O. Nothing has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Busy;
 
-/// The reason why this node cannot serve the message, whatever its store holds.
+/// Returns the reason why this node cannot serve the request, regardless of its store's contents.
 fn unfit(context: &Context<'_>, ask: Ask, token: Token) -> Option<Reason> {
     if ask.epoch != context.view.since(token) {
         return Some(Reason::Epoch);
@@ -534,8 +547,9 @@ fn unfit(context: &Context<'_>, ask: Ask, token: Token) -> Option<Reason> {
     }
 }
 
-/// The reason to refuse a plain write if this node may have lost a newer, acknowledged one: confirming it
-/// would let the later write lose to the earlier. Lost versions are at most the allowed drift ahead of the start.
+/// Returns the reason to reject a plain write if this node may have lost a newer acknowledged one.
+/// Confirming it would let the later write lose to the earlier. Lost versions are at most the
+/// allowed drift ahead of the start time.
 fn may_have_lost_newer(
     context: &Context<'_>,
     clock: &HybridClock,

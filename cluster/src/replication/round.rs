@@ -1,49 +1,53 @@
-//! One agreed change of a key: promises from a majority, a new value computed from its records, and
-//! acceptance by a majority. Changes of one key that wait at one coordinator share a round: each
-//! starts from the result of the one before, and only the last result travels.
+//! One CASPaxos round for a key: collects promises from a majority, computes a new value from their
+//! records, and has a majority accept it. Read-modify-writes of a key that are queued at one
+//! coordinator share a round. Each starts from the previous one's result, and only the last result
+//! is sent.
 //!
-//! A leaf: it sends nothing; each call returns the progress of the round.
+//! A round sends nothing itself. Each call returns its progress.
 //!
 //! # One version, one value
 //!
-//! The last result has the ballot as its version. Clients see the results before it, too, and may
-//! name their versions in a compare-and-set. So a try takes one timestamp from the clock for each
-//! of its changes, and earlier results get those just below the ballot.
+//! The last result has the ballot as its version. Clients also see the intermediate results and may
+//! use their versions in a compare-and-set. An attempt therefore reserves one timestamp per
+//! operation, and intermediate results get those just below the ballot.
 //!
 //! # Deletions that find nothing
 //!
-//! A change that changes nothing normally writes nothing. But a write at level `one`, or with an unknown
-//! outcome, may be on a replica outside the majority, and would undo the deletion when it spreads. So such
-//! a round waits briefly for the promises of *all* replicas. Unless they all arrive and show nothing newer,
-//! it proposes the unchanged record, or a tombstone, under its ballot.
+//! An operation that changes nothing normally writes nothing. However, a write at level `one`, or
+//! one with an unknown outcome, may exist on a replica outside the majority and would undo the
+//! deletion when it spreads. Such a round therefore waits briefly for the promises of *all*
+//! replicas. Unless all arrive and show nothing newer, it proposes the unchanged record, or a
+//! tombstone, at its ballot.
 //!
 //! # Large hashes
 //!
-//! A proposer that is a replica has the record itself. So in the first try the others leave out the value of a large
-//! hash; if one of them has a newer version than the proposer's own, the next try asks for all of it. The proposal
-//! travels as a [delta](crate::hash::delta), and whole to a replica that says that it lacks the base.
+//! A proposer that is a replica already has the record, so in the first attempt the other replicas
+//! omit the value of a large hash. If one of them has a newer version than the proposer, the next
+//! attempt requests the full value. The proposal is sent as a [delta](crate::hash::delta), and in
+//! full to any replica that reports a missing base.
 //!
-//! # When the replicas change
+//! # Replica set changes
 //!
-//! A majority refers to the present replicas of the key. When these change, the present try ends,
-//! and the next one begins by asking the new replicas for promises. Otherwise some of the promises
-//! and acceptances counted would come from nodes that are no replicas any more.
+//! A majority is relative to the key's current replicas. When they change, the current attempt is
+//! aborted, and the next one requests promises from the new replicas. Otherwise the round would
+//! count promises and acceptances from nodes that are no longer replicas.
 //!
-//! # When a try may be repeated
+//! # When an attempt may be retried
 //!
-//! A try whose ballot no replica has accepted leaves nothing behind. A try that some replica may have
-//! accepted is *uncertain*: another proposer may have built on it. The majority of the next try decides:
+//! An attempt that no replica accepted has no effect. An attempt that some replica may have
+//! accepted is *uncertain*, because another proposer may have built on it. The majority of the next
+//! attempt decides:
 //!
-//! - It has the uncertain ballot itself, or still the record that the uncertain try started from:
-//!   the *same bytes* are proposed again. If a majority accepts the new try, the uncertain ballot
-//!   is smaller and held by no majority, so no proposer finds it any more.
-//! - It has any other record: whether that was built on the uncertain try cannot be known, so the
-//!   outcome is unknown. The same holds when everything was removed since: another proposer may
-//!   have seen the uncertain try before the removal, and an empty key does not rule that out.
+//! - If it holds the uncertain ballot itself, or still the record that the uncertain attempt
+//!   started from, the *same bytes* are proposed again. Once a majority accepts the new attempt,
+//!   the uncertain ballot is lower and held by no majority, so no proposer can find it.
+//! - If it holds any other record, that record may or may not be built on the uncertain attempt, so
+//!   the outcome is unknown. The same applies after a flush: another proposer may have seen the
+//!   uncertain attempt before the flush, and an empty key does not rule that out.
 //!
-//! An uncertain try is never computed again, not even without a change that has timed out. Each
-//! change has told its client an outcome that holds for the bytes that it was part of, and a later
-//! try may find any earlier one.
+//! An uncertain attempt is never recomputed, not even to exclude an operation that has timed out.
+//! Each operation's reported outcome holds for the bytes that it was part of, and a later attempt
+//! may find any earlier one.
 
 use std::collections::BTreeMap;
 
@@ -419,7 +423,7 @@ mod tests {
         let mut round = preparing();
         assert_eq!(says(&round.on_promise(told(1, 7))), "pending");
         assert_eq!(says(&round.on_promise(told(1, 7))), "pending", "once");
-        assert_eq!(says(&round.on_promise(told(9, 8))), "pending", "a stranger");
+        assert_eq!(says(&round.on_promise(told(9, 8))), "pending", "not a replica");
         assert_eq!(says(&round.on_accepted(NodeId(2))), "pending", "nothing is proposed");
         assert!(!round.wants(told(2, 7).rank), "it is known");
         assert!(round.wants(told(2, 8).rank));
@@ -447,7 +451,7 @@ mod tests {
         let mut round = accepting();
         assert_eq!(says(&round.on_accepted(NodeId(1))), "pending");
         assert_eq!(says(&round.on_accepted(NodeId(1))), "pending", "once");
-        assert_eq!(says(&round.on_accepted(NodeId(9))), "pending", "a stranger");
+        assert_eq!(says(&round.on_accepted(NodeId(9))), "pending", "not a replica");
         assert_eq!(says(&round.on_promise(told(2, 5))), "pending", "an answer of before");
         assert_eq!(says(&round.on_accepted(NodeId(3))), "done");
         assert_eq!(says(&round.on_accepted(NodeId(2))), "pending", "it has ended");
@@ -499,7 +503,7 @@ mod tests {
     fn possibly_accepted_value_is_proposed_again() {
         for status in [Status::Yes, Status::Lost] {
             // The version in the next majority, and the progress that follows.
-            let contended = "failed: another change of the key came between";
+            let contended = "failed: a concurrent write to the key intervened";
             for (found, then) in [(5, "adopt new"), (100, "adopt new"), (101, contended)] {
                 let mut round = accepting();
                 assert!(round.may_be_done(), "all were asked");

@@ -1,9 +1,10 @@
-//! Copies of decided writes that replicas have not confirmed yet. Each takes a few bytes, so a
-//! write is settled when it is decided, and a slow replica delays nothing.
+//! Tracks decided writes that replicas have not confirmed yet. An entry takes only a few bytes, so
+//! a write can be released as soon as it is decided and a slow replica delays nothing.
 //!
-//! A copy counts as missed when it is not confirmed by its deadline, or when its peer is lost; the
-//! peer is then fed from there on. The oldest of too many copies counts as missed, too. A false
-//! alarm does no harm: a peer ignores copies that it has.
+//! A write counts as missed if it is not confirmed by its deadline or if its peer is lost. Catch-up
+//! for the peer then starts from that write. When a peer has too many entries, the oldest also
+//! counts as missed. False positives are harmless, because a peer ignores writes that it already
+//! has.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,26 +12,28 @@ use crate::model::NodeId;
 use crate::time::Instant;
 use crate::wire::message::RequestId;
 
-/// Most unconfirmed copies per peer.
+/// Maximum number of unconfirmed writes per peer.
 pub(super) const COUNT_MAX: usize = 8 << 10;
 
 #[derive(Clone, Copy, Debug)]
 struct Copy {
-    /// The request that the peer will answer.
+    /// The request that the peer will reply to.
     request: RequestId,
-    /// Place of the write in the sync log.
+    /// Sequence number of the write in the sync log.
     sequence: u64,
     until: Instant,
 }
 
-/// The unconfirmed copies of each peer, in the order of their requests. Mostly they also come and go in that order.
+/// The unconfirmed writes of each peer, sorted by request ID. They are mostly added and removed in
+/// that order.
 #[derive(Debug, Default)]
 pub(super) struct Unconfirmed {
     peers: BTreeMap<NodeId, VecDeque<Copy>>,
 }
 
 impl Unconfirmed {
-    /// Waits for a peer's answer. Returns a write to count as missed when the peer has too many open copies.
+    /// Registers an expected reply. If the peer has too many unconfirmed writes, returns one to
+    /// count as missed.
     #[must_use]
     pub(super) fn expect(
         &mut self,
@@ -54,7 +57,7 @@ impl Unconfirmed {
         oldest
     }
 
-    /// Takes a peer's answer. Returns the write that waits for it.
+    /// Handles a peer's reply. Returns the sequence number of the write that was waiting for it.
     pub(super) fn take(&mut self, peer: NodeId, request: RequestId) -> Option<u64> {
         let copies = self.peers.get_mut(&peer)?;
         let is_first = copies.front()?.request == request;
@@ -62,14 +65,14 @@ impl Unconfirmed {
         Some(copies.remove(place)?.sequence)
     }
 
-    /// Forgets the copies of a lost peer. Returns the first write that it may lack.
+    /// Drops the entries of a lost peer. Returns the first write that it may have missed.
     pub(super) fn on_lost(&mut self, peer: NodeId) -> Option<u64> {
         let copies = self.peers.remove(&peer)?;
         copies.iter().map(|copy| copy.sequence).min()
     }
 
-    /// Removes one copy whose deadline has passed. Requests are numbered as they begin, so the
-    /// first ones have the earliest deadlines, or nearly.
+    /// Removes one entry whose deadline has passed. Request IDs are assigned in start order, so the
+    /// first entries have approximately the earliest deadlines.
     pub(super) fn pop_late(&mut self, now: Instant) -> Option<(NodeId, u64)> {
         self.peers.iter_mut().find_map(|(peer, copies)| {
             copies.front().filter(|first| first.until <= now)?;
@@ -77,12 +80,12 @@ impl Unconfirmed {
         })
     }
 
-    /// The earliest deadline.
+    /// Returns the earliest deadline.
     pub(super) fn due_at(&self) -> Option<Instant> {
         self.peers.values().filter_map(VecDeque::front).map(|copy| copy.until).min()
     }
 
-    /// Number of unconfirmed copies.
+    /// Returns the number of unconfirmed writes.
     #[cfg(test)]
     pub(super) fn count(&self) -> usize {
         self.peers.values().map(VecDeque::len).sum()
@@ -105,7 +108,7 @@ mod tests {
         Instant::ZERO + Duration::from_millis(ms)
     }
 
-    /// What is not confirmed in time or before the peer is lost was missed.
+    /// A write that is not confirmed in time, or before its peer is lost, counts as missed.
     #[test]
     fn timeout_or_lost_peer_means_missed() {
         let mut unconfirmed = Unconfirmed::default();
@@ -144,7 +147,8 @@ mod tests {
         assert_eq!(unconfirmed.count(), COUNT_MAX);
     }
 
-    /// The first deadline of all peers counts and the first write of one that is lost.
+    /// The timer uses the earliest deadline of all peers, and a lost peer reports its earliest
+    /// write.
     #[test]
     fn earliest_deadline_and_first_lost_write_count() {
         let mut unconfirmed = Unconfirmed::default();

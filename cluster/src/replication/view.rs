@@ -1,4 +1,4 @@
-//! A node's view of its cluster, by which its coordinators and replicas decide.
+//! A node's view of its cluster, on which its coordinators and replicas base their decisions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,27 +8,28 @@ use crate::token::Token;
 use crate::topology::Topology;
 use crate::topology::placement::Placement;
 
-/// One node's knowledge of its cluster: the agreed topology, and the members that answer at the moment.
+/// One node's view of its cluster: the agreed topology and the currently reachable members.
 #[derive(Clone, Debug)]
 pub struct View {
     /// The latest agreed topology that this node knows.
     pub topology: Arc<Topology>,
-    /// The placement of copies in that topology.
+    /// The replica placement of that topology.
     pub placement: Arc<Placement>,
-    /// This node's number; `None` while it is no member.
+    /// This node's number; `None` while it is not a member.
     pub own: Option<NodeId>,
-    /// The members that can be sent to, this node included.
+    /// The reachable members, including this node.
     pub reachable: BTreeSet<NodeId>,
-    /// Reachable members that did not answer lately: they are asked like all others, and preferred for nothing.
+    /// Reachable members that have not replied recently. They receive requests like all others but
+    /// are never preferred.
     pub suspected: BTreeSet<NodeId>,
-    /// True when this node's own replicas answer reads; otherwise other nodes are asked.
+    /// True if this node's local replicas serve reads. Otherwise reads go to other nodes.
     pub serves: bool,
-    /// True when an earlier process of this member may have given out versions.
+    /// True if an earlier process of this member may have issued versions.
     pub has_restarted: bool,
 }
 
 impl View {
-    /// A view of a topology in which every member is reachable.
+    /// Creates a view in which every member is reachable.
     #[must_use]
     pub fn new(topology: Arc<Topology>, placement: Arc<Placement>, own: Option<NodeId>) -> Self {
         assert_eq!(topology.epoch(), placement.epoch());
@@ -37,46 +38,46 @@ impl View {
         Self { topology, placement, own, reachable, suspected, serves: true, has_restarted: false }
     }
 
-    /// The epoch of the topology.
+    /// Returns the epoch of the topology.
     #[must_use]
     pub fn epoch(&self) -> u64 {
         self.topology.epoch
     }
 
-    /// True when this node keeps a copy of the token, or is about to.
+    /// Returns true if this node is a current or future replica of the token.
     #[must_use]
     pub fn is_mine(&self, token: Token) -> bool {
         self.own.is_some_and(|own| self.placement.set(token).nodes().contains(&own))
     }
 
-    /// The epoch in which a token got its present replicas. Requests to a replica and its answers
-    /// refer to this epoch, whatever else has changed in the topology.
+    /// Returns the epoch in which the token's replica set last changed. Replica requests and
+    /// replies refer to this epoch, regardless of other topology changes.
     #[must_use]
     pub fn since(&self, token: Token) -> u64 {
         self.placement.set(token).since()
     }
 
-    /// This node, if it has a whole copy of the token and serves it.
+    /// Returns this node's number if it is a current replica of the token and serves reads.
     #[must_use]
     pub fn own_copy(&self, token: Token) -> Option<NodeId> {
         let is_replica = |own: &NodeId| self.placement.replicas(token).contains(own);
         self.own.filter(|_| self.serves).filter(is_replica)
     }
 
-    /// True when a member may lack writes that it has acknowledged.
+    /// Returns true if a member is recovering, and so may be missing writes that it acknowledged.
     #[must_use]
     pub fn is_behind(&self, node: NodeId) -> bool {
         self.topology.behind.contains(&node.0)
     }
 
-    /// The first reachable replica in the token's order, which is the best proposer of changes. A
-    /// suspected one is taken only when all are suspected.
+    /// Returns the token's first reachable replica, which is the preferred proposer. A suspected
+    /// replica is chosen only if all are suspected.
     #[must_use]
     pub fn preferred(&self, token: Token) -> Option<NodeId> {
         self.preferred_beside(token, None)
     }
 
-    /// As [`View::preferred`], without the node `other`.
+    /// Like [`View::preferred`], but excludes the node `other`.
     #[must_use]
     pub fn preferred_beside(&self, token: Token, other: Option<NodeId>) -> Option<NodeId> {
         let replicas = self.placement.replicas(token).iter().filter(|node| Some(**node) != other);

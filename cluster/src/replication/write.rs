@@ -1,25 +1,28 @@
-//! One write, which `needed` distinct replicas have to store.
+//! Quorum write: completes when `needed` distinct replicas have stored the mutation.
 //!
-//! A leaf: it sends nothing; each call returns the progress of the write.
+//! A write sends nothing itself. Each call returns its progress.
 //!
 //! # Real-time order
 //!
-//! The first attempt takes its version from the coordinator's clock, which may be behind the clock that
-//! stamped an earlier, acknowledged write. A replica therefore reports a newer record, and its reply does
-//! not count. The next attempt has a version above everything reported so far. A replica counts once the
-//! version exceeds what it held at its *first* reply: any newer record arrived after this write began, so
-//! it is concurrent and may win. Other plain writes thus cannot starve this one.
+//! The first attempt takes its version from the coordinator's clock, which may be behind the clock
+//! that stamped an earlier, acknowledged write. A replica therefore reports a newer record, and its
+//! reply does not count. The next attempt has a version above everything reported so far. A replica
+//! counts once the version exceeds what it held at its *first* reply: any newer record arrived
+//! after this write began, so it is concurrent and may win. Other plain writes thus cannot starve
+//! this one.
 //!
-//! A record from a consensus round never counts as concurrent: it may carry an older value under a newer
-//! version, as after `EXPIRE`. The write is retried until it is above that record.
+//! A record from a consensus round never counts as concurrent: it may carry an older value under a
+//! newer version, as after `EXPIRE`. The write is retried until it is above that record.
 //!
-//! This is the two-phase write of Lynch and Shvartsman ("Robust emulation of shared memory using dynamic
-//! quorum-acknowledged broadcasts", 1997), with the first attempt serving as the query phase.
+//! This is the two-phase write of Lynch and Shvartsman ("Robust emulation of shared memory using
+//! dynamic quorum-acknowledged broadcasts", 1997), with the first attempt serving as the query
+//! phase.
 //!
 //! # Invariants
 //!
-//! - A decision is final; later answers only tell which replicas hold the write.
-//! - A write that was sent and not acknowledged is unknown unless every replica has refused it.
+//! - The outcome is final. Later replies only show which replicas hold the write.
+//! - A write that was sent and not acknowledged has an unknown outcome unless every replica
+//!   rejected it.
 
 use super::op::{Common, Outcome, Status, Targets, Why};
 use super::quorum::Quorum;
@@ -30,9 +33,9 @@ use crate::topology::replica_set::ReplicaSet;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteProgress {
     Pending,
-    /// The write has ended.
+    /// The write has completed.
     Decided(Outcome),
-    /// Too many replicas have a larger version: a retry with a larger one may succeed.
+    /// Too many replicas have a higher version. A retry with a higher version may succeed.
     Outbid,
     /// A retry would succeed, but so may this attempt, if the remaining replicas reply soon.
     Contended,
@@ -46,14 +49,14 @@ pub(super) struct QuorumWrite {
     draft: Draft,
     version: Version,
     pub(super) attempt: u8,
-    /// Number of attempts before this one that went to the present replicas.
+    /// Number of earlier attempts that were sent to the current replica set.
     earlier_count: u8,
     /// The newer version that each replica reported in its first reply, or zero. Empty without a conflict.
     first_replies: Vec<(NodeId, Version)>,
-    /// True while an earlier write of the same client and key is undecided.
+    /// True while an earlier write by the same client to the same key is undecided.
     pub(super) is_blocked: bool,
     replaced: bool,
-    /// True when an earlier try may have left a copy on some replica.
+    /// True if an earlier attempt may have been stored on some replica.
     is_tainted: bool,
     is_decided: bool,
 }
@@ -82,7 +85,7 @@ impl QuorumWrite {
         }
     }
 
-    /// Takes the answer of a replica, or notes that none will come.
+    /// Handles a replica's reply, or records that none will arrive.
     pub(super) fn on_answer(
         &mut self,
         from: NodeId,
@@ -142,13 +145,13 @@ impl QuorumWrite {
         self.decide(self.failed(why))
     }
 
-    /// True when the replicas that have replied would form a quorum for a larger version.
+    /// Returns true if the replicas that have replied would form a quorum for a higher version.
     pub(super) fn is_contended(&self) -> bool {
         let has_replied = |it: Status| it == Status::Yes || it.is_conflict();
         !self.is_blocked && self.targets.lack(self.quorum, has_replied).is_none()
     }
 
-    /// Ends the write at its deadline.
+    /// Fails the write at its deadline.
     pub(super) fn on_timeout(&mut self) -> WriteProgress {
         if self.is_decided {
             return WriteProgress::Pending;
@@ -170,8 +173,8 @@ impl QuorumWrite {
         WriteProgress::Decided(outcome)
     }
 
-    /// Moves the write to the present replicas of its key. If the set has changed, all of them are asked
-    /// again: a new replica may have replied before it had the older writes.
+    /// Retargets the write to the current replicas of its key. If the set has changed, it is resent
+    /// to all of them, because a new replica may have replied before it had the older writes.
     pub(super) fn move_to(&mut self, set: &ReplicaSet) {
         assert!(!self.is_decided, "a decided write keeps its replicas");
         if set.since() == self.targets.since() {
@@ -184,7 +187,7 @@ impl QuorumWrite {
         self.first_replies.clear();
     }
 
-    /// Forgets the answer of a replica that has lost its store.
+    /// Discards the acknowledgement of a replica that has lost its store.
     pub(super) fn forget(&mut self, node: NodeId) {
         if self.targets.status(node) == Some(Status::Yes) {
             self.targets.set(node, Status::Unsent);
@@ -192,17 +195,17 @@ impl QuorumWrite {
         }
     }
 
-    /// True when an earlier attempt went to the present replicas.
+    /// Returns true if an earlier attempt was sent to the current replica set.
     pub(super) const fn was_retried(&self) -> bool {
         self.earlier_count > 0
     }
 
-    /// The record for the replicas: the draft with the version of this try.
+    /// Returns the record to send: the draft stamped with this attempt's version.
     pub(super) fn proposed(&mut self) -> Archive {
         self.draft.stamp(self.version)
     }
 
-    /// Begins another try with a larger version.
+    /// Starts another attempt with a higher version.
     pub(super) fn retry(&mut self, version: Version) {
         assert!(version > self.version);
         assert!(!self.is_decided, "a decided write is not retried");
@@ -264,7 +267,7 @@ mod tests {
         assert_eq!(write.on_answer(NodeId(2), Status::Yes, false), WriteProgress::Pending);
     }
 
-    /// What a replica had in a store that it has lost does not count.
+    /// An acknowledgement from a store that was later lost does not count.
     #[test]
     fn acknowledgement_of_a_lost_store_is_void() {
         let mut write = write(2);
@@ -322,7 +325,7 @@ mod tests {
         }
     }
 
-    /// One that may come again and one that is outbid are enough for another try.
+    /// One outstanding replica and one that preempted the write are enough to justify a retry.
     #[test]
     fn busy_and_outbid_replicas_justify_a_retry() {
         let mut write = write(2);
@@ -330,7 +333,7 @@ mod tests {
         assert_eq!(write.on_answer(NodeId(2), Status::Outbid, false), WriteProgress::Outbid);
     }
 
-    /// When its time is up it says how many have answered and whether it may be done.
+    /// A timeout reports how many replicas replied and whether the write may have been applied.
     #[test]
     fn write_timeout_reports_answers_and_outcome() {
         let mut silent = write(3);
@@ -349,7 +352,7 @@ mod tests {
         assert_eq!(refused.on_timeout(), WriteProgress::Decided(nothing));
     }
 
-    /// A try that may have left a copy makes all later ones unknown.
+    /// Once an attempt may have been stored, every later failure has an unknown outcome.
     #[test]
     fn possible_copy_makes_later_tries_unknown() {
         let full = Status::No(Reason::DiskFull);
@@ -358,7 +361,7 @@ mod tests {
             write.on_answer(NodeId(3), third, false);
             write.on_answer(NodeId(1), Status::Outbid, false);
             assert_eq!(write.on_answer(NodeId(2), Status::Outbid, false), WriteProgress::Outbid);
-            // Later tries that leave no copy do not change the outcome.
+            // Later attempts that store nothing do not change the outcome.
             for number in 1..=2 {
                 write
                     .retry(Version { timestamp: crate::model::Timestamp(number), node: NodeId(1) });
@@ -372,7 +375,7 @@ mod tests {
         }
     }
 
-    /// A former replica that may have a copy makes a write unknown.
+    /// The outcome is unknown if a former replica may have stored the write.
     #[test]
     fn former_replicas_copy_makes_the_write_unknown() {
         let full = Status::No(Reason::DiskFull);

@@ -1,59 +1,65 @@
-//! Configuration of the membership protocol, and the times derived from it.
+//! SWIM configuration and the timeouts derived from it.
 //!
-//! The derived times are computed in whole numbers, so that a seed replays alike everywhere.
+//! Derived timeouts use integer arithmetic, so that a seed replays identically on every platform.
 
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use crate::model::MemberId;
 
-/// Most members remembered, the dead among them. Of as many forgotten ones only the last rank is
-/// kept.
+/// Maximum size of the membership list, including dead members. The last rank is retained for as
+/// many forgotten members again.
 pub const MEMBERS_MAX: usize = 10_000;
 
-/// The times and bounds of the protocol. There is no default: [`Config::lan`] says which network it suits.
+/// Timeouts and limits of the protocol. It has no default, because suitable values depend on the
+/// network: see [`Config::lan`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// Time between two probes; longer while this node is in bad health.
+    /// The protocol period: the interval between probes. It grows while local health is poor.
     pub probe_interval: Duration,
-    /// Time for a direct answer before other members are asked to probe.
+    /// Time to wait for a direct ack before probing indirectly.
     pub probe_timeout: Duration,
-    /// Number of members that are asked to probe.
+    /// Number of members that receive a ping-req (`k` in the SWIM paper).
     pub indirect_probe_count: usize,
-    /// A confirmed suspicion lasts this many probe intervals, times the decimal logarithm of the
-    /// number of members.
+    /// A confirmed suspicion times out after this many protocol periods, times log10 of the member
+    /// count.
     pub suspicion_multiplier: u32,
     /// An unconfirmed suspicion lasts this many times longer (Lifeguard only).
     pub suspicion_max_factor: u32,
-    /// Number of confirmations that shrink a suspicion to its shortest, at most 8 (Lifeguard only).
+    /// Number of confirmations that reduce a suspicion timeout to its minimum, at most 8 (Lifeguard
+    /// only).
     pub suspicion_confirmations: usize,
-    /// Time between two rounds of gossip while there is news, which also rides on the probes.
+    /// Interval between gossip rounds while updates are queued. Updates are also piggybacked on
+    /// probes.
     pub gossip_interval: Duration,
-    /// Number of members that each round of gossip goes to.
+    /// Number of members that each gossip round is sent to.
     pub gossip_fanout: usize,
-    /// Time between two exchanges of the whole list with a random member; longer in clusters above
-    /// 32 members. Each member probes one of the dead at least as often.
+    /// Interval between full state exchanges with a random member. It grows in clusters of more
+    /// than 32 members. Each member probes a dead member at least this often.
     pub exchange_interval: Duration,
-    /// First pause between two tries of the seeds while no majority is known to live; it doubles.
+    /// Initial delay between seed attempts while no majority is known to be live. It doubles after
+    /// each attempt.
     pub seed_retry_min: Duration,
-    /// The longest such pause.
+    /// Maximum delay between those attempts.
     pub seed_retry_max: Duration,
-    /// Time between two tries of the seeds that are not live members, once a majority is known.
+    /// Interval between attempts to contact seeds that are not live members, once a majority is
+    /// live.
     pub seed_recheck_interval: Duration,
-    /// Time for which the dead and those that left are remembered.
+    /// Time for which members that are dead or have left stay in the list.
     pub forget_after: Duration,
-    /// News is sent this many times, times the binary logarithm of the number of members.
+    /// Each update is sent this many times log2 of the member count.
     pub retransmit_multiplier: u32,
-    /// Largest datagram, without the bytes that the driver adds (a signature).
+    /// Maximum datagram size, excluding the signature that the driver adds.
     pub datagram_bytes_max: usize,
-    /// Turns on Lifeguard: local health, suspicions that shrink with confirmations, nacks from
-    /// members that probe for others, and telling the suspected member first. Without it: plain SWIM.
+    /// Enables the Lifeguard extensions: local health awareness, suspicion timeouts that shrink
+    /// with confirmations, nacks for indirect probes, and notifying the suspected member first. If
+    /// false, the protocol is plain SWIM.
     pub is_lifeguard: bool,
 }
 
 impl Config {
-    /// For nodes of one data centre: a dead node of a small cluster is declared dead in about two
-    /// seconds, and a tenth of all datagrams may be lost.
+    /// Returns settings for a single data center. A small cluster declares a failed node dead in
+    /// about two seconds and tolerates 10% datagram loss.
     #[must_use]
     pub const fn lan() -> Self {
         Self {
@@ -78,10 +84,13 @@ impl Config {
 
     /// # Panics
     ///
-    /// When the relations between the numbers do not hold.
+    /// Panics if the settings are inconsistent.
     pub(super) fn assert_valid(&self) {
         assert!(self.probe_timeout > Duration::ZERO);
-        assert!(self.probe_timeout * 2 <= self.probe_interval, "others need time to try, too");
+        assert!(
+            self.probe_timeout * 2 <= self.probe_interval,
+            "the period leaves time for indirect probes"
+        );
         assert!(self.gossip_interval > Duration::ZERO);
         assert!(self.exchange_interval >= self.probe_interval);
         assert!(self.seed_retry_min > Duration::ZERO);
@@ -97,19 +106,20 @@ impl Config {
         assert!(self.datagram_bytes_max <= 65_000);
     }
 
-    /// The shortest suspicion among `live_count` members.
+    /// Returns the minimum suspicion timeout for `live_count` members.
     pub(super) fn suspicion_min(&self, live_count: usize) -> Duration {
         let log10_milli = (live_count.max(1).ilog2() * 301).max(1_000);
         self.probe_interval * self.suspicion_multiplier * log10_milli / 1_000
     }
 
-    /// Number of confirmations that a suspicion waits for; 0 when too few members could give them.
+    /// Returns the number of confirmations that a suspicion expects, or 0 if too few members exist
+    /// to provide them.
     pub(super) const fn confirmations_wanted(&self, live_count: usize) -> usize {
         let enough = live_count >= self.suspicion_confirmations + 2;
         if self.is_lifeguard && enough { self.suspicion_confirmations } else { 0 }
     }
 
-    /// Duration of a suspicion that `confirmed` of `wanted` other members share.
+    /// Returns the timeout of a suspicion with `confirmed` of `wanted` confirmations.
     pub(super) fn suspicion(&self, min: Duration, confirmed: usize, wanted: usize) -> Duration {
         assert!(wanted < LOG2_MILLI.len());
         if wanted == 0 {
@@ -120,40 +130,41 @@ impl Config {
         (max - (max - min) * share / 1_000).max(min)
     }
 
-    /// Number of times that news is sent among `live_count` members.
+    /// Returns how many times an update is sent among `live_count` members.
     pub(super) fn retransmit_max(&self, live_count: usize) -> u32 {
         self.retransmit_multiplier * (live_count.max(1).ilog2() + 1)
     }
 
-    /// Time between two exchanges of the whole list among `live_count` members.
+    /// Returns the interval between full state exchanges for `live_count` members.
     pub(super) fn exchange_wait(&self, live_count: usize) -> Duration {
         let doublings_above_32 = (live_count.max(1).ilog2() + 1).saturating_sub(5);
         self.exchange_interval * doublings_above_32.max(1)
     }
 
-    /// Time after which each of `live_count` members probes one of the dead. All members together
-    /// do so about as often as one member probes the living. So halves of a cluster that can reach
-    /// each other again find together in a second or two, and an abandoned address gets no more
-    /// datagrams from a large cluster than from a small one.
+    /// Returns the interval at which each of `live_count` members probes a dead member. The cluster
+    /// as a whole does so about once per protocol period. A healed partition therefore merges
+    /// within a second or two, and an abandoned address receives no more datagrams from a large
+    /// cluster than from a small one.
     pub(super) fn recall_wait(&self, live_count: usize) -> Duration {
         let count = u32::try_from(live_count).unwrap_or(u32::MAX).max(3);
         self.probe_interval.saturating_mul(count).min(self.exchange_interval)
     }
 }
 
-/// A thousand times the binary logarithm of index + 1.
+/// `1000 * log2(index + 1)`.
 const LOG2_MILLI: [u32; 9] = [0, 1_000, 1_585, 2_000, 2_322, 2_585, 2_807, 3_000, 3_170];
 
-/// Identity of the process that the machine runs in.
+/// Identity of the local process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Own {
-    /// Identity of the node, for as long as its data directory lives.
+    /// Identity of the node, for the lifetime of its data directory.
     pub id: MemberId,
     /// Address at which other members reach the node, for datagrams and TCP.
     pub address: SocketAddr,
-    /// Wall-clock milliseconds at the start of this process, which distinguish two runs of one node.
+    /// Wall-clock start time of this process in milliseconds, which distinguishes two runs of one
+    /// node.
     pub run: u64,
-    /// Hash of the cluster's name. Packets of other clusters are refused.
+    /// Hash of the cluster name. Packets from other clusters are rejected.
     pub cluster: u64,
 }
 

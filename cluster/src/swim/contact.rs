@@ -1,15 +1,16 @@
-//! Contacts that this node starts on its own: seeds, partners for an exchange, and the dead.
+//! Contacts that this node initiates besides probes: seeds, full state exchanges and dead members.
 //!
-//! While no other member is known to live, or no majority of the cluster, the node keeps trying the
-//! seeds, so the order in which nodes start does not matter. Later it still tries seeds that are not
-//! live members now and then, so that parts find together that have forgotten each other. At most
-//! [`SEEDS_AT_ONCE`] are tried each time, so one of `s` such seeds waits for `s / SEEDS_AT_ONCE`
-//! times [`Config::seed_recheck_interval`] on average.
+//! While this node knows no other live member, or fewer than a majority of the cluster, it keeps
+//! retrying the seeds, so nodes can start in any order. Afterwards it still periodically tries the
+//! seeds that are not live members, which reconnects partitions that have forgotten each other. At
+//! most [`SEEDS_AT_ONCE`] are tried at a time, so with `s` such seeds each waits
+//! `s / SEEDS_AT_ONCE` times [`Config::seed_recheck_interval`] on average.
 //!
-//! Each packet has the count of the members that its sender knows to live, and the sum of their
-//! hashes. A small difference is news on its way. After a large difference, or a lasting one, the
-//! whole lists are exchanged at once. So a thousand nodes that start together know each other in
-//! seconds; news alone would queue for a minute, since a datagram holds some thirty claims.
+//! Every packet carries a digest of the sender's live members: their count and the sum of their
+//! hashes. A small difference means that updates are still being disseminated. A large or
+//! persistent difference triggers a full exchange of membership lists. A thousand nodes that start
+//! together therefore converge in seconds. Piggybacked updates alone would take a minute, because a
+//! datagram holds about thirty claims.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -20,11 +21,11 @@ use super::roster::Living;
 use super::{Swim, fraction};
 use crate::time::Instant;
 
-/// Most seeds kept; more are ignored.
+/// Maximum number of seeds. Further seeds are ignored.
 const SEEDS_MAX: usize = 1_000;
-/// Largest difference between two lists, in members, that is left to gossip.
+/// Maximum difference in live member count that is left to gossip to resolve.
 const NEWS_MAX: u32 = 8;
-/// Seeds tried at one time.
+/// Number of seeds tried per attempt.
 const SEEDS_AT_ONCE: usize = 8;
 
 #[derive(Debug)]
@@ -38,7 +39,7 @@ pub(super) struct Contact {
     pub(super) member_count: usize,
     exchange_at: Instant,
     exchanged_at: Instant,
-    /// Time since when other members have known other live members than this node does.
+    /// Time since which other members' live sets have differed from this node's.
     differs_since: Option<Instant>,
     recall_at: Instant,
 }
@@ -81,7 +82,8 @@ impl Swim {
         self.try_seeds();
     }
 
-    /// True while no other member is known to live, or at most half of the cluster.
+    /// Returns true while this node knows no other live member, or at most half of the cluster is
+    /// live.
     #[must_use]
     pub fn is_seeking(&self) -> bool {
         let others = self.roster.live_count();
@@ -106,7 +108,7 @@ impl Swim {
             self.contact.recall_at = self.now + interval / 2 + fraction(interval, &mut self.rng);
             let is_alone = self.roster.live_count() == 0;
             let dead = self.roster.next_dead();
-            // An isolated node without seeds still knows the addresses of forgotten members.
+            // An isolated node without seeds can still try the addresses of forgotten members.
             let member = dead.or_else(|| is_alone.then(|| self.roster.buried(&mut self.rng))?);
             if let Some(member) = member {
                 self.recall(&member);
@@ -114,8 +116,8 @@ impl Swim {
         }
     }
 
-    /// Compares the sender's live members with those known here, and moves the next exchange
-    /// forward when they differ.
+    /// Compares the sender's live set with the local one and schedules an earlier exchange if they
+    /// differ.
     pub(super) fn compare_living(&mut self, theirs: Living) {
         let own = self.roster.living().with(self.own.id);
         if theirs == own {
@@ -135,12 +137,12 @@ impl Swim {
         let is_alone = self.roster.live_count() == 0;
         let is_seeking = self.is_seeking();
         if is_seeking && !self.contact.was_seeking {
-            // Most other members are gone: begin as at the start.
+            // Most other members are unreachable, so reset the seed backoff.
             self.contact.seed_wait = self.config.seed_retry_min;
             self.contact.seed_at = self.contact.seed_at.min(self.now + self.contact.seed_wait);
         }
         if !is_alone && self.contact.was_alone {
-            // The member that spread this node's address has just exchanged lists with it.
+            // The member that disseminated this node's address has just exchanged lists with it.
             let interval = self.config.exchange_wait(self.roster.live_count() + 1);
             self.contact.exchange_at = self.now + interval / 2 + fraction(interval, &mut self.rng);
         }

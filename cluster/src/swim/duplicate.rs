@@ -1,17 +1,19 @@
 //! Detects another process with this node's identity.
 //!
-//! Usually the other process is gone: this node was restarted, perhaps at another address, and
-//! claims about its earlier run still circulate. But after a copy of a data directory, or a second
-//! start on the same one, two processes live. To find out, this node pings the other address:
+//! Usually the other process no longer exists: this node was restarted, possibly at another
+//! address, and claims about its earlier run are still circulating. If a data directory was copied
+//! or started twice, however, two processes are alive. To find out, this node pings the other
+//! address:
 //!
-//! - The other process answers. The one that started later reports [`SwimOutput::Conflict`], whatever
-//!   runs the two have reached; the one that started earlier does nothing.
-//! - No answer comes after several tries. If the other process started later, it is gone, and this node
-//!   goes above the other's run to be a member again. If the other started earlier, there is nothing to do.
+//! - If the other process replies, the one that started later reports [`SwimOutput::Conflict`],
+//!   regardless of their current run numbers. The one that started earlier does nothing.
+//! - If several pings go unanswered, the other process is gone. If it had started later, this node
+//!   raises its run above the other's in order to rejoin. Otherwise nothing needs to be done.
 //!
-//! The earlier process asks, too, and the later one learns of it by that ping: members that know the
-//! later process tell the earlier one about it, but not the other way round. Soon they gossip with the
-//! later one only. So the driver also reports the address of any process that has this node's key.
+//! The earlier process also sends this ping, which is how the later one learns of it: members that
+//! know the later process notify the earlier one, but not the reverse, and soon gossip only with
+//! the later one. For that reason the driver also reports the address of any process that holds
+//! this node's key.
 
 use std::net::SocketAddr;
 
@@ -20,10 +22,10 @@ use super::packet::{Body, Packet};
 use super::{Swim, SwimOutput};
 use crate::time::Instant;
 
-/// Unanswered pings before the other process counts as gone.
+/// Number of unanswered pings after which the other process is considered gone.
 const TRIES_MAX: u32 = 5;
 
-/// A question to another process, asked now or lately.
+/// A current or recent liveness check of the other process.
 #[derive(Debug)]
 pub(super) struct Check {
     other: Member,
@@ -40,7 +42,7 @@ impl Check {
 }
 
 impl Swim {
-    /// Asks the other process whether it lives, unless a question is already under way.
+    /// Checks whether the other process is alive, unless a check is already in progress.
     pub(super) fn doubt_duplicate(&mut self, other: &Member) {
         assert_eq!(other.id, self.own.id);
         assert_ne!(other.address, self.own.address);
@@ -60,11 +62,11 @@ impl Swim {
         }
     }
 
-    /// As [`Swim::doubt_duplicate`], for a process of which only the address is known.
+    /// Like [`Swim::doubt_duplicate`], for a process of which only the address is known.
     pub(super) fn suspect_duplicate(&mut self, address: SocketAddr) {
         if address != self.own.address && self.me.state == State::Alive {
             let (id, state) = (self.own.id, State::Alive);
-            // Run 0 is below all others, so this node never goes above it.
+            // Run 0 is below every real run, so this node never has to supersede it.
             self.doubt_duplicate(&Member { id, address, state, incarnation: 0, run: 0 });
         }
     }
@@ -74,7 +76,7 @@ impl Swim {
             return;
         };
         if check.is_answered || check.try_count > TRIES_MAX {
-            // The question is settled: later claims may start another.
+            // The check is complete. Later claims may start another.
             self.duplicate = None;
             return;
         }
@@ -98,7 +100,7 @@ impl Swim {
         let other = (header.started, header.sender.address);
         let mine = (self.own.run, self.own.address);
         if other == mine {
-            // The node's own packet: a seed is another address of this node.
+            // This node's own packet: one of the seeds is another address of this node.
             return;
         }
         match packet.body {

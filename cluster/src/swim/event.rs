@@ -8,49 +8,49 @@ use super::{Config, MEMBERS_MAX, Swim};
 use crate::identity::Sender;
 use crate::model::MemberId;
 
-/// An event for the machine.
+/// An input event for the state machine.
 #[derive(Clone, Copy, Debug)]
 pub enum Input<'a> {
-    /// The time of [`Swim::poll_timeout`] has come.
+    /// The deadline returned by [`Swim::poll_timeout`] has passed.
     Timeout,
-    /// A datagram arrived, without its signature.
+    /// A datagram arrived. Its signature has been removed.
     Datagram {
-        /// The sender's address, to which an answer goes.
+        /// The sender's address, to which replies are sent.
         from: SocketAddr,
-        /// The identity that the sender has proven.
+        /// The sender's authenticated identity.
         sender: Sender,
-        /// The packet that the datagram contains.
+        /// The packet in the datagram.
         bytes: &'a [u8],
     },
-    /// An exchange request or reply arrived over TCP. An answer goes to the address that the packet
-    /// gives.
+    /// An exchange request or reply arrived over TCP. Replies are sent to the address in the
+    /// packet.
     Exchange {
-        /// The identity that the sender has proven.
+        /// The sender's authenticated identity.
         sender: Sender,
-        /// The packet that has arrived.
+        /// The received packet.
         bytes: &'a [u8],
     },
-    /// A frame of this member arrived on a link between the two processes that run this protocol.
-    /// Links of other parts of a node prove nothing: they may work while this one stands still.
+    /// A frame from this member arrived on the link between the two nodes' SWIM drivers. Traffic on
+    /// other links proves nothing, because they may work while the SWIM driver is stalled.
     HeardByLink(MemberId),
-    /// Sets the seeds, which are addresses to join through. They are tried again and again while no
-    /// majority is known to live, and now and then later.
+    /// Sets the seed addresses to join through. They are retried continually while no majority is
+    /// known to be live, and occasionally afterwards.
     Join(&'a [SocketAddr]),
-    /// Leaves the cluster: the machine tells other members, then falls silent for good. The driver
-    /// may stop once [`Swim::poll_timeout`] is `None`.
+    /// Leaves the cluster: notifies other members and then stops sending permanently. The driver
+    /// may stop once [`Swim::poll_timeout`] returns `None`.
     Leave,
-    /// This node has another topology.
+    /// This node has installed a new topology.
     Topology {
-        /// The epoch that packets carry from here on.
+        /// The epoch that packets carry from now on.
         epoch: u64,
-        /// Number of its members, dead ones included.
+        /// Number of members in the topology, including dead ones.
         member_count: usize,
     },
-    /// A process at this address seems to have this node's identity; the machine asks it.
+    /// A process at this address appears to have this node's identity. The state machine pings it.
     DuplicateIdentity(SocketAddr),
 }
 
-/// An action for the driver, or news for it.
+/// An action or notification for the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SwimOutput {
     /// Send a datagram.
@@ -60,43 +60,43 @@ pub enum SwimOutput {
         /// The packet, of at most [`Config::datagram_bytes_max`] bytes.
         bytes: Vec<u8>,
     },
-    /// Send over TCP.
+    /// Send a packet over TCP.
     Exchange {
         /// Address of the receiver.
         to: SocketAddr,
         /// The packet, which may be longer than a datagram.
         bytes: Vec<u8>,
     },
-    /// Another member is new, or has changed.
+    /// Another member has joined or changed.
     Changed(Member),
-    /// A member that was dead or had left is no longer remembered.
+    /// A member that was dead or had left has been removed from the membership list.
     Forgotten(MemberId),
-    /// A member has a newer topology. Reported at most once for an epoch.
+    /// A member has a newer topology. Reported at most once per epoch.
     Epoch {
-        /// Address of the member that has it.
+        /// Address of that member.
         from: SocketAddr,
         /// The epoch of the newer topology.
         epoch: u64,
     },
-    /// Another process with this node's identity has answered, and it started before this one.
+    /// Another process with this node's identity replied, and it started before this one.
     Conflict {
         /// Address of the other process.
         address: SocketAddr,
     },
 }
 
-/// Counters since the start.
+/// Counters since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Probes begun.
+    /// Probes started.
     pub probe_count: u64,
-    /// Probes without an answer.
+    /// Probes that received no ack.
     pub failed_probe_count: u64,
-    /// Suspicions begun, by this node or others.
+    /// Suspicions raised by this node or by others.
     pub suspicion_count: u64,
-    /// Times that this node refuted a claim about itself.
+    /// Claims about this node that it refuted.
     pub refutation_count: u64,
-    /// Late wake-ups after which this node did not trust its own timers.
+    /// Late wake-ups after which this node discarded its timers.
     pub pause_count: u64,
     /// Datagrams received.
     pub datagram_in_count: u64,
@@ -110,12 +110,12 @@ pub struct Stats {
     pub exchange_in_count: u64,
     /// Exchanges sent, requests and replies.
     pub exchange_out_count: u64,
-    /// Packets refused because they were damaged, or of another version.
+    /// Packets rejected because they were corrupt or had another version.
     pub bad_packet_count: u64,
-    /// Packets refused because they were of another cluster.
+    /// Packets rejected because they belonged to another cluster.
     pub foreign_packet_count: u64,
-    /// Packets refused because they name another sender than the one that has proven itself.
+    /// Packets rejected because the sender they name is not the authenticated one.
     pub impostor_packet_count: u64,
-    /// Members refused because [`MEMBERS_MAX`] live ones were known.
+    /// Members rejected because [`MEMBERS_MAX`] live members were already known.
     pub refused_member_count: u64,
 }

@@ -1,4 +1,4 @@
-//! The membership protocol and its packets under arbitrary input: see [`crate::fuzz`].
+//! Fuzzes the membership protocol and its packet parser: see [`crate::fuzz`].
 
 use super::packet;
 use super::roster::Living;
@@ -39,7 +39,7 @@ fn body(source: &mut Source<'_>) -> Body {
     }
 }
 
-/// A packet that a member may send, or an attacker with its key.
+/// Generates a packet that a member, or an attacker with its key, could send.
 pub(crate) fn packet_of(source: &mut Source<'_>) -> Vec<u8> {
     let mut sender = member(source);
     if !sender.state.is_live() || sender.state == State::Suspect {

@@ -1,8 +1,8 @@
-//! Handles packets and the claims in them.
+//! Handles received packets and the claims they carry.
 //!
-//! Trust in a claim depends on its way here. A claim in gossip is believed as it is. A claim of
-//! death in a correction or an exchange only makes a live member a suspect: a node that comes back
-//! from behind a partition believes half of the cluster dead.
+//! How far a claim is trusted depends on how it arrived. A gossiped claim is accepted as is. A
+//! claim of death in a correction or an exchange only makes a live member suspect, because a node
+//! returning from a partition believes that half of the cluster is dead.
 
 use std::net::SocketAddr;
 
@@ -12,23 +12,24 @@ use super::suspicion::Suspicion;
 use super::{MEMBERS_MAX, Swim, SwimOutput, Writer};
 use crate::model::MemberId;
 
-/// The way on which a claim arrived.
+/// How a claim arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Way {
     /// From the member itself.
     Itself,
-    /// In a packet that carries news.
+    /// Piggybacked on a probe or gossip packet.
     News,
-    /// In a list from a member that may be out of date as a whole. `is_spread`: this node passes new claims on.
+    /// In a list from a member whose whole view may be stale. If `is_spread` is set, this node
+    /// disseminates the new claims.
     List { is_spread: bool },
 }
 
-/// The answer that the claims of a packet call for, besides the one to its kind.
+/// The response that a packet's claims require, in addition to the reply for its kind.
 #[derive(Debug, Default)]
 struct Reaction {
-    /// Newer claims than those of the sender.
+    /// Claims that are newer than the sender's.
     corrections: Vec<Claim>,
-    /// True when the sender has a wrong belief about this node.
+    /// True if the sender holds a wrong belief about this node.
     is_accused: bool,
 }
 
@@ -62,7 +63,7 @@ impl Swim {
             Body::Ack { nonce } => self.on_ack(header.sender.id, nonce),
             Body::RelayedAck { nonce } => self.on_relayed_ack(nonce),
             Body::Nack { nonce } => self.on_nack(nonce),
-            // A ping for an earlier process at this address.
+            // A ping addressed to an earlier process at this address is ignored.
             Body::Ping { .. } | Body::Gossip | Body::Correction => {}
             Body::ExchangeRequest | Body::ExchangeReply => unreachable!("not a datagram"),
         }
@@ -77,10 +78,11 @@ impl Swim {
             self.on_duplicate(sender.address, packet);
             return;
         }
-        // A newcomer learns the list that every member knows: none of it is news.
+        // A joining node receives a list that every member already has, so it disseminates none of
+        // it.
         let is_spread = self.roster.live_count() > 0;
         let answer = self.hear(packet, Way::List { is_spread });
-        // Exchanges come by links.
+        // Exchanges arrive over links.
         self.on_heard_by_link(sender.id);
         if packet.body == Body::ExchangeRequest {
             self.send_exchange(sender.address, Body::ExchangeReply, &answer.corrections);
@@ -89,7 +91,7 @@ impl Swim {
         }
     }
 
-    /// Sends corrections, in as many datagrams as it takes, at least one.
+    /// Sends corrections in as many datagrams as needed, and always at least one.
     fn correct(&mut self, to: SocketAddr, claims: &[Claim]) {
         assert!(claims.len() <= super::packet::CLAIMS_MAX + 1);
         if claims.is_empty() {
@@ -101,7 +103,7 @@ impl Swim {
         }
     }
 
-    /// Number of claims of any kind that fit into a datagram.
+    /// Returns the number of maximum-size claims that fit into a datagram.
     fn claims_fitting(&self) -> usize {
         let head = Writer::new(&self.header(), Body::Correction, self.config.datagram_bytes_max);
         (self.config.datagram_bytes_max - head.finish().len()) / super::packet::CLAIM_BYTES_MAX
@@ -158,7 +160,8 @@ impl Swim {
         };
         let rank = claim.member.rank();
         if rank < known {
-            // The sender always hears about itself; about others it only hears that they are gone.
+            // Always correct a stale claim about the sender itself. Correct claims about others
+            // only if they are dead or have left.
             let is_gone = !known.state.is_live() && claim.member.state.is_live();
             if is_gone || way == Way::Itself {
                 answer.corrections.push(self.claim_of(known.of(id)));
@@ -182,7 +185,7 @@ impl Swim {
         }
     }
 
-    /// Suspects a member that is believed alive here and dead elsewhere, and tells it so.
+    /// Suspects a member that is live locally but reported dead, and notifies it.
     fn doubt(&mut self, claim: &Claim, way: Way) {
         let id = claim.member.id;
         let member = Member { state: State::Suspect, ..claim.member };
@@ -206,7 +209,7 @@ impl Swim {
         }
     }
 
-    /// Suspects a live member that did not answer this node.
+    /// Suspects a live member that failed this node's probe.
     pub(super) fn suspect(&mut self, id: MemberId) {
         let Some(member) = self.roster.get(id).filter(|it| it.state.is_live()) else { return };
         let claim = Claim { member: Member { state: State::Suspect, ..*member }, by: self.own.id };
@@ -224,14 +227,14 @@ impl Swim {
         self.ask_by_link(id);
     }
 
-    /// Sends a suspected member the suspicion over its link. Its answer there refutes it.
+    /// Sends the suspicion to the suspected member over its link. A reply on the link refutes it.
     fn ask_by_link(&mut self, id: MemberId) {
-        self.suspicions.get_mut(&id).expect("suspected members are asked").is_asked = true;
-        let address = self.roster.get(id).expect("the suspected are members").address;
+        self.suspicions.get_mut(&id).expect("the member is suspected").is_asked = true;
+        let address = self.roster.get(id).expect("a suspected member is in the roster").address;
         self.send_exchange(address, Body::ExchangeRequest, &[]);
     }
 
-    /// Handles the proof that a member's process runs, though its datagrams may not arrive.
+    /// Handles evidence that a member's process is running, even if its datagrams do not arrive.
     pub(super) fn on_heard_by_link(&mut self, id: MemberId) {
         if !self.roster.get(id).is_some_and(|it| it.state.is_live()) {
             return;
@@ -248,7 +251,7 @@ impl Swim {
         heard_at.is_some_and(|at| *at + self.config.probe_interval > self.now)
     }
 
-    /// Tells a member its state as known here.
+    /// Sends a member this node's claim about it.
     pub(super) fn tell(&mut self, id: MemberId) {
         let member = *self.roster.get(id).expect("the member is in the roster");
         let claim = self.claim_of(member);
@@ -261,19 +264,19 @@ impl Swim {
         for id in ended.collect::<Vec<_>>() {
             let suspicion = self.suspicions.get_mut(&id).expect("the member is suspected");
             if !suspicion.is_asked {
-                // The others that suspect it may not get its datagrams.
+                // The members that suspect it may just be missing its datagrams.
                 suspicion.postpone(self.config.probe_interval);
                 self.ask_by_link(id);
                 continue;
             }
-            let member = self.roster.get(id).expect("the suspected are members");
+            let member = self.roster.get(id).expect("a suspected member is in the roster");
             assert_eq!(member.state, State::Suspect);
             let dead = Member { state: State::Dead, ..*member };
             self.set(&self.claim_of(dead), Way::News);
         }
     }
 
-    /// Stores a claim that is newer than the known one, and spreads it.
+    /// Stores a claim that is newer than the known one and queues it for dissemination.
     fn set(&mut self, claim: &Claim, way: Way) {
         let Claim { member, by } = *claim;
         let is_new = self.roster.get(member.id).is_none();
@@ -306,8 +309,8 @@ impl Swim {
         self.outputs.push_back(SwimOutput::Changed(member));
     }
 
-    /// Handles a claim about this node. Returns true when the claim is wrong, so that the sender
-    /// has to be told.
+    /// Handles a claim about this node. Returns true if the claim is wrong and the sender must be
+    /// corrected.
     fn hear_of_self(&mut self, claim: &Member) -> bool {
         let (theirs, mine) = (claim.rank(), self.me.rank());
         if theirs.process > mine.process && claim.address != self.own.address {
@@ -326,17 +329,17 @@ impl Swim {
         claim.state != State::Alive
     }
 
-    /// Raises this node's own rank above a claim about it.
+    /// Refutes a claim about this node by raising its own rank above the claim's.
     pub(super) fn outdo(&mut self, claim: &Member) {
         let is_other = claim.rank().process != self.me.rank().process;
         match claim.incarnation.checked_add(1) {
             Some(incarnation) if !is_other => self.me.incarnation = incarnation,
-            // An earlier run had a clock that was ahead, or the incarnations are used up.
+            // An earlier run had a fast clock, or the incarnation numbers are exhausted.
             _ if claim.run < RUN_MAX => {
                 self.me.run = claim.run + 1;
                 self.me.incarnation = 0;
             }
-            // A forged claim: at most a larger incarnation is above it.
+            // A forged claim with the maximum run. Only a higher incarnation can supersede it.
             _ => {
                 self.me.run = RUN_MAX;
                 self.me.incarnation = claim.incarnation.saturating_add(1);

@@ -1,59 +1,59 @@
-//! Claims about a member, and their order.
+//! Claims about a member's state, and their ordering.
 //!
 //! # Invariants
 //!
-//! - All claims about one member are totally ordered: by run, address, incarnation, state. Every
-//!   node keeps the largest, so all nodes end with the same claim, whatever the order of arrival.
-//! - Only the member itself raises its run or incarnation; others only make its state worse.
+//! - All claims about one member are totally ordered by run, address, incarnation and state. Every
+//!   node keeps the greatest, so all nodes converge on the same claim regardless of arrival order.
+//! - Only the member itself raises its run or incarnation. Other nodes can only worsen its state.
 
 use std::net::SocketAddr;
 
 use crate::model::MemberId;
 
-/// The believed state of a member, from the best to the worst.
+/// The state of a member as seen by this node, ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum State {
-    /// The member answers.
+    /// The member responds to probes.
     Alive,
-    /// The member did not answer a probe, and has not refuted that yet.
+    /// The member failed a probe and has not refuted the suspicion yet.
     Suspect,
-    /// The member was suspect for too long.
+    /// The suspicion timed out. The SWIM paper calls this confirmed faulty.
     Dead,
-    /// The member has said that it leaves.
+    /// The member announced that it is leaving.
     Left,
 }
 
 impl State {
-    /// True when the member takes part: alive, or only suspected.
+    /// Returns true if the member is alive or only suspected.
     #[must_use]
     pub const fn is_live(self) -> bool {
         matches!(self, Self::Alive | Self::Suspect)
     }
 }
 
-/// One member as this node knows it.
+/// A member as seen by this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Member {
     /// Identity of the node.
     pub id: MemberId,
-    /// Address at which it is reached.
+    /// Address of the member.
     pub address: SocketAddr,
-    /// The believed state.
+    /// The member's state.
     pub state: State,
-    /// Incarnation, which the member itself raises to refute a claim.
+    /// Incarnation number, which the member itself raises to refute a claim.
     pub incarnation: u32,
-    /// The process: wall-clock milliseconds at its start.
+    /// Identifies the process: its wall-clock start time in milliseconds.
     pub run: u64,
 }
 
 impl Member {
-    /// The place in the order of all claims about this member.
+    /// Returns the position of this claim in the order of all claims about the member.
     pub(super) const fn rank(&self) -> Rank {
         Rank { process: (self.run, self.address), incarnation: self.incarnation, state: self.state }
     }
 }
 
-/// The order of claims: see [`Member::rank`].
+/// The sort key of a claim: see [`Member::rank`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
     /// The run and the address, which distinguish two processes of one node.
@@ -63,23 +63,23 @@ pub(super) struct Rank {
 }
 
 impl Rank {
-    /// The claim with this rank.
+    /// Returns the member state that has this rank.
     pub(super) const fn of(self, id: MemberId) -> Member {
         let (run, address) = self.process;
         Member { id, address, state: self.state, incarnation: self.incarnation, run }
     }
 }
 
-/// A member's state, and the member that says so.
+/// A membership update: a member's state and the member that asserts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Claim {
     pub(super) member: Member,
-    /// The member that suspects it; travels with suspicions only.
+    /// The member that raised the suspicion. Transmitted only with suspicions.
     pub(super) by: MemberId,
 }
 
 impl Claim {
-    /// A claim by the member itself, or one whose origin does not matter.
+    /// Creates a claim made by the member itself, or one whose origin is irrelevant.
     pub(super) const fn plain(member: Member) -> Self {
         Self { member, by: member.id }
     }
@@ -89,7 +89,7 @@ impl Claim {
 mod tests {
     use super::*;
 
-    /// A later run beats a higher incarnation and that a worse state.
+    /// Run takes precedence over incarnation, and incarnation over state.
     #[test]
     fn run_beats_incarnation_which_beats_state() {
         let address = "10.0.0.1:7000".parse().unwrap();

@@ -1,50 +1,57 @@
-//! Failure detection: each member knows the others, and notices when one dies.
+//! Membership and failure detection with SWIM and the Lifeguard extensions.
 //!
 //! Sources: Das, Gupta, Motivala, "SWIM: Scalable Weakly-consistent Infection-style Process Group
 //! Membership Protocol" (2002); Dadgar, Phillips, Currey, "Lifeguard: Local Health Awareness for
 //! More Accurate Failure Detection" (2018).
 //!
-//! - Each member probes one other in each interval, by turns. A member that does not answer is
-//!   probed once more and through some others, then suspected, and after a while declared dead.
-//!   Cost and time to detection do not depend on the size of the cluster.
-//! - A suspected member hears of it first, and refutes it with a higher incarnation.
-//! - News rides on the probes and, while there is any, on a few packets more. From time to time two
-//!   members exchange their whole lists over TCP.
+//! - In each protocol period, every member pings one other member, in round-robin order. Without an
+//!   ack, it pings again and asks other members to probe indirectly (ping-req). The target is then
+//!   suspected, and declared dead when the suspicion times out. Load and detection time do not
+//!   depend on the cluster size.
+//! - A suspected member is notified first, and refutes the suspicion with a higher incarnation
+//!   number.
+//! - Membership updates, called claims here, are piggybacked on probes and, while any are queued,
+//!   sent in additional gossip packets. Periodically, two members exchange their full membership
+//!   lists over TCP.
 //!
 //! # Invariants
 //!
-//! - Only a member raises its own run and incarnation, and only a member says that it has left.
-//! - The known state of a member only ever gets newer: see [`member`](State).
-//! - An exchange request has one reply, and a reply has none. A correction goes only to a node with
-//!   older knowledge, and brings it up to date. Silence alone never triggers a message: an idle
-//!   cluster sends probes, and an exchange now and then.
-//! - No member answers for another. A probe through others needs the answer of the probed member.
-//! - Packets that are damaged, or of another cluster, change nothing but a counter. So do packets
-//!   in the name of another node than the one that has proven itself. What a packet says of third
-//!   members is believed: news is passed on.
-//! - No member is called dead while it is heard by a link. Datagrams may be lost to a flood or a
-//!   firewall. So a member that does not answer them is asked by its link as well: its answer there
-//!   refutes the suspicion. An open connection alone proves nothing: only what arrives does.
+//! - Only a member itself raises its run and incarnation, or announces that it has left.
+//! - The known state of a member never regresses: see [`member`](State).
+//! - An exchange request has exactly one reply, and a reply has none. A correction is sent only to
+//!   a node with stale state, and brings it up to date. Silence alone never triggers a message: an
+//!   idle cluster sends only probes and occasional exchanges.
+//! - No member acks on behalf of another. An indirect probe succeeds only with an ack from the
+//!   target.
+//! - A packet that is corrupt, belongs to another cluster, or names a sender other than the
+//!   authenticated one changes nothing but a counter. Claims about third members are trusted,
+//!   because updates are relayed.
+//! - A member is never declared dead while its frames arrive over a link. Datagrams can be lost to
+//!   a flood or a firewall, so a member that fails a probe is also contacted over its link, and a
+//!   reply there refutes the suspicion. An open connection alone proves nothing; only received data
+//!   does.
 //!
-//! # Why deaths are told only to nodes that claim the opposite
+//! # Why deaths are repeated only to nodes that claim otherwise
 //!
-//! A list that holds dead members makes ghosts: a newcomer cannot tell that they are dead, or spreads
-//! them after others have forgotten them. So claims of death about unknown members are ignored, lists
-//! hold live members only, and a death is told again only to a node that has just claimed that the
-//! member lives. Such a node knows the member, so it can judge the claim. This is enough: a wrong
-//! belief does harm only when it is sent, and a node that never sends it finds out with its own probes.
+//! Lists that include dead members create ghost entries: a joining node cannot tell that they are
+//! dead, or disseminates them after others have forgotten them. Therefore death claims about
+//! unknown members are ignored, lists contain only live members, and a death is repeated only to a
+//! node that has just claimed that the member is alive. Such a node knows the member and can
+//! evaluate the claim. This is sufficient, because a wrong belief does harm only when it is sent,
+//! and a node that never sends it is corrected by its own probes.
 //!
-//! A node that comes back from behind a partition believes half of the cluster dead. So a
-//! correction turns a live member into a suspect, not a dead one, and the suspect is told at once.
-//! Dead members are probed for as long as they are remembered, one at a time, about three times a
-//! second by all members together; seeds are tried for ever. So a partition heals by itself.
+//! A node returning from a partition believes that half of the cluster is dead. A correction
+//! therefore only makes a live member suspect, and the suspect is notified immediately. Dead
+//! members are probed one at a time for as long as they are remembered, about three times per
+//! second across the cluster, and seeds are retried indefinitely. Partitions therefore heal
+//! automatically.
 //!
-//! # Why a forgotten member leaves a trace
+//! # Why a forgotten member leaves a tombstone
 //!
-//! A node that slept through a death may report the dead member as alive when others have forgotten
-//! it. So the last rank of a forgotten member is kept, in a few bytes: an older claim does not
-//! bring the member back, and is corrected. A member that does come back (a new run, or after a
-//! long partition) hears its old rank, goes above it, and is in.
+//! A node that was paused during a death may report the member as alive after the others have
+//! forgotten it. The last rank of a forgotten member is therefore retained, in a few bytes, so that
+//! an older claim is corrected instead of resurrecting the member. A member that really returns, as
+//! a new run or after a long partition, receives its old rank, supersedes it and rejoins.
 
 mod config;
 mod contact;
@@ -77,9 +84,9 @@ use crate::identity::Sender;
 use crate::model::MemberId;
 use crate::time::Instant;
 
-/// One node's part in the membership protocol.
+/// The SWIM state machine of one node.
 ///
-/// Driven by three verbs: [`Self::handle`], [`Self::poll_output`], [`Self::poll_timeout`].
+/// Drive it with [`Self::handle`], [`Self::poll_output`] and [`Self::poll_timeout`].
 #[derive(Debug)]
 pub struct Swim {
     config: Config,
@@ -93,7 +100,7 @@ pub struct Swim {
     probes: probe::Probes,
     contact: contact::Contact,
     duplicate: Option<duplicate::Check>,
-    /// The times when live members were last heard by their links.
+    /// Time at which a frame last arrived on each live member's link.
     links_heard: BTreeMap<MemberId, Instant>,
     gossip_at: Option<Instant>,
     health: u32,
@@ -104,11 +111,12 @@ pub struct Swim {
 }
 
 impl Swim {
-    /// The machine of one process. It knows no other member yet: see [`Input::Join`].
+    /// Creates the state machine for one process. It knows no other member until [`Input::Join`].
     ///
     /// # Panics
     ///
-    /// When `config` contradicts itself, or other nodes cannot reach `own.address`.
+    /// Panics if `config` is inconsistent or `own.address` is not an address that other nodes can
+    /// connect to.
     #[must_use]
     pub fn new(config: Config, own: Own, seed: u64, now: Instant) -> Self {
         config.assert_valid();
@@ -146,7 +154,7 @@ impl Swim {
     ///
     /// # Panics
     ///
-    /// When outputs are left, or `now` is earlier than in the last call.
+    /// Panics if outputs are pending or `now` is earlier than in the previous call.
     pub fn handle(&mut self, now: Instant, input: Input<'_>) {
         assert!(self.outputs.is_empty(), "outputs are drained before the next event");
         assert!(now >= self.now, "time does not run backwards");
@@ -180,13 +188,14 @@ impl Swim {
         self.assert_invariants();
     }
 
-    /// The next output, oldest first.
+    /// Returns the next output, oldest first.
     #[must_use]
     pub fn poll_output(&mut self) -> Option<SwimOutput> {
         self.outputs.pop_front()
     }
 
-    /// Time to call `handle(now, Input::Timeout)`, if no other event comes first.
+    /// Returns the time at which to call `handle(now, Input::Timeout)` if no other event occurs
+    /// first.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         if self.me.state == State::Left {
@@ -204,24 +213,25 @@ impl Swim {
         times.into_iter().flatten().min()
     }
 
-    /// All known members, this node included.
+    /// Returns all known members, including this node.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
         std::iter::once(&self.me).chain(self.roster.iter())
     }
 
-    /// One member, which may be this node.
+    /// Returns the member with this identity, which may be this node.
     #[must_use]
     pub fn member(&self, id: MemberId) -> Option<&Member> {
         if id == self.own.id { Some(&self.me) } else { self.roster.get(id) }
     }
 
-    /// Local health: 0 is good, 8 is the worst. At `h` its probes take `h + 1` times as long.
+    /// Returns Lifeguard's local health multiplier, from 0 (healthy) to 8. At `h`, probe intervals
+    /// and timeouts are `h + 1` times as long.
     #[must_use]
     pub const fn local_health(&self) -> u32 {
         self.health
     }
 
-    /// Counters since the start.
+    /// Returns the counters since startup.
     #[must_use]
     pub const fn stats(&self) -> &Stats {
         &self.stats
@@ -249,8 +259,8 @@ impl Swim {
         self.outputs.push_back(SwimOutput::Forgotten(id));
     }
 
-    /// Parses a packet; `None` if it is damaged, of another cluster, came the wrong way, or names
-    /// another sender than the one that has proven itself.
+    /// Parses a packet. Returns `None` if it is corrupt, belongs to another cluster, arrived over
+    /// the wrong transport, or names a sender other than the authenticated one.
     fn accept(&mut self, sender: Sender, bytes: &[u8], is_exchange: bool) -> Option<Packet> {
         let packet = packet::parse(bytes).filter(|it| it.body.is_exchange() == is_exchange);
         let Some(packet) = packet else {
@@ -268,10 +278,11 @@ impl Swim {
         (self.me.state != State::Left).then_some(packet)
     }
 
-    /// Handles a pause of this process: if it did not run while a timer was due, it may have missed answers.
+    /// Detects a pause of this process. If it was not running when a timer expired, it may have
+    /// missed acks.
     fn notice_pause(&mut self, now: Instant) {
         let Some(due) = self.poll_timeout() else { return };
-        // A timer that was due before the last event counts from that event.
+        // A timer that expired before the previous event is measured from that event.
         let late = now.saturating_since(due.max(self.now));
         if late < self.config.probe_interval || self.me.state == State::Left {
             return;
@@ -309,7 +320,7 @@ impl Swim {
         }
     }
 
-    /// Sends news to a few members, and tells each suspected member of its suspicion.
+    /// Gossips queued updates to a few members, and notifies each member that this node suspects.
     fn gossip(&mut self) {
         if self.rumors.len() > 0 {
             for member in self.roster.sample(self.config.gossip_fanout, self.own.id, &mut self.rng)
@@ -320,7 +331,7 @@ impl Swim {
             }
         }
         if self.roster.live_count() == 0 {
-            // No member would hear the news, and newcomers get the whole list.
+            // No member can receive the updates, and joining nodes get the full list anyway.
             self.rumors.clear();
         }
         let own = self.suspicions.iter().filter(|(_, it)| it.is_own).map(|(id, _)| *id);
@@ -348,7 +359,7 @@ impl Swim {
         }
     }
 
-    /// Sends a packet to a member. Suspected and dead members first get the claim about themselves.
+    /// Sends a packet to a member. For a suspected or dead member, the claim about it comes first.
     fn send_to(&mut self, member: &Member, body: Body) {
         let is_told = match member.state {
             State::Alive | State::Left => false,
@@ -359,7 +370,7 @@ impl Swim {
         self.send(member.address, body, if is_told { std::slice::from_ref(&claim) } else { &[] });
     }
 
-    /// Sends a datagram: first `claims`, then news while there is room.
+    /// Sends a datagram with `claims`, and piggybacks as many queued updates as fit.
     fn send(&mut self, to: SocketAddr, body: Body, claims: &[Claim]) {
         assert!(!body.is_exchange());
         let mut writer = Writer::new(&self.header(), body, self.config.datagram_bytes_max);
@@ -379,8 +390,8 @@ impl Swim {
         self.outputs.push_back(SwimOutput::Datagram { to, bytes });
     }
 
-    /// This node's claim about a member. A suspicion that came from another node keeps that node's
-    /// name, so that it counts once however often it is repeated.
+    /// Returns this node's claim about a member. A suspicion raised by another node stays
+    /// attributed to that node, so that it counts as one confirmation however often it is repeated.
     fn claim_of(&self, member: Member) -> Claim {
         let suspicion = self.suspicions.get(&member.id);
         let by = suspicion.filter(|it| !it.is_own).map_or(self.own.id, Suspicion::voice);
@@ -400,12 +411,13 @@ impl Swim {
     }
 }
 
-/// The bound that the Lifeguard paper found best.
+/// Maximum local health multiplier: the value that performed best in the Lifeguard paper.
 const HEALTH_MAX: u32 = 8;
-/// Number of members that are told at once when this one leaves.
+/// Number of members that are notified directly when this node leaves.
 const LEAVE_FANOUT: usize = 8;
 
-/// A random part of a duration, so that nodes started together do not act together.
+/// Returns a random fraction of a duration, as jitter so that nodes started together do not
+/// synchronize.
 fn fraction(whole: Duration, rng: &mut fastrand::Rng) -> Duration {
     whole * rng.u32(0..1_000) / 1_000
 }

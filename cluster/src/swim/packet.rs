@@ -1,30 +1,30 @@
-//! The bytes of a packet. Integers are little-endian.
+//! The SWIM packet format. Integers are little-endian.
 //!
 //! ```text
 //! offset  0        1      2         10        18    26         34            38      46       50
-//!         version  kind   cluster   sender    run   started    incarnation   epoch   living   their sum
+//!         version  kind   cluster   sender    run   started    incarnation   epoch   live     their sum
 //!         u8 = 2   u8     u64       u64       u64   u64        u32           u64     u32      u64
 //! offset 58: sender's state (u8) and address, fields of the kind, claim count (u32), claims; nothing after
 //!
-//! living    number of members that the sender knows to live, itself included; the sum of their identities' hashes
+//! live      number of live members known to the sender, including itself; the sum of their identities' hashes
 //!
 //! address   family (u8: 4 or 6), 4 or 16 bytes, port (u16, not 0)
 //! claim     state (u8), member (u64), run (u64), incarnation (u32), address,
-//!           and for a suspicion: the member that suspects (u64)
+//!           and for a suspicion: the member that raised it (u64)
 //! kind      0 ping          target (u64), nonce (u64)
-//!           1 ping request  target (u64), nonce (u64), target's address
+//!           1 ping-req      target (u64), nonce (u64), target's address
 //!           2 ack           nonce (u64)
 //!           3 relayed ack   nonce (u64)
 //!           4 nack          nonce (u64)
-//!           5 gossip, 6 correction, 7 exchange request, 8 exchange reply: nothing
+//!           5 gossip, 6 correction, 7 exchange request, 8 exchange reply: no fields
 //! ```
 //!
-//! `started` is the start of the sender's process. `run` is the same, or larger if the sender had
-//! to exceed an earlier run of its node whose clock was ahead.
+//! `started` is the start time of the sender's process. `run` is equal to it, or greater if the
+//! sender had to supersede an earlier run of its node whose clock was ahead.
 //!
-//! A packet is valid as a whole or not at all: version, kind, states and addresses are known, runs
-//! are plausible, the claims are as many as announced and at most [`CLAIMS_MAX`], and no byte
-//! remains. An invalid packet changes nothing.
+//! A packet is accepted or rejected as a whole. The version, kind, states and addresses must be
+//! valid, the runs in range, and the claim count correct and at most [`CLAIMS_MAX`], with no
+//! trailing bytes. An invalid packet has no effect.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -34,20 +34,20 @@ use super::roster::Living;
 use crate::model::MemberId;
 
 pub(super) const VERSION: u8 = 2;
-/// Largest run of a process, far beyond any wall clock.
+/// Maximum run number, far beyond any wall clock.
 pub(super) const RUN_MAX: u64 = u64::MAX / 2;
-/// Most claims in a packet: a list of all members without the sender, and as many corrections.
+/// Maximum number of claims in a packet: all members except the sender, plus as many corrections.
 pub(super) const CLAIMS_MAX: usize = 2 * MEMBERS_MAX;
-/// Longest claim: a suspicion with an IPv6 address.
+/// Size of the largest claim: a suspicion with an IPv6 address.
 pub(super) const CLAIM_BYTES_MAX: usize = 1 + 8 + 8 + 4 + ADDRESS_BYTES_MAX + 8;
 const ADDRESS_BYTES_MAX: usize = 1 + 16 + 2;
-/// Shortest claim, which bounds the claim count that a packet may announce.
+/// Size of the smallest claim, which bounds the claim count that a packet may declare.
 const CLAIM_BYTES_MIN: usize = 1 + 8 + 8 + 4 + 1 + 4 + 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) cluster: u64,
-    /// The sender, as it sees itself: alive, or gone.
+    /// The sender's own view of itself: alive or left.
     pub(super) sender: Member,
     pub(super) started: u64,
     pub(super) epoch: u64,
@@ -94,7 +94,7 @@ pub(super) struct Packet {
     pub(super) claims: Vec<Claim>,
 }
 
-/// Writes a packet claim by claim, up to a number of bytes.
+/// Serializes a packet one claim at a time, up to a size limit.
 pub(super) struct Writer {
     bytes: Vec<u8>,
     bytes_max: usize,
@@ -133,7 +133,7 @@ impl Writer {
         Self { bytes, bytes_max, count_offset, count: 0 }
     }
 
-    /// Appends a claim. Returns false when it has no room.
+    /// Appends a claim. Returns false if it does not fit.
     pub(super) fn push(&mut self, claim: &Claim) -> bool {
         let before = self.bytes.len();
         let member = &claim.member;
@@ -191,7 +191,7 @@ fn put_address(bytes: &mut Vec<u8>, address: SocketAddr) {
     bytes.extend(address.port().to_le_bytes());
 }
 
-/// Parses a packet; `None` when the bytes are not a valid one.
+/// Parses a packet. Returns `None` if the bytes are invalid.
 pub(super) fn parse(bytes: &[u8]) -> Option<Packet> {
     let mut reader = Reader { rest: bytes };
     if reader.u8()? != VERSION {
@@ -363,7 +363,7 @@ mod tests {
         }
     }
 
-    /// A claim that has no room leaves the packet as it was.
+    /// A claim that does not fit leaves the packet unchanged.
     #[test]
     fn oversized_claim_leaves_the_packet_unchanged() {
         let sender = member(1, State::Alive, false);

@@ -1,13 +1,15 @@
-//! Probes: one member at a time for this node itself, and others on request.
+//! The failure detector: this node's own probes, one member at a time, and indirect probes for
+//! other members.
 //!
 //! ```text
 //! 0               probe_timeout                          probe_interval
-//! ping ---------- ping again, and through some others -- suspect
+//! ping ---------- ping again, and ping-req to others --- suspect
 //! ```
 //!
-//! Both times grow with the local health: a node that misses more answers than others do gives
-//! itself, and so the others, more time. A failed probe counts against this node only if members
-//! that were asked to probe are silent, too: their nack would show that packets arrive here.
+//! Both durations scale with the local health multiplier, so a node that misses more acks than
+//! others allows more time before it suspects anyone. A failed probe counts against this node's
+//! health only if the members asked to probe indirectly do not reply either, because their nacks
+//! would show that packets reach this node.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,7 +21,7 @@ use super::{State, Swim};
 use crate::model::MemberId;
 use crate::time::Instant;
 
-/// Most probes for other members under way; further requests are ignored.
+/// Maximum number of indirect probes in flight for other members. Further requests are ignored.
 const RELAYS_MAX: usize = 256;
 
 #[derive(Debug)]
@@ -27,7 +29,7 @@ pub(super) struct Probes {
     next_at: Instant,
     pending: Option<Pending>,
     relays: BTreeMap<u64, Relay>,
-    /// The dead member that was probed last, and the nonce of that probe.
+    /// The dead member that was probed most recently, and the nonce of that probe.
     recall: Option<(MemberId, u64)>,
 }
 
@@ -35,7 +37,7 @@ pub(super) struct Probes {
 struct Pending {
     target: MemberId,
     nonce: u64,
-    /// Time to ask other members; `None` once they were asked.
+    /// Time at which to send ping-reqs; `None` once they have been sent.
     indirect_at: Option<Instant>,
     asked_count: u32,
     nack_count: u32,
@@ -62,7 +64,7 @@ impl Probes {
         [next_at, indirect_at, relay_at].into_iter().flatten().min()
     }
 
-    /// Drops all probes under way.
+    /// Discards all probes in flight.
     pub(super) fn start_afresh(&mut self, now: Instant) {
         *self = Self::new(now);
     }
@@ -104,7 +106,7 @@ impl Swim {
     }
 
     fn probe_through_others(&mut self) {
-        let pending = self.probes.pending.as_mut().expect("a probe is under way");
+        let pending = self.probes.pending.as_mut().expect("a probe is in flight");
         pending.indirect_at = None;
         let (id, nonce) = (pending.target, pending.nonce);
         let Some(target) = self.roster.get(id).copied() else { return };
@@ -116,7 +118,7 @@ impl Swim {
             let address = target.address;
             self.send_to(other, Body::PingRequest { target: id, nonce, address });
         }
-        let pending = self.probes.pending.as_mut().expect("a probe is under way");
+        let pending = self.probes.pending.as_mut().expect("a probe is in flight");
         pending.asked_count = asked_count;
     }
 
@@ -143,7 +145,7 @@ impl Swim {
             let relay = self.probes.relays.remove(&nonce).expect("the relay is open");
             self.send(relay.requester, Body::RelayedAck { nonce: relay.requester_nonce }, &[]);
         } else if self.probes.recall == Some((from, nonce)) {
-            // The member came back, perhaps with all others on its side of a partition.
+            // The member is back, possibly along with its whole side of a partition.
             self.probes.recall = None;
             if let Some(member) = self.roster.get(from).copied() {
                 self.send_exchange(member.address, Body::ExchangeRequest, &[]);
@@ -163,7 +165,7 @@ impl Swim {
         }
     }
 
-    /// Ends a probe of this member: it was heard on another way.
+    /// Completes a pending probe of this member, because it was heard from over its link.
     pub(super) fn on_probed_is_heard(&mut self, id: MemberId) {
         if self.probes.pending.as_ref().is_some_and(|it| it.target == id) {
             self.on_answered();
@@ -171,7 +173,7 @@ impl Swim {
     }
 
     fn on_answered(&mut self) {
-        let pending = self.probes.pending.as_mut().expect("a probe is under way");
+        let pending = self.probes.pending.as_mut().expect("a probe is in flight");
         let is_first = !pending.is_acked;
         pending.is_acked = true;
         pending.indirect_at = None;
@@ -180,7 +182,7 @@ impl Swim {
         }
     }
 
-    /// Probes a member for another node that got no answer from it.
+    /// Handles a ping-req: probes `target` on behalf of a node that received no ack from it.
     pub(super) fn relay(
         &mut self,
         requester: SocketAddr,
@@ -192,7 +194,8 @@ impl Swim {
             return;
         }
         let nonce = self.rng.u64(..);
-        // The requester waits for the rest of its interval; a nack has to arrive within it.
+        // The requester waits only until its protocol period ends, so a nack must arrive before
+        // then.
         let expires_at = self.now + self.config.probe_timeout * 4 / 5;
         let relay = Relay { requester, requester_nonce, target, expires_at };
         self.probes.relays.insert(nonce, relay);
@@ -210,7 +213,7 @@ impl Swim {
         }
     }
 
-    /// Probes a dead member again.
+    /// Probes a dead member to detect whether it has returned.
     pub(super) fn recall(&mut self, member: &Member) {
         assert_eq!(member.state, State::Dead);
         let nonce = self.rng.u64(..);

@@ -1,14 +1,15 @@
-//! The members other than this node, in the orders in which the protocol needs them.
+//! The membership list: all members except this node, indexed as the protocol requires.
 //!
 //! # Invariants
 //!
-//! - `round` holds exactly the live members, in a random order; each comes up once before any comes
-//!   up twice.
-//! - A member is in `graves` exactly when it is not live.
-//! - Of a forgotten (`buried`) member only the rank of the last claim remains. A claim that is not
-//!   newer does not bring it back. A newer claim can only come from the member itself, after its
-//!   death was noted, so the member did come back.
-//! - There are at most [`MEMBERS_MAX`] members and as many buried ones; the oldest graves make room.
+//! - `round` holds exactly the live members in random order. Each is probed once before any is
+//!   probed twice.
+//! - A member is in `graves` if and only if it is not live.
+//! - For a forgotten member, `buried` retains only the rank of the last claim. A claim that is not
+//!   newer cannot resurrect it. A newer claim can originate only from the member itself after its
+//!   death was recorded, which proves that it has returned.
+//! - The list holds at most [`MEMBERS_MAX`] members and as many forgotten ones. The oldest dead
+//!   members are evicted first.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -19,7 +20,7 @@ use super::member::{Member, Rank, State};
 use crate::model::MemberId;
 use crate::time::Instant;
 
-/// Digest of a set of live members: equal sets have equal digests.
+/// Digest of a set of live members. Equal sets have equal digests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Living {
     pub(super) count: u32,
@@ -28,7 +29,7 @@ pub(super) struct Living {
 }
 
 impl Living {
-    /// The digest with one more member.
+    /// Returns the digest with `id` added.
     pub(super) fn with(self, id: MemberId) -> Self {
         Self { count: self.count + 1, sum: self.sum.wrapping_add(hash(id)) }
     }
@@ -52,7 +53,7 @@ pub(super) struct Roster {
     forget_at: BTreeMap<MemberId, Instant>,
     buried: BTreeMap<MemberId, Rank>,
     buried_order: VecDeque<MemberId>,
-    /// The dead member that was probed last.
+    /// The dead member that was probed most recently.
     recalled: MemberId,
 }
 
@@ -85,12 +86,12 @@ impl Roster {
         self.graves.len()
     }
 
-    /// The rank of the newest claim about `id`, even if the member is forgotten.
+    /// Returns the rank of the newest claim about `id`, even if the member is forgotten.
     pub(super) fn rank(&self, id: MemberId) -> Option<Rank> {
         self.members.get(&id).map(Member::rank).or_else(|| self.buried.get(&id).copied())
     }
 
-    /// Makes room for one more member. Returns the dead member that was forgotten for it, if any.
+    /// Ensures capacity for one more member. Returns the dead member that was evicted, if any.
     pub(super) fn make_room(&mut self) -> Result<Option<MemberId>, Full> {
         assert!(self.members.len() <= MEMBERS_MAX);
         if self.members.len() < MEMBERS_MAX {
@@ -105,7 +106,10 @@ impl Roster {
     pub(super) fn set(&mut self, member: Member, forget_at: Instant, rng: &mut fastrand::Rng) {
         let id = member.id;
         let before = self.members.insert(id, member);
-        assert!(before.is_none_or(|it| it.rank() < member.rank()), "news is newer");
+        assert!(
+            before.is_none_or(|it| it.rank() < member.rank()),
+            "a claim replaces only an older one"
+        );
         assert!(self.members.len() <= MEMBERS_MAX);
         self.unbury(id);
         let was_live = before.is_some_and(|it| it.state.is_live());
@@ -122,10 +126,10 @@ impl Roster {
         assert_eq!(self.members.len(), self.round.len() + self.graves.len());
     }
 
-    /// Notes a newer claim about a forgotten member, which stays forgotten.
+    /// Records a newer claim about a forgotten member, which stays forgotten.
     pub(super) fn set_buried(&mut self, member: &Member) {
         assert!(!member.state.is_live());
-        let rank = self.buried.get_mut(&member.id).expect("the member is buried");
+        let rank = self.buried.get_mut(&member.id).expect("the member is forgotten");
         assert!(*rank < member.rank());
         *rank = member.rank();
     }
@@ -134,14 +138,14 @@ impl Roster {
         let at = rng.usize(..=self.round.len());
         self.round.insert(at, id);
         self.living = self.living.with(id);
-        // No member is skipped, and none comes up twice.
+        // Keep the cursor on the same member, so that none is skipped or probed twice.
         if at < self.round_next {
             self.round_next += 1;
         }
     }
 
     fn leave_round(&mut self, id: MemberId) {
-        let at = self.round.iter().position(|it| *it == id).expect("the live are in the round");
+        let at = self.round.iter().position(|it| *it == id).expect("a live member is in the round");
         self.round.remove(at);
         self.living = self.living.without(id);
         if at < self.round_next {
@@ -152,11 +156,11 @@ impl Roster {
     fn clear_grave(&mut self, id: MemberId) {
         if let Some(at) = self.forget_at.remove(&id) {
             let was_there = self.graves.remove(&(at, id));
-            assert!(was_there, "both sides know every grave");
+            assert!(was_there, "both indexes of dead members agree");
         }
     }
 
-    /// The next live member to probe.
+    /// Returns the next live member to probe.
     pub(super) fn next_in_round(&mut self, rng: &mut fastrand::Rng) -> Option<Member> {
         if self.round.is_empty() {
             return None;
@@ -170,7 +174,7 @@ impl Roster {
         Some(*self.members.get(&id).expect("the round holds members"))
     }
 
-    /// Up to `count` live members, at random, without `except`.
+    /// Returns up to `count` random live members, excluding `except`.
     pub(super) fn sample(
         &self,
         count: usize,
@@ -184,7 +188,7 @@ impl Roster {
         chosen.map(|it| *self.members.get(&it).expect("the round holds members")).collect()
     }
 
-    /// The next dead member to probe. Members that left are not probed.
+    /// Returns the next dead member to probe. Members that left are not probed.
     pub(super) fn next_dead(&mut self) -> Option<Member> {
         use std::ops::Bound::{Excluded, Included, Unbounded};
         let after = self.members.range((Excluded(self.recalled), Unbounded));
@@ -195,7 +199,7 @@ impl Roster {
         Some(*member)
     }
 
-    /// A random forgotten member that did not leave.
+    /// Returns a random forgotten member that did not leave.
     pub(super) fn buried(&self, rng: &mut fastrand::Rng) -> Option<Member> {
         let dead = self.buried.iter().filter(|(_, rank)| rank.state == State::Dead);
         let skipped = rng.usize(..dead.clone().count().max(1));
@@ -203,12 +207,12 @@ impl Roster {
         Some(rank.of(*id))
     }
 
-    /// Time at which the next dead member is forgotten.
+    /// Returns the time at which the next dead member will be forgotten.
     pub(super) fn forget_at(&self) -> Option<Instant> {
         self.graves.first().map(|(at, _)| *at)
     }
 
-    /// Forgets one member whose time has come.
+    /// Forgets one dead member whose retention period has expired.
     pub(super) fn forget(&mut self, now: Instant) -> Option<MemberId> {
         let (at, id) = *self.graves.first()?;
         if at > now {
@@ -219,13 +223,13 @@ impl Roster {
     }
 
     fn bury(&mut self, id: MemberId) {
-        let member = self.members.remove(&id).expect("a grave is a member's");
+        let member = self.members.remove(&id).expect("a dead member is in the roster");
         assert!(!member.state.is_live());
         self.clear_grave(id);
         self.buried.insert(id, member.rank());
         self.buried_order.push_back(id);
         if self.buried_order.len() > MEMBERS_MAX {
-            let oldest = self.buried_order.pop_front().expect("a member is buried");
+            let oldest = self.buried_order.pop_front().expect("a forgotten member exists");
             self.buried.remove(&oldest);
         }
         assert_eq!(self.buried.len(), self.buried_order.len());
@@ -242,6 +246,6 @@ impl Roster {
     }
 }
 
-/// All members are alive, so there is no room for another.
+/// The list is full of live members, so none can be evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Full;

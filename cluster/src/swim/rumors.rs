@@ -1,9 +1,12 @@
-//! News that rides on the packets: at most one item a member, the least sent first.
+//! The dissemination buffer: membership updates waiting to be piggybacked on packets. It holds at
+//! most one update per member and prefers those sent least often.
 //!
 //! # Invariants
 //!
-//! - An item leaves after it was sent `sent_max` times, or when newer news of its member comes.
-//! - Of items sent equally often the newest goes first, so that a flood does not delay fresh news.
+//! - An update is removed after it has been sent `sent_max` times, or when a newer update for its
+//!   member arrives.
+//! - Among updates sent equally often, the newest goes first, so a flood does not delay fresh
+//!   updates.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,7 +29,7 @@ impl Rumors {
         self.claims.len()
     }
 
-    /// Adds a claim, in place of the last one about its member.
+    /// Adds a claim, replacing any earlier one about the same member.
     pub(super) fn add(&mut self, claim: Claim) {
         let id = claim.member.id;
         self.remove(id);
@@ -34,13 +37,13 @@ impl Rumors {
         let place = (0, Reverse(self.added_count));
         self.claims.insert(id, (place, claim));
         let is_new = self.order.insert((place, id));
-        assert!(is_new, "the place is free");
+        assert!(is_new, "the queue position is unused");
     }
 
     pub(super) fn remove(&mut self, id: MemberId) {
         if let Some((place, _)) = self.claims.remove(&id) {
             let was_there = self.order.remove(&(place, id));
-            assert!(was_there, "both sides know every item");
+            assert!(was_there, "both indexes of updates agree");
         }
     }
 
@@ -49,12 +52,12 @@ impl Rumors {
         self.order.clear();
     }
 
-    /// Hands items to `take` until it refuses one, and counts those taken as sent.
+    /// Passes updates to `take` until it returns false, and counts the accepted ones as sent.
     pub(super) fn take(&mut self, sent_max: u32, mut take: impl FnMut(&Claim) -> bool) {
         assert!(sent_max > 0);
         let mut taken = Vec::new();
         for &(place, id) in &self.order {
-            let (_, claim) = self.claims.get(&id).expect("a queued rumor has a claim");
+            let (_, claim) = self.claims.get(&id).expect("a queued update has a claim");
             if !take(claim) {
                 break;
             }
@@ -68,7 +71,7 @@ impl Rumors {
                 continue;
             }
             let place = (sent_count, place.1);
-            self.claims.get_mut(&id).expect("a queued rumor has a claim").0 = place;
+            self.claims.get_mut(&id).expect("a queued update has a claim").0 = place;
             self.order.insert((place, id));
         }
     }

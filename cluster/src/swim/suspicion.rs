@@ -1,9 +1,9 @@
-//! One suspicion: its duration, and the members that share it.
+//! A suspicion of one member: its timeout and the members that have confirmed it.
 //!
-//! A `Suspicion` is a leaf: it lives from the first missed answer to the refutation or the
-//! declaration of death. With Lifeguard it starts long and shrinks with each member that missed an
-//! answer, too. So a node that is itself in trouble, and alone with its suspicions, is slow to
-//! declare others dead.
+//! A `Suspicion` exists from the first failed probe until the member refutes it or is declared
+//! dead. With Lifeguard, the timeout starts long and shrinks with each independent confirmation. A
+//! node that is itself degraded, and whose suspicions nobody confirms, is therefore slow to declare
+//! others dead.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,9 +18,9 @@ pub(super) struct Suspicion {
     min: Duration,
     wanted: usize,
     by: BTreeSet<MemberId>,
-    /// True when this node itself got no answer. It then keeps telling the suspected member.
+    /// True if this node's own probe failed. It then keeps notifying the suspected member.
     pub(super) is_own: bool,
-    /// True when the suspected member was asked by its link.
+    /// True if the suspected member has been contacted over its link.
     pub(super) is_asked: bool,
 }
 
@@ -33,16 +33,16 @@ impl Suspicion {
         Self { started_at: now, min, wanted, by, is_own: false, is_asked: false }
     }
 
-    /// Adds the suspicion of `by`. Returns true when it counts, so that the claim is worth
-    /// spreading.
+    /// Records a confirmation from `by`. Returns true if it counts, in which case the claim should
+    /// be disseminated.
     pub(super) fn confirm(&mut self, by: MemberId) -> bool {
-        assert!(!self.by.is_empty(), "a suspicion has a first voice");
+        assert!(!self.by.is_empty(), "a suspicion has an originator");
         self.by.len() <= self.wanted && self.by.insert(by)
     }
 
-    /// One of the members that share the suspicion.
+    /// Returns one of the members that hold the suspicion.
     pub(super) fn voice(&self) -> MemberId {
-        *self.by.first().expect("a suspicion has a first voice")
+        *self.by.first().expect("a suspicion has an originator")
     }
 
     pub(super) fn deadline(&self, config: &Config) -> Instant {
@@ -51,12 +51,12 @@ impl Suspicion {
         self.started_at + config.suspicion(self.min, confirmed, self.wanted)
     }
 
-    /// Extends the suspicion, as by a time in which this node did not run.
+    /// Extends the timeout, for example by the length of a pause of this node.
     pub(super) fn postpone(&mut self, late: Duration) {
         self.started_at = self.started_at + late;
     }
 
-    /// Begins the suspicion anew, since the member was heard.
+    /// Restarts the timeout because the member was heard from.
     pub(super) fn begin_anew(&mut self, now: Instant) {
         self.started_at = self.started_at.max(now);
     }

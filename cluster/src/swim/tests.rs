@@ -1,4 +1,5 @@
-//! One machine with hand-made packets. Whole clusters are in `tests/sim/src/swim`.
+//! Tests of a single state machine with handcrafted packets. Cluster tests are in
+//! `tests/sim/src/swim`.
 
 mod chance;
 mod probing;
@@ -18,7 +19,7 @@ fn member(id: u64, state: State, incarnation: u32) -> Member {
     Member { id: MemberId(id), address: address(id), state, incarnation, run: 1_000 }
 }
 
-/// Member 1, which has received nothing.
+/// Returns member 1 before it has received any packet.
 fn alone(config: Config) -> Swim {
     let own = Own { id: MemberId(1), address: address(1), run: 1_000, cluster: CLUSTER };
     Swim::new(config, own, 7, Instant::ZERO)
@@ -87,7 +88,7 @@ fn ping_for_a_predecessor_is_ignored() {
     assert_eq!(sent(&outputs), []);
 }
 
-/// A suspicion of itself is refuted with a higher incarnation and at once.
+/// A node immediately refutes a suspicion of itself with a higher incarnation.
 #[test]
 fn own_suspicion_is_refuted_at_once() {
     let mut swim = alone(Config::lan());
@@ -100,7 +101,7 @@ fn own_suspicion_is_refuted_at_once() {
         let (to, answer) = &answers[0];
         assert_eq!(*to, address(2));
         assert_eq!(answer.header.sender, member(1, State::Alive, before + 4));
-        // A repeated claim is no news, but its sender hears the answer again.
+        // A repeated claim changes nothing, but its sender receives the refutation again.
         let answers = sent(&datagram(&mut swim, AT, &gossip));
         assert_eq!(answers[0].1.header.sender, member(1, State::Alive, before + 4));
     }
@@ -117,7 +118,7 @@ fn exhausted_incarnations_begin_a_new_run() {
     assert_eq!((me.run, me.incarnation, me.state), (1_001, 0, State::Alive));
 }
 
-/// The refutation must be above the forged claim, and still be a valid packet.
+/// The refutation must supersede the forged claim and still be a valid packet.
 #[test]
 fn highest_run_is_refuted_by_incarnation() {
     for (run, expected) in [(packet::RUN_MAX - 1, (0, 1)), (packet::RUN_MAX, (4, 0))] {
@@ -178,7 +179,7 @@ fn request_has_one_reply_and_a_reply_none() {
     }
 }
 
-/// Who speaks of the dead as alive is corrected and only he.
+/// Only a node that reports a dead member as alive receives a correction.
 #[test]
 fn stale_alive_claim_is_corrected_to_sender() {
     let mut swim = alone(Config::lan());
@@ -217,7 +218,7 @@ fn forgotten_come_back_by_themselves_only() {
     );
     outputs(&mut swim);
     assert_eq!(swim.member(MemberId(3)), None);
-    // The node hears the claim about itself, and goes above it.
+    // The node receives the claim about itself and supersedes it.
     let ping = Body::Ping { target: MemberId(1), nonce: 5 };
     let answers = sent(&datagram(&mut swim, now, &packet(three, ping, &[])));
     assert_eq!(answers[0].1.claims[0].member, dead);
@@ -226,7 +227,7 @@ fn forgotten_come_back_by_themselves_only() {
     assert_eq!(swim.member(MemberId(3)), Some(&back));
 }
 
-/// A death in an exchange is a suspicion of which the suspected hears at once.
+/// A death reported in an exchange becomes a suspicion, and the suspect is notified immediately.
 #[test]
 fn death_in_an_exchange_becomes_a_suspicion() {
     let mut swim = alone(Config::lan());
@@ -248,7 +249,7 @@ fn death_in_an_exchange_becomes_a_suspicion() {
     assert_eq!(told[0].1.claims[0].member, suspect);
 }
 
-/// A new run wins at any address and whatever was said of the old.
+/// A new run supersedes all claims about the old one, at any address.
 #[test]
 fn new_run_wins_at_any_address() {
     let mut swim = alone(Config::lan());
@@ -262,7 +263,7 @@ fn new_run_wins_at_any_address() {
     assert_eq!(swim.member(MemberId(2)), Some(&new));
 }
 
-/// An epoch is told once and only if it is newer.
+/// An epoch is reported once, and only if it is newer.
 #[test]
 fn newer_epoch_is_reported_once() {
     let mut swim = alone(Config::lan());
@@ -314,7 +315,7 @@ fn packets_of_other_clusters_and_ways_change_nothing() {
     assert_eq!(swim.members().count(), 1);
 }
 
-/// A member can sign whatever it likes, but only as itself.
+/// A member can sign any content, but only under its own identity.
 #[test]
 fn packet_in_anothers_name_changes_nothing() {
     let mut swim = alone(Config::lan());
@@ -333,7 +334,7 @@ fn packet_in_anothers_name_changes_nothing() {
     }
     assert_eq!(outputs(&mut swim), []);
     assert_eq!((swim.members().count(), swim.stats().impostor_packet_count), (1, 12));
-    // News of third members is passed on.
+    // Claims about third members are accepted.
     let bytes = packet(member(3, State::Alive, 0), Body::Gossip, &[member(2, State::Alive, 0)]);
     swim.handle(AT, Input::Datagram { from: address(3), sender: liar, bytes: &bytes });
     assert_eq!(swim.members().count(), 3);
@@ -404,7 +405,7 @@ fn node_that_is_its_own_seed_is_alone() {
     let mut swim = alone(Config::lan());
     swim.handle(AT, Input::Join(&[address(1)]));
     assert_eq!(outputs(&mut swim), []);
-    // The node's own packet comes back from another address of its own.
+    // The node receives its own packet through another of its addresses.
     swim.handle(AT, Input::Join(&[address(5)]));
     let Some(SwimOutput::Exchange { bytes, .. }) = swim.poll_output() else { panic!("no request") };
     swim.handle(AT, Input::Exchange { sender: Sender::Unproven, bytes: &bytes });

@@ -1,18 +1,19 @@
 //! CRC-16/XMODEM (polynomial 0x1021, not reflected, initial and final value zero), from which Redis
 //! Cluster derives slots.
 //!
-//! # Why own code
+//! # Why a custom implementation
 //!
-//! The function runs for every key. Byte-wise table lookups depend on each other: 100 cycles for a
-//! key of 16 bytes. Here sixteen bytes are looked up at once, in as many tables. Since the sum
-//! begins with zero, leading zeros change nothing: the first, shorter piece is read as a number of
-//! sixteen bytes, and no byte is handled alone.
+//! The function runs for every key. Byte-wise table lookups form a dependency chain that takes 100
+//! cycles for a 16-byte key. This implementation uses slicing-by-16: it looks up sixteen bytes
+//! independently in sixteen tables. Because the initial value is zero, leading zeros do not affect
+//! the result, so a short first chunk is zero-extended to sixteen bytes and no byte-wise loop is
+//! needed.
 
-/// Bytes handled in one step.
+/// Bytes processed per step.
 const STEP: usize = 16;
 const POLYNOMIAL: u16 = 0x1021;
 
-/// `TABLES[n][byte]`: the contribution of `byte` to the sum when `n` bytes follow it.
+/// `TABLES[n][byte]` is the contribution of `byte` to the CRC when `n` bytes follow it.
 static TABLES: [[u16; 256]; STEP] = tables();
 
 const fn tables() -> [[u16; 256]; STEP] {
@@ -41,7 +42,7 @@ const fn tables() -> [[u16; 256]; STEP] {
     tables
 }
 
-/// The CRC of `bytes`.
+/// Returns the CRC of `bytes`.
 #[inline]
 pub(super) fn crc16(bytes: &[u8]) -> u16 {
     if bytes.len() <= STEP / 2 {
@@ -63,23 +64,23 @@ fn step(sum: u16, bytes: u128) -> u16 {
     (of_four(bytes, 0) ^ of_four(bytes, 4)) ^ (of_four(bytes, 8) ^ of_four(bytes, 12))
 }
 
-/// The CRC of up to eight bytes, which is enough for most hash tags.
+/// Returns the CRC of up to eight bytes, which covers most hash tags.
 #[inline]
 fn half_step(bytes: u64) -> u16 {
     let bytes = bytes.to_le_bytes();
     of_four(bytes, 0) ^ of_four(bytes, 4)
 }
 
-/// The contribution of four bytes, the last of which has `at` bytes behind it. Groups of four are
-/// summed apart, so that none waits for another.
+/// Returns the contribution of four bytes, the last of which is followed by `at` bytes. Groups of
+/// four are combined separately to avoid a dependency chain.
 #[inline]
 fn of_four<const LEN: usize>(bytes: [u8; LEN], at: usize) -> u16 {
     let of = |at: usize| TABLES[at][usize::from(bytes[at])];
     (of(at) ^ of(at + 1)) ^ (of(at + 2) ^ of(at + 3))
 }
 
-/// Up to sixteen bytes as one big-endian number. Both ends are read as words, which may overlap: a
-/// copy of a few bytes would cost more than the sum.
+/// Loads up to sixteen bytes as a big-endian integer. It reads a word from each end, possibly
+/// overlapping, because copying a few bytes would cost more than the CRC.
 #[inline]
 fn number(bytes: &[u8]) -> u128 {
     match (bytes.first_chunk::<8>(), bytes.last_chunk::<8>()) {
@@ -91,7 +92,7 @@ fn number(bytes: &[u8]) -> u128 {
     }
 }
 
-/// Up to eight bytes as one big-endian number, in the same way.
+/// Loads up to eight bytes as a big-endian integer in the same way.
 #[inline]
 fn number_of_half(bytes: &[u8]) -> u64 {
     match (bytes.first_chunk::<4>(), bytes.last_chunk::<4>()) {
@@ -109,7 +110,7 @@ mod tests {
 
     use super::*;
 
-    /// The definition, one bit at a time.
+    /// Bitwise reference implementation.
     fn bit_by_bit(bytes: &[u8]) -> u16 {
         let mut sum = 0_u16;
         for byte in bytes {
@@ -127,7 +128,6 @@ mod tests {
     }
 
     proptest! {
-        /// Sixteen bytes at once give what one bit after the other gives.
         #[test]
         fn sliced_crc_equals_the_bitwise_one(bytes: Vec<u8>) {
             prop_assert_eq!(crc16(&bytes), bit_by_bit(&bytes));

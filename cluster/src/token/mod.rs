@@ -1,4 +1,4 @@
-//! The place of a key: its slot, its token, and the shard that owns both.
+//! Key placement: a key's slot, its token, and the shard that owns both.
 //!
 //! ```text
 //!   63            50 49                                              0
@@ -7,9 +7,10 @@
 //!  +----------------+-------------------------------------------------+
 //! ```
 //!
-//! The slot is that of Redis Cluster: CRC-16 of the key's hash tag, of 14 bits. Keys of one hash
-//! tag share a slot, hence a shard, a core and a replica set. The other bits are of XXH3-64, keyed
-//! with the [`TokenKey`], so that clients cannot choose the place of a key within its slot.
+//! The slot is computed as in Redis Cluster: 14 bits of the CRC-16 of the key's hash tag. Keys with
+//! the same hash tag share a slot, and therefore a shard, a core and a replica set. The remaining
+//! bits come from XXH3-64 keyed with the [`TokenKey`], so clients cannot choose a key's position
+//! within its slot.
 
 mod crc16;
 mod shard;
@@ -21,56 +22,57 @@ use xxhash_rust::xxh3::{xxh3_64_with_secret, xxh3_64_with_seed};
 
 pub use self::shard::{ShardId, ShardRange};
 
-/// Slots, as in Redis Cluster.
+/// Number of slots, as in Redis Cluster.
 pub const SLOT_COUNT: u16 = 1 << SLOT_BITS;
 
-/// Bits of a slot number.
+/// Number of bits in a slot number.
 pub const SLOT_BITS: u32 = 14;
 
-/// Bits of a token below those of its slot.
+/// Number of token bits below the slot.
 const HASH_BITS: u32 = 64 - SLOT_BITS;
 
-/// Size of XXH3's own secret; it refuses fewer than 136 bytes.
+/// Size of XXH3's default secret. XXH3 requires at least 136 bytes.
 const SECRET_BYTES: usize = 192;
 
-/// One of [`SLOT_COUNT`] slots: the unit of every decision and count by range.
+/// One of [`SLOT_COUNT`] slots, the unit of all range-based decisions and counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Slot(u16);
 
 impl Slot {
-    /// The slot with this number; `None` from [`SLOT_COUNT`] on.
+    /// Returns the slot with this number, or `None` unless it is below [`SLOT_COUNT`].
     #[must_use]
     pub const fn new(number: u16) -> Option<Self> {
         if number < SLOT_COUNT { Some(Self(number)) } else { None }
     }
 
-    /// The slot of a key, or of its hash tag: the bytes between the first `{` and the first `}`
-    /// behind it, unless there are none (Redis Cluster specification, "Hash tags").
+    /// Returns the slot of a key. If the key has a hash tag, a non-empty substring between the
+    /// first `{` and the next `}`, only the tag is hashed (Redis Cluster specification, "Hash
+    /// tags").
     #[must_use]
     #[inline]
     pub fn of(key: &[u8]) -> Self {
         Self(crc16::crc16(hash_tag(key)) & (SLOT_COUNT - 1))
     }
 
-    /// The number of the slot, below [`SLOT_COUNT`].
+    /// Returns the slot number, which is below [`SLOT_COUNT`].
     #[must_use]
     pub const fn number(self) -> u16 {
         self.0
     }
 
-    /// The first token of the slot.
+    /// Returns the first token of the slot.
     #[must_use]
     pub const fn first(self) -> Token {
         Token((self.0 as u64) << HASH_BITS)
     }
 
-    /// The last token of the slot.
+    /// Returns the last token of the slot.
     #[must_use]
     pub const fn last(self) -> Token {
         Token(self.first().0 | ((1 << HASH_BITS) - 1))
     }
 
-    /// All slots, in order.
+    /// Iterates over all slots in order.
     pub fn all() -> impl Iterator<Item = Self> {
         (0..SLOT_COUNT).map(Self)
     }
@@ -82,7 +84,7 @@ impl fmt::Display for Slot {
     }
 }
 
-/// The part of a key that determines its slot.
+/// Returns the part of a key that determines its slot.
 #[must_use]
 pub fn hash_tag(key: &[u8]) -> &[u8] {
     if !has_brace(key) {
@@ -96,7 +98,8 @@ pub fn hash_tag(key: &[u8]) -> &[u8] {
     }
 }
 
-/// True when the key has a `{`. Checking all bytes takes fewer instructions than stopping early.
+/// Returns true if the key contains `{`. Checking every byte takes fewer instructions than exiting
+/// early.
 #[inline]
 fn has_brace(key: &[u8]) -> bool {
     let (words, rest) = key.as_chunks::<16>();
@@ -105,7 +108,7 @@ fn has_brace(key: &[u8]) -> bool {
         | rest.iter().fold(false, is_brace)
 }
 
-/// A place in the token space: 14 bits of slot, 50 bits of a keyed hash.
+/// A position in the token space: a 14-bit slot followed by 50 bits of a keyed hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token(pub u64);
 
@@ -115,14 +118,14 @@ impl Token {
     /// The last token.
     pub const MAX: Self = Self(u64::MAX);
 
-    /// The slot that the token lies in.
+    /// Returns the slot that contains the token.
     #[must_use]
     #[inline]
     pub const fn slot(self) -> Slot {
         Slot((self.0 >> HASH_BITS) as u16)
     }
 
-    /// The next token; `None` after [`Token::MAX`].
+    /// Returns the next token, or `None` after [`Token::MAX`].
     #[must_use]
     pub const fn next(self) -> Option<Self> {
         match self.0.checked_add(1) {
@@ -132,11 +135,11 @@ impl Token {
     }
 }
 
-/// The secret from which tokens are computed: one per data directory, or per topology in a cluster.
-/// Cheap to clone.
+/// The secret from which tokens are computed: one per data directory, or one per cluster. Cheap to
+/// clone.
 ///
-/// XXH3-64 without a secret is easily made to collide: its authors document inputs of 17 to 240 bytes
-/// that do so without limit. With an unknown secret, clients cannot tell which keys lie close together.
+/// Unkeyed XXH3-64 is easy to attack: its authors document unlimited collisions for inputs of 17 to
+/// 240 bytes. With an unknown secret, clients cannot predict which keys have nearby tokens.
 #[derive(Clone, PartialEq, Eq)]
 pub struct TokenKey(Arc<Expanded>);
 
@@ -150,7 +153,7 @@ struct Expanded {
 }
 
 impl TokenKey {
-    /// Size of the secret.
+    /// Size of the secret in bytes.
     pub const BYTES: usize = 16;
 
     /// Derives the key from a secret, which should be random.
@@ -167,19 +170,19 @@ impl TokenKey {
         Self(Arc::new(Expanded { secret, hash_secret, seed, id }))
     }
 
-    /// The secret that the key was derived from.
+    /// Returns the secret from which the key was derived.
     #[must_use]
     pub fn secret(&self) -> [u8; Self::BYTES] {
         self.0.secret
     }
 
-    /// An identifier of the key that does not reveal the secret.
+    /// Returns an identifier for the key that does not reveal the secret.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.0.id
     }
 
-    /// The token of a database key.
+    /// Returns the token of a database key.
     #[must_use]
     #[inline]
     pub fn token(&self, key: &[u8]) -> Token {
@@ -187,7 +190,8 @@ impl TokenKey {
         Token(Slot::of(key).first().0 | hash >> SLOT_BITS)
     }
 
-    /// A second hash of a database key, independent of its token, which distinguishes keys with one token.
+    /// Returns a second, independent hash of a database key, which distinguishes keys with the same
+    /// token.
     #[must_use]
     #[inline]
     pub fn fingerprint(&self, key: &[u8]) -> u64 {
@@ -239,7 +243,7 @@ mod tests {
         }
     }
 
-    /// Keys of one tag have tokens of their own and another secret gives others.
+    /// Keys with the same tag have distinct tokens, and a different secret yields different tokens.
     #[test]
     fn tokens_differ_within_tags_and_between_secrets() {
         let (one, other) = (TokenKey::new([1; 16]), TokenKey::new([2; 16]));
@@ -253,8 +257,8 @@ mod tests {
         assert_eq!(format!("{one:?}"), "TokenKey(..)");
     }
 
-    /// XXH3-64 multiplies pairs of words that were mixed with its secret: if one word of a pair
-    /// equals the default secret's word, the product is zero whatever the other is.
+    /// XXH3-64 multiplies pairs of words after mixing them with its secret. If one word equals the
+    /// corresponding word of the default secret, the product is zero regardless of the other.
     #[test]
     fn secret_separates_colliding_keys() {
         let colliding = collisions(10_000);
@@ -267,7 +271,8 @@ mod tests {
         assert_eq!(tokens.len(), colliding.len());
     }
 
-    /// Keys of 32 bytes with one XXH3-64: they begin with the default secret's first word.
+    /// Returns 32-byte keys that collide under XXH3-64 because they start with the default secret's
+    /// first word.
     fn collisions(count: u64) -> Vec<Vec<u8>> {
         let first_word = [0xb8, 0xfe, 0x6c, 0x39, 0x23, 0xa4, 0x4b, 0xbe];
         let key = |number: u64| [first_word, number.to_le_bytes(), [7; 8], [9; 8]].concat();

@@ -1,18 +1,18 @@
-//! Finds the shard of a node that owns a token.
+//! Maps tokens to the shards of a node.
 
 use std::ops::RangeInclusive;
 
 use super::{HASH_BITS, SLOT_BITS, SLOT_COUNT, Slot, Token};
 
-/// A shard's number within its node, from 0.
+/// A shard's zero-based number within its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId(pub u16);
 
-/// The contiguous range of slots that one of a node's `count` shards owns. Shards differ by at most
-/// one slot.
+/// The contiguous range of slots owned by one of a node's `count` shards. Shard sizes differ by at
+/// most one slot.
 ///
-/// A token's *position* is its place within the shard, stretched by a power of two: it grows with the
-/// token, the first position is 0, and the last lies in the upper half of the `u64` range.
+/// A token's *position* is its offset within the shard, scaled by a power of two. Positions
+/// increase with the token; the first is 0, and the last lies in the upper half of the `u64` range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShardRange {
     index: u16,
@@ -20,22 +20,22 @@ pub struct ShardRange {
     /// The first slot, and the number of slots.
     first: u16,
     len: u16,
-    /// Number of bits by which positions are stretched.
+    /// Number of bits by which offsets are shifted left to obtain positions.
     stretch: u8,
 }
 
 impl ShardRange {
-    /// Most shards of a node: each owns at least one slot.
+    /// Maximum number of shards per node. Each owns at least one slot.
     pub const COUNT_MAX: u16 = SLOT_COUNT;
 
     /// All slots as one shard.
     pub const WHOLE: Self = Self::new(0, 1);
 
-    /// Range of shard `index` of `count`.
+    /// Returns the range of shard `index` out of `count`.
     ///
     /// # Panics
     ///
-    /// When `index` is not below `count`, or `count` above [`ShardRange::COUNT_MAX`].
+    /// Panics if `index` is not below `count`, or `count` exceeds [`ShardRange::COUNT_MAX`].
     #[must_use]
     pub const fn new(index: u16, count: u16) -> Self {
         assert!(index < count);
@@ -43,14 +43,14 @@ impl ShardRange {
         let (first, end) = (first_slot(index, count), first_slot(index + 1, count));
         let len = end - first;
         assert!(len > 0);
-        // The bits of a slot number, less those needed for this shard's slots.
+        // The shift is the number of slot bits that this shard's slots do not need.
         let used_bits = u16::BITS - (len - 1).leading_zeros();
         #[expect(clippy::cast_possible_truncation, reason = "at most 14")]
         let stretch = (SLOT_BITS - used_bits) as u8;
         Self { index, count, first, len, stretch }
     }
 
-    /// The shard, of `count`, that owns `token`.
+    /// Returns the shard that owns `token` on a node with `count` shards.
     #[must_use]
     #[inline]
     #[expect(clippy::cast_possible_truncation, reason = "the quotient is below `count`, a u16")]
@@ -58,46 +58,46 @@ impl ShardRange {
         ShardId(((token.slot().number() as u32 * count as u32) >> SLOT_BITS) as u16)
     }
 
-    /// The shards, of `count`, that own the tokens from `first` to `last`.
+    /// Returns the shards that own the tokens from `first` to `last` on a node with `count` shards.
     #[must_use]
     pub fn owners(first: Token, last: Token, count: u16) -> RangeInclusive<u16> {
         assert!(first <= last);
         Self::owner(first, count).0..=Self::owner(last, count).0
     }
 
-    /// The number of this shard.
+    /// Returns the number of this shard.
     #[must_use]
     pub const fn shard(self) -> ShardId {
         ShardId(self.index)
     }
 
-    /// The number of shards that share the slots.
+    /// Returns the total number of shards.
     #[must_use]
     pub const fn shard_count(self) -> u16 {
         self.count
     }
 
-    /// The slots of the shard, in order.
+    /// Iterates over the shard's slots in order.
     pub fn slots(self) -> impl Iterator<Item = Slot> {
         (self.first..self.first + self.len).map(Slot)
     }
 
-    /// True when the shard owns `token`.
+    /// Returns true if the shard owns `token`.
     #[must_use]
     #[inline]
     pub const fn contains(self, token: Token) -> bool {
         Self::owner(token, self.count).0 == self.index
     }
 
-    /// The position of a token within the shard, stretched over the `u64` range.
+    /// Returns the position of a token within the shard, scaled to the `u64` range.
     #[must_use]
     #[inline]
     pub const fn position(self, token: Token) -> u64 {
         token.0.wrapping_sub(self.first().0) << self.stretch
     }
 
-    /// The first token of the shard whose position is at least `position`; `None` when the last
-    /// token of the shard lies before it.
+    /// Returns the first token of the shard whose position is at least `position`, or `None` if the
+    /// shard ends before it.
     #[must_use]
     pub const fn token_at(self, position: u64) -> Option<Token> {
         let offset = position.div_ceil(1 << self.stretch);
@@ -107,21 +107,21 @@ impl ShardRange {
         Some(Token(self.first().0 + offset))
     }
 
-    /// The first token of the shard.
+    /// Returns the first token of the shard.
     #[must_use]
     #[inline]
     pub const fn first(self) -> Token {
         Token((self.first as u64) << HASH_BITS)
     }
 
-    /// The last token of the shard.
+    /// Returns the last token of the shard.
     #[must_use]
     pub const fn last(self) -> Token {
         Slot(self.first + self.len - 1).last()
     }
 }
 
-/// The first slot of shard `index` of `count`; the number of slots for `index == count`.
+/// Returns the first slot of shard `index` out of `count`, or the slot count if `index == count`.
 #[expect(clippy::cast_possible_truncation, reason = "at most the number of slots")]
 const fn first_slot(index: u16, count: u16) -> u16 {
     (index as u32 * SLOT_COUNT as u32).div_ceil(count as u32) as u16
@@ -157,7 +157,7 @@ mod tests {
             prop_assert_eq!(range.token_at(range.position(token)), Some(token));
         }
 
-        /// The owners of a shard's tokens are those that it touches.
+        /// Under a different shard count, a range's owners are exactly the shards that overlap it.
         #[test]
         fn shard_overlaps_exactly_its_tokens_owners(
             index: u16, count in COUNTS, other in COUNTS,
@@ -182,7 +182,7 @@ mod tests {
         }
     }
 
-    /// Neighbouring shards touch and the last ends with the last token.
+    /// Adjacent shards are contiguous, and the last one ends at the maximum token.
     #[test]
     fn shards_tile_the_token_space() {
         for count in [1_u16, 2, 3, 7, 64, 1_000, ShardRange::COUNT_MAX] {

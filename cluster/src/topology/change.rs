@@ -1,6 +1,7 @@
-//! Changes on which members agree, and the topology after each of them.
+//! Topology changes, which are the values that the members agree on, and their effect on a
+//! topology.
 
-#![allow(missing_docs, reason = "what rkyv derives beside an enum has none")]
+#![allow(missing_docs, reason = "rkyv generates undocumented items")]
 
 use std::net::SocketAddr;
 
@@ -14,134 +15,139 @@ use super::{
 };
 use crate::model::{MemberId, NodeId, Timestamp, Version};
 
-/// A change on which members agree.
+/// A change to the topology.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedChange, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedChange, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub enum Change {
-    /// Only a new epoch.
+    /// A no-op that only increments the epoch.
     Nothing,
-    /// A node joins, or comes back with another address, weight or store. Its number is 0 when it is new,
-    /// or the one that it knows: a node that was removed meanwhile does not join as a new one by mistake.
+    /// A node joins, or returns with a different address, weight or store. Its number is 0 if it is
+    /// new and its previous number otherwise, so a node that was removed in the meantime cannot
+    /// rejoin as a new one by mistake.
     Join(Member),
-    /// A node joins in place of the member with this identity, which has to leave.
+    /// A node joins in place of the member with this identity, which is removed.
     Replace(Member, u64),
-    /// The member with this identity leaves, once others have its copies. The flag allows this even
-    /// if fewer members remain than there are copies of each key.
+    /// Decommissions the member with this identity: it leaves once its data has been transferred.
+    /// The flag allows the member count to drop below the replication factor.
     Leave(u64, bool),
-    /// The member with this identity is gone for good: others get copies of its data.
+    /// The member with this identity is permanently gone. Its data is re-replicated from the other
+    /// replicas.
     Remove(u64),
-    /// As [`Change::Remove`], but proposed by the members after a long silence. They evict one
-    /// member at a time, and keep as many as there are copies of each key.
+    /// Like [`Change::Remove`], but proposed automatically after the member has been unreachable
+    /// for a long time. Members are evicted one at a time, and never below the replication factor.
     Evict(u64),
-    /// The member with this identity stays, if it was leaving and is still there.
+    /// Cancels the departure of the member with this identity, if it is still a member.
     Stay(u64),
-    /// The number of copies of each key, and the fewest copies with which a write is acknowledged.
-    /// 0 for the latter keeps the present number, or takes the former if that is smaller.
+    /// Sets the replication factor and the minimum number of replicas that must acknowledge a
+    /// write. A minimum of 0 keeps the current value, capped at the new replication factor.
     Replicas(u8, u8),
-    /// The members with these identities have filled slots.
+    /// The members with these identities have backfilled slots.
     Fill(Vec<(u64, Filled)>),
-    /// The member with this identity has compared all its copies in this round of the
-    /// [`collection`](super::collection); all writes up to this timestamp had arrived before.
+    /// The member with this identity has completed its comparisons in this round of garbage
+    /// [`collection`](super::collection). All writes up to this timestamp had arrived before the
+    /// round.
     Settled(u64, u64, u64),
-    /// All records up to this timestamp and node are removed.
+    /// Flushes all records up to the version with this timestamp and node.
     Clear(u64, u16),
-    /// The member with this identity has filled the gaps of this store.
+    /// The member with this identity has completed the recovery of this store.
     Heal(u64, u64),
-    /// The owner of this key is shut out for good; if it is a member, it is removed.
+    /// Permanently bans this public key, and removes its owner if that is a member.
     Revoke([u8; 32]),
 }
 
-/// Reason why a change cannot be made.
+/// The reason why a change is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedRefusal, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedRefusal, attr(allow(missing_docs, reason = "documented on the source type")))]
 #[non_exhaustive]
 pub enum Refusal {
-    /// The newcomer holds keys that the cluster does not have.
+    /// The joining node holds keys that the cluster does not have.
     #[error(
-        "the newcomer holds keys of its own, which the cluster does not have: it can join with an empty data \
-         directory, and its keys be written through any Redis client"
+        "the joining node holds keys of its own, which the cluster does not have: join with an \
+         empty data directory, then write the keys through any Redis client"
     )]
     HoldsOwnData,
-    /// The node would form a second cluster with this name.
+    /// The node would bootstrap a second cluster with the same name.
     #[error(
-        "a cluster of this name is alive, and this node does not belong to it: no second one is formed. \
-         Give the node its data directory back, or the address of a member to join"
+        "a cluster of this name is alive and this node does not belong to it, so it will not \
+         create a second one: restore the node's data directory, or give it the address of a \
+         member to join"
     )]
     ClusterLives,
-    /// The cluster has the largest number of members.
-    #[error("the cluster has as many members as it may have")]
+    /// The cluster has the maximum number of members.
+    #[error("the cluster has reached its maximum number of members")]
     Full,
     /// Another member has this address.
     #[error(
-        "a member of another identity has this address: give the node that member's data directory \
-         back, have it take that member's place with `--replace`, or give it another address"
+        "another member already has this address: restore that member's data directory on this \
+         node, replace that member with `--replace`, or use a different address"
     )]
     AddressTaken,
     /// Another member has this name.
-    #[error("a member of another identity has this name: `--node-id` gives this node another one")]
+    #[error("another member already has this name: choose a different one with `--node-id`")]
     NameTaken,
-    /// The description of the newcomer is not valid.
-    #[error("the newcomer's description is not valid")]
+    /// The joining node's description is invalid.
+    #[error("the joining node's description is invalid")]
     Invalid,
-    /// The newcomer was a member, and was removed.
+    /// The joining node is a former member that was removed.
     #[error(
-        "the node was removed from the cluster, which has changed since: it can join anew with an empty data \
-         directory"
+        "the node was removed from the cluster, which has changed since: rejoin with an empty \
+         data directory"
     )]
     WasRemoved,
     /// The member to replace is alive.
-    #[error(
-        "the member whose place the node is to take is alive: `gridkv leave` there, or stop it first"
-    )]
+    #[error("the member to be replaced is still alive: run `gridkv leave` on it, or stop it first")]
     IsAlive,
-    /// There is no such member.
-    #[error("there is no such member")]
+    /// The member does not exist.
+    #[error("no such member")]
     Unknown,
-    /// The cluster cannot keep this number of copies.
-    #[error("there can be 1 to 16 copies of each key, and no more can be asked of a write")]
+    /// The replication factor or the write minimum is out of range.
+    #[error(
+        "the replication factor must be between 1 and 16, and the minimum for writes cannot exceed it"
+    )]
     TooManyCopies,
     /// Too few members would remain.
-    #[error("fewer members would be left than there are to be copies of each key")]
+    #[error("fewer members would remain than the replication factor requires")]
     TooFewLeft,
-    /// Another node was faster; try again.
-    #[error("another change is under way")]
+    /// A concurrent change took precedence. The request can be retried.
+    #[error("another topology change is in progress")]
     Busy,
-    /// No majority of the members answers.
-    #[error("no majority of the members answers")]
+    /// A majority of the members is unreachable.
+    #[error("no majority of the members is reachable")]
     NoMajority,
-    /// The newcomer's key was revoked.
+    /// The joining node's key was revoked.
     #[error(
-        "the node's key was revoked: `gridkv keygen` makes another one in an empty data directory"
+        "the node's key was revoked: create a new one with `gridkv keygen` in an empty data directory"
     )]
     Revoked,
     /// The list of revoked keys is full.
-    #[error("as many keys are revoked as can be")]
+    #[error("the maximum number of revoked keys is reached")]
     TooManyRevoked,
-    /// The newcomer belongs to another cluster.
+    /// The joining node belongs to another cluster.
     #[error("the node belongs to another cluster")]
     OtherCluster,
-    /// The newcomer's program is too old.
+    /// The joining node's protocol version is too old.
     #[error(
-        "all members speak a later version of the protocol between nodes than this node: it needs the program that they \
-         run, and no lower `--protocol`"
+        "all members use a later cluster protocol version than this node: run the same `gridkv` \
+         release as the members, without a lower `--protocol`"
     )]
     Outdated,
-    /// A clock is wrong by more than the limit.
+    /// A clock is off by more than the drift limit.
     #[error(
-        "everything is removed, but a member's clock is so far ahead that later writes may be removed, too: see \
-         `gridkv status`"
+        "all data was removed, but a member's clock is so far ahead that later writes may also be \
+         removed: see `gridkv status`"
     )]
     ClocksApart,
-    /// With the member, a majority of the copies of some slots would be given up.
+    /// Removing the member would lose a majority of the replicas of some slots.
     #[error(
-        "most copies of some keys would be given up, and with them what clients were told is written: \
-         `gridkv remove` at a member tells of how many slots, and gives them up with --accept-loss"
+        "a majority of the replicas of some keys would be lost, and acknowledged writes with \
+         them: run `gridkv remove` on a member to see how many slots are affected, and add \
+         --accept-loss to proceed"
     )]
     WouldLose,
 }
 
 impl Change {
-    /// True when a node can have proposed this change.
+    /// Returns true if a correct node could have proposed this change.
     pub(super) fn is_valid(&self) -> bool {
         match self {
             Self::Join(member) | Self::Replace(member, _) => is_valid(member),
@@ -150,7 +156,7 @@ impl Change {
         }
     }
 
-    /// The identity of the node that joins with this change.
+    /// Returns the identity of the node that joins through this change.
     pub(super) const fn newcomer(&self) -> Option<u64> {
         match self {
             Self::Join(member) | Self::Replace(member, _) => Some(member.id),
@@ -158,18 +164,18 @@ impl Change {
         }
     }
 
-    /// True when the change removes all records.
+    /// Returns true if the change flushes all records.
     pub(super) const fn removes(&self) -> bool {
         matches!(self, Self::Clear(..))
     }
 }
 
 impl Topology {
-    /// The topology after a change; `None` when it changes nothing.
+    /// Returns the topology that results from `change`, or `None` if the change has no effect.
     ///
     /// # Errors
     ///
-    /// [`Refusal`] when the change is not possible.
+    /// Returns a [`Refusal`] if the change is not allowed.
     pub fn after(&self, change: &Change) -> Result<Option<Self>, Refusal> {
         let mut next = self.clone();
         next.epoch += 1;
@@ -188,7 +194,7 @@ impl Topology {
                     return Ok(None);
                 }
                 (next.cleared_timestamp, next.cleared_node) = (*timestamp, *node);
-                // All records are removed, so none is missing any more.
+                // After a flush, no member can be missing records.
                 next.behind.clear();
                 clears = true;
             }
@@ -207,7 +213,7 @@ impl Topology {
             Change::Replicas(count, least) => next.set_copies(*count, *least)?,
             Change::Revoke(key) => next.revoke(*key)?,
             Change::Fill(filled) => {
-                // A node that is no member any more fills no slots.
+                // Ignore reports from nodes that are no longer members.
                 let node = |id: u64| self.member(MemberId(id)).map(|member| member.node);
                 let filled = filled.iter().filter_map(|(id, it)| Some((node(*id)?, *it)));
                 slots::fill(&mut next, &filled.collect::<Vec<_>>());
@@ -231,12 +237,12 @@ impl Topology {
         Ok((!is_same).then_some(next))
     }
 
-    /// Lets a member leave, or lets it stay after all.
+    /// Applies a change that starts or cancels a member's departure.
     fn see_off(&mut self, node: u16, change: &Change) -> Result<(), Refusal> {
         let was_leaving = self.leaving.contains(&node);
         match change {
             Change::Leave(_, is_forced) => {
-                self.part(node);
+                self.mark_leaving(node);
                 let least = if *is_forced { 1 } else { usize::from(self.replica_count) };
                 if !was_leaving && self.members.len() - self.leaving.len() < least {
                     return Err(Refusal::TooFewLeft);
@@ -265,7 +271,7 @@ impl Topology {
         Ok(())
     }
 
-    /// Shuts out a key, and removes the member that has it.
+    /// Bans a key and removes the member that owns it.
     fn revoke(&mut self, key: [u8; 32]) -> Result<(), Refusal> {
         let Err(place) = self.revoked.binary_search(&key) else { return Ok(()) };
         if self.revoked.len() >= REVOKED_COUNT_MAX {
@@ -278,7 +284,7 @@ impl Topology {
         if self.leaving.len() == self.members.len() { Err(Refusal::TooFewLeft) } else { Ok(()) }
     }
 
-    /// Notes that a member has compared all its copies in a round.
+    /// Records that a member has completed its comparisons in a garbage collection round.
     fn settle(&mut self, id: MemberId, round: u64, floor: u64) {
         let node = self.member(id).map(|member| member.node);
         if let Some(node) = node.filter(|node| !self.behind.contains(node))
@@ -288,20 +294,21 @@ impl Topology {
         }
     }
 
-    /// Sets the number of copies, and the fewest for a write: 0 for as many as before.
+    /// Sets the replication factor and the write minimum. A `least` of 0 keeps the current minimum.
     fn set_copies(&mut self, count: u8, least: u8) -> Result<(), Refusal> {
         if !(1..=16).contains(&count) || least > count {
             return Err(Refusal::TooManyCopies);
         }
-        // Slots do not get more copies at once, so the old minimum stays: no write may be refused meanwhile.
+        // New replicas take time to backfill, so keep the old minimum to avoid rejecting writes
+        // meanwhile.
         let before = u8::try_from(self.copies_min()).unwrap_or(count).min(count);
         self.copies_min = if least == 0 { before } else { least };
         self.replica_count = count;
         Ok(())
     }
 
-    /// Adds a newcomer, perhaps in place of a member that leaves, or updates a member. Returns the
-    /// number of a member with a new store.
+    /// Adds a joining node, optionally in place of a departing member, or updates an existing
+    /// member. Returns the member's number if it has a new store.
     fn admit(&mut self, newcomer: &Member, replaced: Option<u64>) -> Result<Option<u16>, Refusal> {
         if !is_valid(newcomer) {
             return Err(Refusal::Invalid);
@@ -319,7 +326,7 @@ impl Topology {
         if let Some(old) = &replaced {
             self.give_up(old.node);
         }
-        // A member that is gone for good blocks neither an address nor a name.
+        // A member that is permanently gone reserves neither its address nor its name.
         let others = || {
             let stays = |it: &&Member| it.id != newcomer.id && !self.gone.contains(&it.node);
             self.members.iter().filter(stays)
@@ -361,23 +368,23 @@ impl Topology {
     }
 
     /// Marks a member as leaving.
-    fn part(&mut self, node: u16) {
+    fn mark_leaving(&mut self, node: u16) {
         if !self.leaving.contains(&node) {
             self.leaving.push(node);
             self.leaving.sort_unstable();
         }
     }
 
-    /// Marks a member as leaving, and as gone for good.
+    /// Marks a member as leaving and permanently gone.
     fn give_up(&mut self, node: u16) {
-        self.part(node);
+        self.mark_leaving(node);
         if !self.gone.contains(&node) {
             self.gone.push(node);
             self.gone.sort_unstable();
         }
     }
 
-    /// Removes the leaving members that keep no copies any more.
+    /// Removes the leaving members that no longer hold replicas.
     pub(super) fn let_go(&mut self) {
         let slots = &self.slots;
         let keeps = |node: u16| {
@@ -391,18 +398,19 @@ impl Topology {
     }
 }
 
-/// An unreachable address for a member whose address another has taken: one per member (RFC 6666).
+/// Returns a unique unroutable placeholder (RFC 6666) for a member whose address another member has
+/// taken.
 pub(crate) fn nowhere(node: u16) -> SocketAddr {
     (std::net::Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, node), 1).into()
 }
 
-/// True for the address of a member whose address another has taken: there is no node.
+/// Returns true for the placeholder address of a member whose address another member has taken.
 #[must_use]
 pub fn is_nowhere(address: SocketAddr) -> bool {
     matches!(address, SocketAddr::V6(it) if it.ip().segments()[..7] == [0x100, 0, 0, 0, 0, 0, 0])
 }
 
-/// True when other nodes can connect to the address.
+/// Returns true if the address is one that other nodes can connect to.
 fn is_reachable(address: SocketAddr) -> bool {
     !address.ip().to_canonical().is_unspecified() && address.port() != 0
 }
@@ -427,7 +435,7 @@ mod tests {
         before.after(change).unwrap().unwrap()
     }
 
-    /// Whoever has a revoked key is no member for long and does not come back.
+    /// The owner of a revoked key is removed and cannot rejoin.
     #[test]
     fn revoked_key_removes_its_member_for_good() {
         let keyed = |number: u16| Member { key: [number as u8; 32], ..member(number) };
@@ -445,7 +453,7 @@ mod tests {
         assert_eq!(one.after(&Change::Revoke([1; 32])), Err(Refusal::TooFewLeft));
     }
 
-    /// Members that are not heard go one at a time and not below the copies that there are to be.
+    /// Unreachable members are evicted one at a time, and never below the replication factor.
     #[test]
     fn eviction_goes_singly_and_keeps_enough_copies() {
         let evict = |number| Change::Evict(member(number).id);
@@ -465,7 +473,7 @@ mod tests {
         assert_eq!((&stays.leaving[..], &stays.gone[..]), (&[3][..], &[3][..]));
     }
 
-    /// There are as many copies as there can be and writes wait for no more.
+    /// The replication factor is bounded, and the write minimum cannot exceed it.
     #[test]
     fn copies_are_limited_by_the_members() {
         let before = topology(3, 3);
@@ -484,7 +492,8 @@ mod tests {
         }
     }
 
-    /// The newcomer's places on the ring are its own, or those of the member that it replaces.
+    /// A joining node's ring positions derive from its identity, or from the member that it
+    /// replaces.
     #[test]
     fn member_cannot_choose_its_places() {
         let before = topology(3, 3);
@@ -523,7 +532,7 @@ mod tests {
         assert!(!filled(FILLED_COUNT_MAX + 1).is_valid());
     }
 
-    /// Copies may have moved since the comparisons.
+    /// Replicas may have moved since the comparisons.
     #[test]
     fn topology_change_resets_the_comparison_round() {
         let before = topology(3, 3);
@@ -532,7 +541,7 @@ mod tests {
         assert_eq!(after(&settled, &Change::Replicas(2, 0)).collection.reported, [0; 0]);
     }
 
-    /// Else it would be sent what it cannot read.
+    /// Otherwise a node would receive messages that it cannot decode.
     #[test]
     fn cluster_version_is_common_and_never_falls() {
         let speaks = |number, version| Member { version, ..member(number) };

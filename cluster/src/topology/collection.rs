@@ -1,10 +1,11 @@
-//! Finds the version up to which deletions can be forgotten; all members agree on it, in rounds.
+//! Tombstone garbage collection: the members agree, in rounds, on a version up to which tombstones
+//! can be purged.
 //!
-//! A deletion is kept while an older value may exist somewhere. In each round every member compares
-//! all its copies with all other replicas, and reports it. After one round all members know the
-//! *fence*: older records are only accepted from comparisons. After the next round, records
-//! accepted before that are on all replicas. So all copies are equal up to the fence and stay so,
-//! and dead records in them can go.
+//! A tombstone must be kept while an older value may exist on any replica. In each round, every
+//! member compares all its data with all other replicas and reports completion. After one round,
+//! all members know the *fence*: records older than it are accepted only from anti-entropy. After
+//! the next round, the records accepted before that are on all replicas. All replicas are then
+//! equal up to the fence and remain so, and their tombstones and expired records can be purged.
 //!
 //! ```text
 //!   round      1           2           3           4
@@ -13,45 +14,47 @@
 //!   collected  -           -           a           b         equal on all replicas
 //! ```
 //!
-//! One member that is away delays this, and so does one that lacks records. While there are tombstones,
-//! rounds follow each other within seconds; otherwise they take one repair interval.
+//! A single unreachable or incomplete member delays garbage collection. While tombstones exist,
+//! rounds follow each other within seconds; otherwise each takes one repair interval.
 
-#![allow(missing_docs, reason = "what rkyv derives has none")]
+#![allow(missing_docs, reason = "rkyv generates undocumented items")]
 
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::CLEARED_TIMESTAMP_MAX;
 use crate::model::{NodeId, Timestamp, Version};
 
-/// The present round, and the versions that earlier rounds have reached.
+/// Garbage collection state: the current round and the versions that earlier rounds reached.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedCollection, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedCollection, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Collection {
-    /// Number of the round. Any other change of the topology begins the next one.
+    /// Round number. Any other topology change starts a new round.
     pub round: u64,
-    /// Numbers of the members that have compared all their copies in this round, in order.
+    /// Sorted numbers of the members that have completed their comparisons in this round.
     pub reported: Vec<u16>,
-    /// The next fence: all writes before it had arrived when the first of these members began its comparisons.
+    /// The next fence. All writes before it had arrived when the first reporting member started its
+    /// comparisons.
     next: u64,
     fence: u64,
     known: u64,
     collected: u64,
 }
 
-/// The report of one core that has compared all its copies in a round.
+/// The report of a core that has completed all its comparisons in a round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Settled {
-    /// Number of the round.
+    /// Round number.
     pub round: u64,
     /// All writes up to this timestamp had arrived before the comparisons.
     pub floor: Timestamp,
-    /// The latest timestamp that the core's clock has given out or seen.
+    /// The latest timestamp that the core's clock has issued or observed.
     pub latest: Timestamp,
 }
 
 impl Settled {
-    /// The floor of a member, from the reports of all its cores. A member that is alone cannot notice
-    /// that its clock is wrong, so its floor is at most the latest timestamp of its own writes.
+    /// Computes a member's floor from the reports of all its cores. A single-node cluster cannot
+    /// detect that its clock is wrong, so its floor is capped at the latest timestamp of its own
+    /// writes.
     pub(crate) fn of_all(cores: impl Iterator<Item = Self> + Clone, is_alone: bool) -> Timestamp {
         let floor = cores.clone().map(|it| it.floor).min().unwrap_or_default();
         let latest = cores.map(|it| it.latest).max().unwrap_or_default();
@@ -65,26 +68,27 @@ impl Collection {
         Self { round: 1, reported: Vec::new(), next, fence: 0, known: 0, collected: 0 }
     }
 
-    /// Records up to this version are accepted from comparisons only.
+    /// Returns the fence. Records up to this version are accepted only from anti-entropy.
     #[must_use]
     pub const fn fence(&self) -> Version {
         last_of(self.fence)
     }
 
-    /// All replicas are equal up to this version, and stay so: dead records can be forgotten.
+    /// Returns the garbage collection horizon. All replicas are equal up to this version and remain
+    /// so, which allows tombstones and expired records to be purged.
     #[must_use]
     pub const fn collected(&self) -> Version {
         last_of(self.collected)
     }
 
-    /// Begins the next round without the reports so far, since copies may have moved.
+    /// Starts the next round and discards the reports so far, because replicas may have moved.
     pub(super) fn begin_anew(&mut self) {
         self.round += 1;
         self.reported.clear();
         self.next = CLEARED_TIMESTAMP_MAX;
     }
 
-    /// Adds the report of a member, whose copies had all writes up to `floor`.
+    /// Records the report of a member whose replicas had all writes up to `floor`.
     pub(super) fn report(&mut self, node: u16, floor: u64, member_count: usize) {
         if self.reported.contains(&node) {
             return;
@@ -112,7 +116,7 @@ impl Collection {
 }
 
 const fn last_of(timestamp: u64) -> Version {
-    // Timestamp zero stands for no version at all.
+    // Timestamp zero means no version.
     let node = if timestamp == 0 { 0 } else { u16::MAX };
     Version { timestamp: Timestamp(timestamp), node: NodeId(node) }
 }
@@ -163,7 +167,7 @@ mod tests {
         assert_eq!(faults.map(is_valid), [false; 8]);
     }
 
-    /// A member that does not report holds it up and a change begins the round anew.
+    /// A missing report blocks the round, and a topology change restarts it.
     #[test]
     fn collection_waits_for_members_and_restarts_on_change() {
         let mut collection = Collection::new();
@@ -176,7 +180,7 @@ mod tests {
         assert_eq!(collection.fence().timestamp.0, 5);
     }
 
-    /// Cores write at different rates, and one may have written nothing for long.
+    /// Cores write at different rates, and one may have been idle for a long time.
     #[test]
     fn idle_core_does_not_delay_collection() {
         let core = |floor, latest| Settled {

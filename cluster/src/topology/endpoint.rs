@@ -1,6 +1,6 @@
-//! An address or a host name, with a port.
+//! An IP address or host name with a port.
 //!
-//! A host name is stored as it was given, and resolved for each attempt to connect.
+//! A host name is stored as given and resolved on each connection attempt.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -8,37 +8,37 @@ use std::str::FromStr;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Longest host name, in bytes (RFC 1035, section 2.3.4).
+/// Maximum length of a host name in bytes (RFC 1035, section 2.3.4).
 const HOST_BYTES_MAX: usize = 253;
-/// Longest part of a host name between two dots, in bytes.
+/// Maximum length of one label of a host name, in bytes.
 const LABEL_BYTES_MAX: usize = 63;
 
-/// A host and a port that can be connected to.
+/// A host and port to connect to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedEndpoint, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedEndpoint, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Endpoint {
-    /// An address as text, without brackets, or a host name.
+    /// An IP address without brackets, or a host name.
     pub host: String,
     /// The port, which must not be 0.
     pub port: u16,
 }
 
-/// The text is not an [`Endpoint`].
+/// The text is not a valid [`Endpoint`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "an address or a host name with a port, such as 10.0.0.1:7379 or node-1.example:7379, is needed"
+    "expected an address or a host name with a port, such as 10.0.0.1:7379 or node-1.example:7379"
 )]
 pub struct ParseError;
 
 impl Endpoint {
-    /// The socket address, if the host is an IP address.
+    /// Returns the socket address if the host is an IP address.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         Some(SocketAddr::new(self.host.parse().ok()?, self.port))
     }
 
-    /// True when a client can connect to it: the host is a name or an address, not a wildcard, and
-    /// the port is not 0.
+    /// Returns true if a client can connect to the endpoint: the host is a name or a non-wildcard
+    /// address, and the port is not 0.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         let is_host = match self.host.parse::<IpAddr>() {
@@ -49,8 +49,8 @@ impl Endpoint {
     }
 }
 
-/// True for a host name, with or without a dot at its end. An invalid address such as `10.0.0.256`
-/// is no host name (WHATWG URL, "ends in a number").
+/// Returns true for a valid host name, with or without a trailing dot. An invalid address such as
+/// `10.0.0.256` is not a host name (WHATWG URL, "ends in a number").
 fn is_host_name(text: &str) -> bool {
     let name = text.strip_suffix('.').unwrap_or(text);
     let is_sign = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';

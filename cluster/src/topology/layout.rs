@@ -1,20 +1,21 @@
-//! The members that should keep a slot's copies: consistent hashing with virtual nodes.
+//! The target placement of replicas: consistent hashing with virtual nodes.
 //!
-//! A member has as many places on the ring of tokens as its weight says. The copies of a slot
-//! belong to the first distinct members from its first token on, in the direction of growing
-//! tokens; members of zones that have no copy yet come first (Karger et al., 1997; DeCandia et al.,
-//! "Dynamo", 2007, section 6.2).
+//! A member has as many virtual nodes on the token ring as its weight. A slot's replicas are the
+//! first distinct members found clockwise from its first token, preferring members in zones that
+//! have no replica yet (Karger et al., 1997; DeCandia et al., "Dynamo", 2007, section 6.2).
 //!
-//! Places are drawn by a hash, so a member that comes or goes moves no other. If each member has one place only, chance would
-//! load them very unevenly: then the places are at even distances, and all of them shift when the members change.
+//! Virtual nodes are positioned by hashing, so adding or removing a member does not move the
+//! others. With only one virtual node per member, hashing would distribute the load very unevenly.
+//! In that case the positions are evenly spaced, and all of them shift when membership changes.
 //!
 //! # Invariants
 //!
-//! - The layout depends on members, weights, zones, the number of copies and the version of the protocol alone, so it is
-//!   the same on every node.
-//! - The members of a slot are distinct. There are as many as copies of each key, or all if there are fewer.
-//! - If a slot's copies are in different zones, and those that it should have are, too, then they are in different
-//!   zones after each step between the two.
+//! - The layout depends only on the members, weights, zones, replication factor and protocol
+//!   version, so it is the same on every node.
+//! - A slot's replicas are distinct members. Their number is the replication factor, or the member
+//!   count if that is smaller.
+//! - If a slot's current replicas are in distinct zones and its target replicas are in distinct
+//!   zones, the same holds after every intermediate step.
 
 use std::sync::{Arc, OnceLock};
 
@@ -28,8 +29,9 @@ use crate::model::NodeId;
 use crate::token::{SLOT_COUNT, Slot, Token};
 use crate::wire::{VERSION_EVEN_RANGES, VERSION_ZONES};
 
-/// A cached layout with a hash of its inputs: filled slots do not change a layout, which takes a
-/// millisecond to compute for a hundred members. It is not part of the topology's value.
+/// A cached layout with a hash of its inputs. A layout takes a millisecond to compute for a hundred
+/// members, and backfill progress does not change it. The cache is ignored when topologies are
+/// compared.
 #[derive(Clone, Debug, Default)]
 pub(super) struct CachedLayout(OnceLock<(u64, Arc<Layout>)>);
 
@@ -42,20 +44,21 @@ impl PartialEq for CachedLayout {
 impl Eq for CachedLayout {}
 
 impl Topology {
-    /// The layout of this topology, computed once.
+    /// Returns the layout of this topology, computing it on first use.
     pub(super) fn layout(&self) -> Arc<Layout> {
         let source = source_of(self);
         let (of, known) = self.known.0.get_or_init(|| (source, Arc::new(Layout::new(self))));
         if *of == source { Arc::clone(known) } else { Arc::new(Layout::new(self)) }
     }
 
-    /// The members that stay, with their indexes.
+    /// Returns the members that are not leaving, with their indexes.
     fn staying(&self) -> impl Iterator<Item = (usize, &Member)> {
         self.members.iter().enumerate().filter(|(_, member)| !self.leaving.contains(&member.node))
     }
 
-    /// True when each member has one range of slots, and no places by chance. The change that raises the version moves no slot
-    /// for this, as a member of the older version may compute it: the next one does.
+    /// Returns true if each member owns one evenly sized range instead of hashed positions. The
+    /// change that raises the protocol version does not migrate slots for this, because a member
+    /// running the older version may compute it; the next change does.
     fn has_even_ranges(&self) -> bool {
         self.version >= VERSION_EVEN_RANGES && self.staying().all(|(_, member)| member.weight == 1)
     }
@@ -68,7 +71,7 @@ impl Topology {
     }
 }
 
-/// Hash of all inputs of a layout.
+/// Returns a hash of all inputs of the layout.
 fn source_of(topology: &Topology) -> u64 {
     let mut hash = Xxh3::new();
     hash.update(&[topology.replica_count]);
@@ -83,24 +86,25 @@ fn source_of(topology: &Topology) -> u64 {
     hash.digest()
 }
 
-/// The members that should keep copies, by runs of slots.
+/// The target replicas for each run of slots.
 #[derive(Clone, Debug)]
 pub(super) struct Layout {
-    /// The last slot of each run, with its members, the preferred one first.
+    /// The last slot of each run, with its replicas in preference order.
     runs: Vec<(u16, Replicas)>,
-    /// Members with a zone, by their numbers, with the hashes of its name.
+    /// Node number and zone name hash of each member that has a zone, sorted by number.
     zones: Vec<(u16, u64)>,
 }
 
 impl Layout {
-    /// Computes the layout for the members that stay.
+    /// Computes the layout for the members that are not leaving.
     pub(super) fn new(topology: &Topology) -> Self {
         let mut places = if topology.has_even_ranges() {
             even_places(topology)
         } else {
             hashed_places(topology)
         };
-        // A member that stays after all has the same places as the one that was to replace it.
+        // A member whose replacement was cancelled has the same positions as its intended
+        // successor.
         places.sort_unstable();
         let staying = topology.members.len() - topology.leaving.len();
         let width = usize::from(topology.replica_count).min(staying);
@@ -110,7 +114,8 @@ impl Layout {
             layout.runs.push((last, Replicas::new()));
             return layout;
         }
-        // The members of a slot are found from the first place at or after its first token.
+        // A slot's replicas are chosen starting from the first position at or after its first
+        // token.
         let mut next = 0;
         for start in 0..places.len() {
             let end = places[start].0.slot().number();
@@ -132,7 +137,7 @@ impl Layout {
         }
     }
 
-    /// The members of a slot, and the last slot of its run.
+    /// Returns the last slot of the run that contains `slot`, and the run's target replicas.
     pub(super) fn run(&self, slot: Slot) -> (u16, &Replicas) {
         let at = self.runs.partition_point(|(last, _)| *last < slot.number());
         let (last, members) = &self.runs[at];
@@ -140,7 +145,8 @@ impl Layout {
     }
 }
 
-/// The places of the members that stay, each with the index of its member.
+/// Returns the hashed ring positions of the members that are not leaving, each with its member's
+/// index.
 fn hashed_places(topology: &Topology) -> Vec<(Token, usize)> {
     let mut places = Vec::new();
     for (index, member) in topology.staying() {
@@ -154,11 +160,11 @@ fn hashed_places(topology: &Topology) -> Vec<(Token, usize)> {
     places
 }
 
-/// One place for each member that stays, at even distances. The members of each zone are spread round the ring, since a zone
-/// may have a copy of every slot.
+/// Returns one evenly spaced ring position per member that is not leaving. The members of each zone
+/// are spread around the ring, because a zone may hold a replica of every slot.
 fn even_places(topology: &Topology) -> Vec<(Token, usize)> {
     let mut members: Vec<_> = topology.staying().collect();
-    // A replacement has the place of its predecessor, and so its range.
+    // A replacement inherits its predecessor's seed, and therefore its range.
     members.sort_by_key(|(_, member)| (&member.zone, member.place));
     let end_of = |rank: usize, count: usize| {
         let end = ((rank as u128 + 1) << u64::BITS) / count as u128 - 1;
@@ -166,16 +172,16 @@ fn even_places(topology: &Topology) -> Vec<(Token, usize)> {
     };
     let mut order = Vec::new();
     for zone in members.chunk_by(|one, other| one.1.zone == other.1.zone) {
-        // The middle of the member's part, were the ring divided within its zone.
+        // The midpoint of the member's range if the ring were divided among its zone only.
         let middle = |rank: usize| end_of(2 * rank, 2 * zone.len());
         order.extend(zone.iter().enumerate().map(|(rank, (index, _))| (middle(rank), *index)));
     }
-    // The sort is stable: zones of one size take turns.
+    // The sort is stable, so zones of equal size alternate.
     order.sort_by_key(|(middle, _)| *middle);
     order.iter().enumerate().map(|(rank, (_, index))| (end_of(rank, order.len()), *index)).collect()
 }
 
-/// The members of slots whose first place on the ring is `places[start]`.
+/// Chooses the replicas for slots whose first ring position is `places[start]`.
 fn choose(topology: &Topology, places: &[(Token, usize)], start: usize, width: usize) -> Replicas {
     let mut order: SmallVec<[usize; 8]> = SmallVec::new();
     let mut chosen: SmallVec<[usize; 5]> = SmallVec::new();
@@ -208,7 +214,7 @@ fn choose(topology: &Topology, places: &[(Token, usize)], start: usize, width: u
     chosen.into_iter().map(|index| topology.members[index].node()).collect()
 }
 
-/// The zones that count while slots move.
+/// Returns the zones that constrain slot migration.
 fn zones_of(topology: &Topology) -> Vec<(u16, u64)> {
     if topology.version < VERSION_ZONES {
         return Vec::new();
@@ -218,7 +224,7 @@ fn zones_of(topology: &Topology) -> Vec<(u16, u64)> {
 }
 
 impl Layout {
-    /// True when two members are in one zone. Those without a zone name share none.
+    /// Returns true if two members are in the same zone. Members without a zone name never are.
     fn do_share_zone(&self, one: u16, other: u16) -> bool {
         let zone = |node: u16| {
             let at = self.zones.binary_search_by_key(&node, |(its, _)| *its).ok()?;
@@ -227,18 +233,18 @@ impl Layout {
         zone(one).is_some_and(|its| zone(other) == Some(its))
     }
 
-    /// The next replicas of a slot on the way to those that it should have: one replaced, added or
-    /// removed. `None` when the slot has them. One step at a time keeps a majority of the present set
-    /// close to one of the next set.
+    /// Returns the next replica set on the way from `present` to `wanted`, with one replica
+    /// replaced, added or removed. Returns `None` if the target is reached. Single steps keep a
+    /// majority of the current set close to a majority of the next set.
     pub(super) fn step(&self, present: &[u16], wanted: &[NodeId], leaving: &[u16]) -> Option<Set> {
         let unwanted = || present.iter().copied().filter(|node| !wanted.contains(&NodeId(*node)));
         let newcomers = || wanted.iter().map(|node| node.0).filter(|node| !present.contains(node));
-        // Members that leave the cluster go first.
+        // Members that are leaving the cluster are removed first.
         let (comes, goes) = match unwanted().find(|node| leaving.contains(node)) {
             Some(goes) => {
                 let stays = || present.iter().filter(|node| **node != goes);
                 let is_apart = |node: &u16| stays().all(|it| !self.do_share_zone(*it, *node));
-                // With more copies than there should be, none has to come at once.
+                // An over-replicated slot does not need an immediate replacement.
                 let any = newcomers().next().filter(|_| present.len() <= wanted.len());
                 (newcomers().find(is_apart).or(any), Some(goes))
             }
@@ -254,7 +260,7 @@ impl Layout {
         let stays = present.iter().copied().filter(|node| Some(*node) != goes);
         let mut next: Set = stays.chain(comes).collect();
         next.sort_unstable();
-        // The last copy stays while there is no member to take it.
+        // Keep the last replica until another member can take it over.
         if next.is_empty() { None } else { Some(next) }
     }
 }
@@ -273,7 +279,7 @@ mod tests {
     use crate::wire::{VERSION, VERSION_MIN};
 
     fn steps(mut present: Vec<u16>, wanted: &[u16], leaving: &[u16]) -> Vec<Vec<u16>> {
-        // The tens of a member's number are its zone; those below have none.
+        // The tens digit of a member's number is its zone. Members below 10 have no zone.
         let zones = (10..100).map(|node| (node, u64::from(node / 10))).collect();
         let layout = Layout { runs: Vec::new(), zones };
         let wanted: Vec<NodeId> = wanted.iter().map(|node| NodeId(*node)).collect();
@@ -300,16 +306,17 @@ mod tests {
     fn newcomer_takes_place_of_member_in_its_zone() {
         let to_new = steps(vec![10, 20, 30], &[31, 21, 11], &[]);
         assert_eq!(to_new, [vec![10, 20, 31], vec![10, 21, 31], vec![11, 21, 31]]);
-        // The one that leaves is the first to go, and another newcomer is the first to come.
+        // The leaving member is removed first, although its replacement is not the first in the
+        // target list.
         assert_eq!(
             steps(vec![10, 20, 30], &[31, 21, 10], &[20]),
             [vec![10, 21, 30], vec![10, 21, 31]]
         );
-        // With one copy fewer, its place stays empty.
+        // With a lower replication factor, the leaving member is not replaced.
         assert_eq!(steps(vec![10, 20, 30], &[31, 10], &[20]), [vec![10, 30], vec![10, 31]]);
     }
 
-    /// Slots with two copies in one zone.
+    /// Counts the replica sets that have two replicas in one zone.
     fn shared_count(topology: &Topology, sets: impl Fn(&slots::Run) -> [&Set; 2]) -> usize {
         let zone = |node: &u16| &topology.by_node(NodeId(*node)).unwrap().zone;
         let is_shared =
@@ -320,8 +327,8 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
-        /// From the moment at which there are three zones, whoever joins, leaves or is removed, and whichever
-        /// slots are filled first.
+        /// Once three zones exist, the invariant holds for any sequence of membership changes and
+        /// any backfill order.
         #[test]
         fn growing_cluster_keeps_copies_in_different_zones(
             changes in proptest::collection::vec((0_u16..3, 0_u8..6, any::<u64>()), 1..12),
@@ -345,7 +352,7 @@ mod tests {
                     now = next;
                 }
                 prop_assert_eq!(shared_count(&now, |run| [&run.present, &run.next]), 0);
-                // Some of the slots are filled before the next change.
+                // Backfill some of the slots before the next change.
                 for _ in 0..rng.usize(..6) {
                     let part: Vec<(u16, Filled)> = moving(&now)
                         .flat_map(|(it, next)| next.iter().map(move |node| (*node, it)))
@@ -361,7 +368,7 @@ mod tests {
         }
     }
 
-    /// Members with one place each, in these zones.
+    /// Builds a topology of members with one virtual node each, in the given zones.
     fn with_one_place(zones: &[&str], version: u16) -> Topology {
         let mut members = (1..).zip(zones).map(|(number, zone)| Member {
             zone: (*zone).to_owned(),
@@ -373,7 +380,7 @@ mod tests {
         members.fold(first, |before, member| join(&before, member))
     }
 
-    /// Each member's part of all slots, in percent.
+    /// Returns each member's share of all slots, in percent.
     fn shares(topology: &Topology) -> Vec<f64> {
         let placement = Placement::new(topology);
         topology.members.iter().map(|it| (placement.share(it.node()) * 100.0).round()).collect()
@@ -396,7 +403,8 @@ mod tests {
         }
     }
 
-    /// The figures of the chapter on placement: copies that a join moves, in percent of the newcomer's.
+    /// Checks the numbers in the placement chapter: replicas moved by a join, as a percentage of
+    /// the joining node's share.
     #[test]
     fn join_shifts_all_even_ranges() {
         let moved = |count: usize| {
@@ -410,7 +418,7 @@ mod tests {
                 };
                 Slot::all().map(gained).sum::<usize>()
             };
-            // The mean over all turns that a newcomer can have.
+            // Average over all ring positions that the joining node can get.
             (0..=count as u64).map(gained).sum::<usize>() * 100 / (3 * usize::from(SLOT_COUNT))
         };
         assert_eq!([3, 5, 9, 20].map(moved), [100, 119, 177, 354]);
@@ -425,7 +433,8 @@ mod tests {
         assert_eq!(shares(&settled(replaced)), [60.0; 5]);
     }
 
-    /// Members of an older version draw their one place by chance, and all have to agree.
+    /// Members running an older version hash their single position, and all members must compute
+    /// the same layout.
     #[test]
     fn ranges_become_even_after_the_last_upgrade() {
         let mut now = with_one_place(&[""; 5], VERSION_EVEN_RANGES - 1);
@@ -437,7 +446,7 @@ mod tests {
         assert_eq!(shares(&join(&now, now.members[0].clone())), [60.0; 5]);
     }
 
-    /// All members have to take the same steps.
+    /// All members must compute the same migration steps.
     #[test]
     fn zones_count_when_all_members_speak_of_them() {
         let speaks = |version| {

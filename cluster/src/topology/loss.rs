@@ -1,15 +1,19 @@
-//! Copies that are given up: of which slots acknowledged writes may go with them.
+//! Data loss check: counts the slots that may lose acknowledged writes when a member is forcibly
+//! removed.
 //!
-//! A write is acknowledged when a majority of a slot's copies have it. So members may be given up as long as no
-//! majority of any slot goes at one time: others get copies of what is left, and then the next one may go. Whoever
-//! proposes to give up more is refused, unless that is wanted ([`Change::Revoke`] always is: a thief does not stay
-//! for the sake of what it keeps). Members that leave, or that keep fewer copies, hand over what they have first.
+//! A write is acknowledged once a majority of a slot's replicas have it. Members can therefore be
+//! removed as long as no slot loses a majority at once: the survivors are re-replicated, and then
+//! the next member can be removed. A proposal that would lose a majority is rejected unless the
+//! loss is explicitly accepted. [`Change::Revoke`] always accepts it, because a compromised node
+//! must not be kept for the sake of its data. Decommissioning a member or lowering the replication
+//! factor transfers the data first.
 
 use super::{Change, Topology};
 use crate::model::MemberId;
 
 impl Topology {
-    /// Number of slots of which a majority of the copies would be given up with this change, and were not before.
+    /// Returns the number of slots that would newly lose a majority of their replicas through
+    /// `change`.
     #[must_use]
     pub fn lost_by(&self, change: &Change) -> u16 {
         let member = match change {
@@ -23,7 +27,7 @@ impl Topology {
         if self.gone.contains(&goes) {
             return 0;
         }
-        // A member that has lost its store does not have what it has acknowledged, until it has caught up.
+        // A recovering member is missing writes that it acknowledged until it has caught up.
         let is_missing =
             |node: &u16| *node == goes || self.gone.contains(node) || self.behind.contains(node);
         let (mut first, mut count) = (0, 0);
@@ -53,7 +57,7 @@ mod tests {
         Change::Remove(member(number).id)
     }
 
-    /// Members may be given up one after another and not at one time.
+    /// Members can be removed one after another, but not simultaneously.
     #[test]
     fn members_are_given_up_one_by_one() {
         let five = topology(5, 3);
@@ -79,7 +83,7 @@ mod tests {
         }
     }
 
-    /// A member that has lost its store counts as given up until it has caught up.
+    /// A member that has lost its store counts as a missing replica until it has caught up.
     #[test]
     fn erased_member_counts_as_lost_until_healed() {
         let back = Change::Join(Member { store: 99, ..member(2) });

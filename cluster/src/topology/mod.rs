@@ -1,8 +1,9 @@
-//! The topology: the members of the cluster with their weights, and the placement of copies.
+//! The topology: the cluster's members, their weights and the placement of replicas.
 //!
-//! A topology is a value with an [`Epoch`]. Members agree on the value of each epoch before any
-//! node uses it ([`agreement`]), and every node derives the same placement from it ([`placement`]).
-//! Which members answer at the moment is a question for [`swim`](crate::swim).
+//! A topology is a value with an [`Epoch`]. The members reach consensus on the value of each epoch
+//! before any node uses it ([`agreement`]), and every node derives the same placement from it
+//! ([`placement`]). Which members are currently reachable is tracked separately, by
+//! [`swim`](crate::swim).
 
 #[cfg(feature = "membership")]
 pub mod agreement;
@@ -32,31 +33,31 @@ use self::slots::Run;
 use crate::model::{MemberId, NodeId, Timestamp, Version};
 use crate::token::SLOT_COUNT;
 
-/// The number of a topology; each change increases it by one.
+/// The version number of a topology. Each change increments it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Epoch(pub u64);
 
-/// Largest epoch, far below the limit of the integer so that additions cannot overflow.
+/// Maximum epoch. It is far below the integer limit so that additions cannot overflow.
 pub(crate) const EPOCH_MAX: u64 = u64::MAX / 2;
 
-/// Largest timestamp of a removal, in the year 6429: clocks must be able to go above it.
+/// Maximum timestamp of a flush, in the year 6429. Clocks must be able to advance past it.
 const CLEARED_TIMESTAMP_MAX: u64 = u64::MAX / 2;
 
-/// Most members that vote on changes: those with the lowest numbers.
+/// Maximum number of members that vote on changes. The voters are those with the lowest numbers.
 pub const VOTER_COUNT_MAX: usize = 7;
 
-/// Most revoked keys: each topology contains all of them.
+/// Maximum number of revoked keys. Every topology contains all of them.
 pub const REVOKED_COUNT_MAX: usize = 1_000;
 
-/// Most members of a cluster.
+/// Maximum number of members in a cluster.
 pub const MEMBER_COUNT_MAX: usize = 1_000;
 
-/// Longest name of a node or a zone, in bytes.
+/// Maximum length of a node or zone name, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedMember, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedMember, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Member {
     /// Identity of the node.
     pub id: u64,
@@ -64,91 +65,94 @@ pub struct Member {
     pub node: u16,
     /// Public key of the node (Ed25519).
     pub key: [u8; 32],
-    /// Name for people.
+    /// Human-readable name.
     pub name: String,
-    /// Address at which other nodes reach it, or did when this was decided: see [`ClusterState`](crate::state::ClusterState).
+    /// Peer address at the time this topology was decided. It may have changed since: see
+    /// [`ClusterState`](crate::state::ClusterState).
     pub address: SocketAddr,
-    /// Address at which clients reach it, as it announces; `None` for a member without clients.
+    /// Advertised client address; `None` if the member serves no clients.
     pub clients: Option<Endpoint>,
-    /// Replicas are placed in different zones if there are enough zones.
+    /// Availability zone. Replicas are placed in different zones if enough zones exist.
     pub zone: String,
-    /// Number of its virtual nodes on the ring.
+    /// Number of virtual nodes on the ring.
     pub weight: u16,
-    /// Seed of its places on the ring: its identity, or that of the member that it has replaced.
+    /// Seed for the ring positions: the member's identity, or that of the member it replaced.
     pub place: u64,
-    /// Number of its shards.
+    /// Number of shards.
     pub shard_count: u16,
-    /// Identity of its store; a new, empty store gets another one.
+    /// Identity of the member's store. A new, empty store gets a new identity.
     pub store: u64,
-    /// The latest version of the protocol between nodes that it speaks.
+    /// The latest inter-node protocol version that the member supports.
     pub version: u16,
 }
 
 impl Member {
-    /// Identity of the node.
+    /// Returns the identity of the node.
     #[must_use]
     pub const fn id(&self) -> MemberId {
         MemberId(self.id)
     }
 
-    /// Number of the member.
+    /// Returns the number of the member.
     #[must_use]
     pub const fn node(&self) -> NodeId {
         NodeId(self.node)
     }
 }
 
-/// The members of a cluster, and their common state.
+/// The members of a cluster and their shared state.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedTopology, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedTopology, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Topology {
-    /// Number of this topology.
+    /// Version number of this topology.
     pub epoch: u64,
-    /// Random number of the cluster, which distinguishes clusters of one name.
+    /// Random cluster ID, which distinguishes clusters with the same name.
     pub cluster: u64,
-    /// Secret from which all members compute tokens, drawn by the first node.
+    /// Secret from which all members compute tokens. The first node generates it.
     pub token_secret: [u8; 16],
-    /// Number of copies of each key.
+    /// Replication factor.
     pub replica_count: u8,
-    /// Fewest copies with which a write is acknowledged; 0 for more than half of them.
+    /// Minimum number of replicas that must acknowledge a write; 0 means a majority.
     pub copies_min: u8,
-    /// Number for the next newcomer.
+    /// Number to assign to the next joining node.
     pub next_node: u16,
-    /// Members in the order of their numbers.
+    /// Members, sorted by number.
     pub members: Vec<Member>,
-    /// Timestamp of the last removal of everything (`FLUSHALL`).
+    /// Timestamp of the last `FLUSHALL`.
     pub cleared_timestamp: u64,
-    /// Node in the version of that removal.
+    /// Node component of that flush's version.
     pub cleared_node: u16,
-    /// Numbers of the members that are leaving, in order. They stay until they keep no copies any more.
+    /// Sorted numbers of the members that are leaving. They remain members until they hold no
+    /// replicas.
     pub leaving: Vec<u16>,
-    /// Leaving members that are gone for good, in order: data that only they had is lost.
+    /// Sorted numbers of the leaving members that are permanently gone. Data that only they held is
+    /// lost.
     pub gone: Vec<u16>,
-    /// The replicas of all slots, in order.
+    /// The replica sets of all slots, in slot order.
     pub slots: Vec<Run>,
-    /// State of the agreement on deletions that can be forgotten.
+    /// State of tombstone garbage collection.
     pub collection: Box<Collection>,
-    /// Numbers of the members that lost the store with which they had acknowledged writes, until
-    /// they have caught up, in order.
+    /// Sorted numbers of the recovering members: those that lost the store with which they
+    /// acknowledged writes and have not caught up yet.
     pub behind: Vec<u16>,
-    /// Revoked keys, in order.
+    /// Revoked public keys, sorted.
     pub revoked: Vec<[u8; 32]>,
-    /// The version of the protocol that all members speak. It never falls: nodes that speak older ones only are not
-    /// let in any more.
+    /// The protocol version that all members support. It never decreases: nodes that support only
+    /// older versions can no longer join.
     pub version: u16,
     /// See [`Topology::layout`].
     #[rkyv(with = rkyv::with::Skip)]
     known: layout::CachedLayout,
 }
 
-/// The bytes are not a topology.
+/// The bytes are not a valid topology.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a topology")]
+#[error("malformed topology")]
 pub struct DecodeError;
 
 impl Topology {
-    /// The topology of a new cluster with one member. The member gets number 1: 0 means a node
-    /// without a cluster.
+    /// Creates the topology of a new single-member cluster. The member gets number 1, because 0
+    /// denotes a standalone node.
     #[must_use]
     pub fn first(
         cluster: u64,
@@ -179,52 +183,53 @@ impl Topology {
         }
     }
 
-    /// The epoch of this topology.
+    /// Returns the epoch of this topology.
     #[must_use]
     pub const fn epoch(&self) -> Epoch {
         Epoch(self.epoch)
     }
 
-    /// The version up to which all records were removed.
+    /// Returns the version up to which all records were flushed.
     #[must_use]
     pub const fn cleared(&self) -> Version {
         Version { timestamp: Timestamp(self.cleared_timestamp), node: NodeId(self.cleared_node) }
     }
 
-    /// The member with this identity.
+    /// Returns the member with this identity.
     #[must_use]
     pub fn member(&self, id: MemberId) -> Option<&Member> {
         self.members.iter().find(|member| member.id == id.0)
     }
 
-    /// The member with this name, or with this identity as text.
+    /// Returns the member whose name, or whose identity in text form, is `name`.
     #[must_use]
     pub fn called(&self, name: &str) -> Option<&Member> {
         let is_called = |member: &&Member| member.name == name || member.id().to_string() == name;
-        // A member that has replaced another may have the same name, and comes later.
+        // A replacement may have the same name as its predecessor and comes later in the list.
         self.members.iter().rev().find(is_called)
     }
 
-    /// The member with this number.
+    /// Returns the member with this number.
     #[must_use]
     pub fn by_node(&self, node: NodeId) -> Option<&Member> {
         let at = self.members.binary_search_by_key(&node.0, |member| member.node).ok()?;
         Some(&self.members[at])
     }
 
-    /// Members that are not gone for good.
+    /// Returns the members that are not permanently gone.
     pub fn present_members(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| !self.gone.contains(&member.node))
     }
 
-    /// The members that vote on the next change: those that stay, or all if all are leaving.
+    /// Returns the members that vote on the next change. Leaving members vote only if all members
+    /// are leaving.
     pub fn voters(&self) -> impl Iterator<Item = NodeId> {
         let all_leave = self.leaving.len() == self.members.len();
         let stays = move |member: &&Member| all_leave || !self.leaving.contains(&member.node);
         self.members.iter().filter(stays).take(VOTER_COUNT_MAX).map(Member::node)
     }
 
-    /// Fewest copies with which a write is acknowledged.
+    /// Returns the minimum number of replicas that must acknowledge a write.
     #[must_use]
     pub fn copies_min(&self) -> usize {
         match self.copies_min {
@@ -233,7 +238,7 @@ impl Topology {
         }
     }
 
-    /// Number of slots that are moving.
+    /// Returns the number of slots that are migrating.
     #[must_use]
     pub fn moving_count(&self) -> u16 {
         let mut first = 0;
@@ -245,7 +250,7 @@ impl Topology {
         count
     }
 
-    /// Number of members that still have to fill slots.
+    /// Returns the number of members that still have slots to backfill.
     #[must_use]
     pub fn filler_count(&self) -> usize {
         let waiting = self
@@ -255,17 +260,17 @@ impl Topology {
         waiting.collect::<BTreeSet<u16>>().len()
     }
 
-    /// The bytes of the topology, for a file or a message.
+    /// Serializes the topology for a file or a message.
     #[must_use]
     pub fn encode(&self) -> AlignedVec {
         rkyv::to_bytes::<rancor::Error>(self).expect("writing into memory does not fail")
     }
 
-    /// Parses the bytes of [`Topology::encode`], which need no alignment.
+    /// Parses the output of [`Topology::encode`]. The bytes need not be aligned.
     ///
     /// # Errors
     ///
-    /// [`DecodeError`] on anything else.
+    /// Returns [`DecodeError`] for any other input.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut aligned: AlignedVec = AlignedVec::with_capacity(bytes.len());
         aligned.extend_from_slice(bytes);
@@ -274,7 +279,7 @@ impl Topology {
         if topology.is_valid() { Ok(topology) } else { Err(DecodeError) }
     }
 
-    /// True when [`Topology::after`] can have created this topology.
+    /// Returns true if [`Topology::after`] could have produced this topology.
     pub(crate) fn is_valid(&self) -> bool {
         self.epoch > 0
             && self.epoch <= EPOCH_MAX
@@ -319,7 +324,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::wire::VERSION;
 
-    /// A member with number 0, whose other fields follow from `number`.
+    /// Returns a member with node number 0 whose other fields are derived from `number`.
     pub(crate) fn member(number: u16) -> Member {
         Member {
             id: u64::from(number) * 1_000_003,
@@ -337,7 +342,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// A topology with `count` members.
+    /// Returns a topology with `count` members.
     pub(crate) fn topology(count: u16, replica_count: u8) -> Topology {
         let mut topology = Topology::first(7, [7; 16], replica_count, member(1));
         for number in 2..=count {
@@ -346,12 +351,12 @@ pub(crate) mod tests {
         topology
     }
 
-    /// The topology after a newcomer has joined and filled all its slots.
+    /// Returns the topology after `member` has joined and backfilled all its slots.
     pub(crate) fn join(before: &Topology, member: Member) -> Topology {
         settled(before.after(&Change::Join(member)).unwrap().unwrap())
     }
 
-    /// The topology after all slots have moved, in the same epoch.
+    /// Completes all slot migrations without changing the epoch.
     pub(crate) fn settled(mut topology: Topology) -> Topology {
         while topology.moving_count() > 0 {
             let filled = moving(&topology);
@@ -363,7 +368,7 @@ pub(crate) mod tests {
         topology
     }
 
-    /// The slots that are moving, with their next replicas.
+    /// Returns the migrating slot ranges with their next replica sets.
     pub(crate) fn moving(topology: &Topology) -> impl Iterator<Item = (Filled, &[u16])> {
         let mut next = 0;
         let runs = topology.slots.iter().map(move |run| {
@@ -382,7 +387,7 @@ pub(crate) mod tests {
         assert_eq!(topology.next_node, 4);
     }
 
-    /// Who comes back unchanged changes nothing and elsewhere moves no data.
+    /// An unchanged member rejoins without a topology change, and a new address moves no data.
     #[test]
     fn returning_member_moves_no_data() {
         let before = topology(3, 3);
@@ -394,7 +399,7 @@ pub(crate) mod tests {
         assert_eq!((&after.slots, after.behind.len()), (&before.slots, 0));
     }
 
-    /// The members may have removed the node before its own request reaches them.
+    /// The cluster may have removed the node before its request arrives.
     #[test]
     fn removed_member_cannot_return_as_before() {
         let before = topology(3, 3);
@@ -431,7 +436,7 @@ pub(crate) mod tests {
         assert!(set.present().contains(&NodeId(4)));
     }
 
-    /// Who leaves is a member until others have what it keeps.
+    /// A leaving node remains a member until its data has been transferred.
     #[test]
     fn leaving_member_stays_until_handover_ends() {
         let before = topology(4, 3);
@@ -445,7 +450,7 @@ pub(crate) mod tests {
         let left = settled(leaving);
         assert_eq!((left.members.len(), left.leaving.len()), (3, 0));
         assert!(left.slots.iter().all(|run| run.present[..] == [1, 3, 4]));
-        // Fewer members than copies are left only when this is forced.
+        // Dropping below the replication factor requires force.
         let leaves = |is_forced| left.after(&Change::Leave(member(1).id, is_forced));
         assert_eq!(leaves(false), Err(Refusal::TooFewLeft));
         assert!(
@@ -455,7 +460,7 @@ pub(crate) mod tests {
         assert_eq!(alone.after(&Change::Leave(member(1).id, true)), Err(Refusal::TooFewLeft));
     }
 
-    /// The newcomer gets all copies of the other, and no other copy moves.
+    /// The replacement receives all replicas of its predecessor, and no other replica moves.
     #[test]
     fn replacement_takes_the_members_places() {
         let before = topology(5, 3);
@@ -475,7 +480,7 @@ pub(crate) mod tests {
         }
     }
 
-    /// Who has taken a members place can come back before that one is gone.
+    /// A replacement can restart while its predecessor is still a member.
     #[test]
     fn replacement_may_restart_before_its_predecessor_goes() {
         let newcomer =
@@ -486,7 +491,7 @@ pub(crate) mod tests {
         assert_eq!((&after.behind[..], after.is_valid()), (&[5][..], true));
     }
 
-    /// A member stays beside the one that was to take its places.
+    /// Cancelling a replacement keeps both members.
     #[test]
     fn member_stays_beside_its_intended_replacement() {
         let newcomer = Member { id: 5, name: "new".to_owned(), ..member(9) };
@@ -508,7 +513,8 @@ pub(crate) mod tests {
         }
     }
 
-    /// Who comes back with another store is behind until it is healed or everything goes.
+    /// A member that returns with a different store is recovering until it has caught up or all
+    /// data is flushed.
     #[test]
     fn member_with_another_store_starts_behind() {
         let before = topology(3, 3);
@@ -533,7 +539,7 @@ pub(crate) mod tests {
         assert_eq!(topology(3, 3).after(&Change::Join(thief)), Err(Refusal::AddressTaken));
     }
 
-    /// A clock that has to go above the last timestamp could not give out another version.
+    /// A clock forced past the maximum timestamp could not issue another version.
     #[test]
     fn topology_with_exhausted_counters_is_invalid() {
         let valid = topology(3, 3);
@@ -551,7 +557,7 @@ pub(crate) mod tests {
         assert_eq!(epoch(EPOCH_MAX).after(&Change::Clear(1, 1)), Err(Refusal::Full));
     }
 
-    /// The addresses that a member announces are sent to clients, one per line.
+    /// Advertised addresses are sent to clients one per line.
     #[test]
     fn unreachable_member_is_not_admitted() {
         let endpoint = |host: &str, port| Some(Endpoint { host: host.to_owned(), port });
@@ -573,8 +579,8 @@ pub(crate) mod tests {
         }
     }
 
-    /// Members need distinct places on the ring: two members with one identity would hold fewer
-    /// distinct copies.
+    /// Members need distinct ring positions. Two members with the same identity would reduce the
+    /// number of distinct replicas.
     #[test]
     fn members_are_distinct_by_identity_number_and_address() {
         let valid = topology(3, 3);
@@ -598,7 +604,7 @@ pub(crate) mod tests {
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 0x55;
-            // Damaged bytes must not cause a panic.
+            // Corrupt input must not cause a panic.
             let _ = Topology::decode(&damaged);
         }
     }

@@ -1,8 +1,8 @@
-//! The replicas of each token, in a form that each request can look up.
+//! Token-to-replica lookup table for the request path.
 //!
 //! # Invariants
 //!
-//! - The placement depends on the topology alone, so it is the same on every node.
+//! - The placement depends only on the topology, so it is the same on every node.
 
 use super::replica_set::{ReplicaSet, Replicas};
 use super::slots::Run;
@@ -15,17 +15,17 @@ use crate::token::{SLOT_COUNT, Slot, Token, TokenKey};
 pub struct Placement {
     epoch: Epoch,
     token_key: TokenKey,
-    /// The last token of each run of slots with the same replicas in the same order; the last run
-    /// ends with the last token.
+    /// The last token of each run of slots that have the same replicas in the same order. The last
+    /// run ends at the maximum token.
     ends: Vec<Token>,
     sets: Vec<ReplicaSet>,
-    /// The number of each slot's run: a write asks for its replicas many times.
+    /// The run index of each slot. Precomputed because a write looks up its replicas many times.
     runs: Vec<u16>,
     is_moving: bool,
 }
 
 impl Placement {
-    /// The placement that follows from `topology`.
+    /// Derives the placement from `topology`.
     #[must_use]
     pub fn new(topology: &Topology) -> Self {
         let layout = topology.layout();
@@ -52,39 +52,39 @@ impl Placement {
         Self { epoch: topology.epoch(), token_key, ends, sets, runs, is_moving }
     }
 
-    /// True while any slot moves.
+    /// Returns true while any slot is migrating.
     #[must_use]
     pub const fn is_moving(&self) -> bool {
         self.is_moving
     }
 
-    /// The key from which tokens are computed.
+    /// Returns the key from which tokens are computed.
     #[must_use]
     pub const fn token_key(&self) -> &TokenKey {
         &self.token_key
     }
 
-    /// The token of a key.
+    /// Returns the token of a key.
     #[must_use]
     #[inline]
     pub fn token(&self, key: &[u8]) -> Token {
         self.token_key.token(key)
     }
 
-    /// The epoch of the topology.
+    /// Returns the epoch of the topology.
     #[must_use]
     pub const fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// The replicas with whole copies of a token, the preferred one first.
+    /// Returns the current replicas of a token in preference order.
     #[must_use]
     #[inline]
     pub fn replicas(&self, token: Token) -> &[NodeId] {
         self.set(token).present()
     }
 
-    /// The present and the next replicas of a token.
+    /// Returns the current and next replica sets of a token.
     #[must_use]
     #[inline]
     pub fn set(&self, token: Token) -> &ReplicaSet {
@@ -96,14 +96,15 @@ impl Placement {
         self.runs[usize::from(token.slot().number())].into()
     }
 
-    /// The last token, from `token` on, with the same replicas in the same order.
+    /// Returns the last token of the run that contains `token`. A run has the same replicas in the
+    /// same order.
     #[must_use]
     pub fn run_end(&self, token: Token) -> Token {
         self.ends[self.run_of(token)]
     }
 
-    /// The runs of slots with the same replicas, from the slot of `first` to that of `last`: a token of each, and its number
-    /// of slots. There are some hundred runs for 16,384 slots.
+    /// Iterates over the runs of slots from the slot of `first` to the slot of `last`, yielding one
+    /// token of each run and its slot count. The 16,384 slots form a few hundred runs.
     pub fn runs(&self, first: Token, last: Token) -> impl Iterator<Item = (Token, u16)> {
         let next = move |token: &Token| self.run_end(*token).next().filter(|next| *next <= last);
         std::iter::successors(Some(first), next).map(move |token| {
@@ -112,7 +113,7 @@ impl Placement {
         })
     }
 
-    /// The share of all slots, from 0 to 1, of which `node` keeps a copy.
+    /// Returns the fraction of all slots, from 0 to 1, for which `node` is a replica.
     #[must_use]
     pub fn share(&self, node: NodeId) -> f64 {
         let runs = self.runs(Token::MIN, Token::MAX);
@@ -122,7 +123,8 @@ impl Placement {
     }
 }
 
-/// The replicas of a run, in the order in which the layout prefers them, which spreads the proposers.
+/// Returns a run's replicas in the layout's preference order, which spreads the proposer role
+/// across members.
 fn set_of(run: &Run, wanted: &[NodeId]) -> ReplicaSet {
     let in_order = |set: &[u16]| {
         let is_in = |node: &&NodeId| set.contains(&node.0);
@@ -159,7 +161,7 @@ mod tests {
     }
 
     proptest! {
-        /// Copies are kept by distinct members as many as can be.
+        /// Replicas are placed on as many distinct members as possible.
         #[test]
         fn copies_lie_on_distinct_members(
             count in 1_u16..9, replica_count in 1_u8..6, token: u64

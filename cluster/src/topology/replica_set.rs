@@ -1,23 +1,24 @@
-//! The replicas of a slot: one set of members, and a second one while the slot moves.
+//! The replica set of a slot, and a second set while the slot is migrating.
 //!
 //! ```text
-//!   stable   A B C          all replicas
-//!   moving   A B C | D      the present set, then the new members
-//!              ^ ^   ^      the next set: B C D
+//!   stable      A B C          all replicas
+//!   migrating   A B C | D      the current set, then the new members
+//!                 ^ ^   ^      the next set: B C D
 //! ```
 //!
-//! While a slot moves, each operation on its keys needs a quorum in both sets (Ongaro, "Consensus:
-//! Bridging Theory and Practice", 2014, section 4.3). So any two operations, before, during and
-//! after the move, have a replica in common.
+//! During a migration, every operation on the slot's keys needs a quorum in both sets, as in joint
+//! consensus (Ongaro, "Consensus: Bridging Theory and Practice", 2014, section 4.3). Any two
+//! operations before, during or after the migration therefore share a replica.
 
 use smallvec::SmallVec;
 
 use crate::model::NodeId;
 
-/// Most replicas of a slot, in both sets together: each has a bit for the next set.
+/// Maximum number of replicas of a slot across both sets. Each needs one bit in the mask of the
+/// next set.
 pub const REPLICA_COUNT_MAX: usize = 31;
 
-/// Numbers of members, the preferred one first.
+/// Member numbers in preference order.
 pub type Replicas = SmallVec<[NodeId; 5]>;
 
 /// The replicas of a slot.
@@ -25,66 +26,68 @@ pub type Replicas = SmallVec<[NodeId; 5]>;
 pub struct ReplicaSet {
     nodes: Replicas,
     present_count: u8,
-    /// Bit `n` is set when `nodes[n]` is in the next set; all bits are set when the slot does not move.
+    /// Bit `n` is set if `nodes[n]` is in the next set. Every replica's bit is set unless the slot
+    /// is migrating.
     next: u32,
     since: u64,
 }
 
 impl ReplicaSet {
-    /// The set of a slot that does not move, as it is since epoch `since`.
+    /// Creates the replica set of a slot that is not migrating and is unchanged since epoch
+    /// `since`.
     ///
     /// # Panics
     ///
-    /// When there are more than [`REPLICA_COUNT_MAX`] replicas.
+    /// Panics if given more than [`REPLICA_COUNT_MAX`] replicas.
     #[must_use]
     pub fn stable(nodes: Replicas, since: u64) -> Self {
         Self::moving(&nodes, &nodes, since)
     }
 
-    /// The sets of a slot that moves from `present` to `next`.
+    /// Creates the replica sets of a slot that is migrating from `present` to `next`.
     ///
     /// # Panics
     ///
-    /// When both sets together have more than [`REPLICA_COUNT_MAX`] replicas.
+    /// Panics if the two sets together have more than [`REPLICA_COUNT_MAX`] replicas.
     #[must_use]
     pub fn moving(present: &[NodeId], next: &[NodeId], since: u64) -> Self {
         let newcomers = next.iter().filter(|node| !present.contains(node));
         let nodes: Replicas = present.iter().chain(newcomers).copied().collect();
-        assert!(nodes.len() <= REPLICA_COUNT_MAX, "a slot has few replicas");
+        assert!(nodes.len() <= REPLICA_COUNT_MAX, "a slot has at most REPLICA_COUNT_MAX replicas");
         let bit = |(at, node): (usize, &NodeId)| u32::from(next.contains(node)) << at;
         let next = nodes.iter().enumerate().map(bit).sum();
         let present_count = u8::try_from(present.len()).expect("a replica set has under 256 nodes");
         Self { nodes, present_count, next, since }
     }
 
-    /// All replicas of the slot: the present set, then new members.
+    /// Returns all replicas of the slot: the current set, then the new members.
     #[must_use]
     #[inline]
     pub fn nodes(&self) -> &[NodeId] {
         &self.nodes
     }
 
-    /// The replicas with whole copies, the preferred one first.
+    /// Returns the current replicas, which hold the slot's full data, in preference order.
     #[must_use]
     #[inline]
     pub fn present(&self) -> &[NodeId] {
         &self.nodes[..usize::from(self.present_count)]
     }
 
-    /// The replicas after the move; the present set when the slot does not move.
+    /// Returns the replicas after the migration, or the current set if the slot is not migrating.
     pub fn next(&self) -> impl Iterator<Item = NodeId> {
         let is_next = |at: &usize| self.next >> at & 1 == 1;
         (0..self.nodes.len()).filter(is_next).map(|at| self.nodes[at])
     }
 
-    /// The members of the next set, as bits for [`ReplicaSet::nodes`].
+    /// Returns the next set as a bit mask over [`ReplicaSet::nodes`].
     #[must_use]
     #[inline]
     pub(crate) const fn next_bits(&self) -> u32 {
         self.next
     }
 
-    /// True while the slot has two sets.
+    /// Returns true while the slot is migrating and so has two sets.
     #[must_use]
     #[inline]
     pub const fn is_moving(&self) -> bool {
@@ -92,7 +95,7 @@ impl ReplicaSet {
         self.next != present
     }
 
-    /// The epoch since which the slot has these replicas with their present stores.
+    /// Returns the epoch in which the slot's replicas or their stores last changed.
     #[must_use]
     #[inline]
     pub const fn since(&self) -> u64 {

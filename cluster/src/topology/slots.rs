@@ -1,21 +1,23 @@
-//! The agreed replicas of each slot, and the way in which slots move to the members that should have them.
+//! The agreed replica set of each slot, and slot migration towards the target layout.
 //!
 //! ```text
-//!   layout:     1 2 3           4 2 3                  4 2 3            as members, weights and zones ask
+//!   layout:     1 2 3           4 2 3                  4 2 3            from members, weights and zones
 //!   slot:       1 2 3   ---->   1 2 3 | 4    ---->     2 3 4            the actual replicas
-//!                    a change           4 has filled it
+//!                    a change           4 has backfilled
 //! ```
 //!
-//! The layout says which members should have a slot, and may change at any time. Each slot follows
-//! one step at a time, independent of the others, so a reversed change needs no special handling.
+//! The layout defines the target replicas of a slot and may change at any time. Each slot converges
+//! on it one step at a time, independently of the others, so reverting a change needs no special
+//! handling.
 //!
 //! # Invariants
 //!
-//! - The present set changes only to the next one, and only after the new members have filled the
-//!   slot: see [`anti_entropy`](crate::anti_entropy).
-//! - Each change of a slot is a new epoch of the slot: requests from before it are refused.
+//! - The current set is only ever replaced by the next set, and only after the new members have
+//!   backfilled the slot: see [`anti_entropy`](crate::anti_entropy).
+//! - Every change to a slot starts a new epoch for that slot. Requests from earlier epochs are
+//!   rejected.
 
-#![allow(missing_docs, reason = "what rkyv derives beside an enum has none")]
+#![allow(missing_docs, reason = "rkyv generates undocumented items")]
 
 use rkyv::{Archive, Deserialize, Serialize};
 use smallvec::SmallVec;
@@ -25,27 +27,27 @@ use super::layout::Layout;
 use crate::model::NodeId;
 use crate::token::{SLOT_COUNT, Slot};
 
-/// Numbers of members, in order. A topology of a hundred nodes has thousands of these sets.
+/// Sorted member numbers. A topology of a hundred nodes contains thousands of these sets.
 pub type Set = SmallVec<[u16; 6]>;
 
-/// Adjacent slots with the same replicas. The sets are in the order of the members' numbers.
+/// Adjacent slots with the same replicas. The sets are sorted by member number.
 #[derive(Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedRun, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedRun, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Run {
     /// The last slot of the run.
     pub last: u16,
-    /// The epoch since which the run is as it is.
+    /// The epoch in which the run last changed.
     pub since: u64,
-    /// Numbers of the members with whole copies, in order: a read at level `one` asks one of them.
+    /// The current replicas, which hold the full data. A read at level `one` goes to one of them.
     pub present: Set,
-    /// Numbers of the next replicas; empty when the slots do not move.
+    /// The next replicas; empty unless the slots are migrating.
     pub next: Set,
-    /// Members of the next set that have filled the slots.
+    /// Members of the next set that have backfilled the slots.
     pub filled: Set,
 }
 
-/// Each topology begins as a copy of the last one. The sets are copied as bytes, which the clone of
-/// a [`SmallVec`] does not do.
+/// Every topology starts as a clone of the previous one. This implementation copies the sets as
+/// bytes, which cloning a [`SmallVec`] does not.
 impl Clone for Run {
     fn clone(&self) -> Self {
         Self {
@@ -58,36 +60,38 @@ impl Clone for Run {
     }
 }
 
-/// Most ranges of filled slots in one change.
+/// Maximum number of backfilled slot ranges in one topology change.
 pub const FILLED_COUNT_MAX: usize = 1_024;
 
-/// A range of slots that a member has filled.
+/// A range of slots that a member has backfilled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedFilled, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedFilled, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Filled {
     /// The first slot.
     pub first: u16,
     /// The last slot.
     pub last: u16,
-    /// The epoch since which the slots had the replicas that the member has compared with.
+    /// The epoch of the replica set from which the member backfilled.
     pub since: u64,
 }
 
 impl Run {
-    /// All slots on one member.
+    /// Returns a run that places all slots on one member.
     pub(super) fn all_on(node: u16) -> Self {
         let (next, filled) = (Set::new(), Set::new());
         Self { last: SLOT_COUNT - 1, since: 1, present: Set::from_slice(&[node]), next, filled }
     }
 
-    /// True while the slots move to the next set: writes need a quorum of both sets.
+    /// Returns true while the slots are migrating to the next set. Writes then need a quorum in
+    /// both sets.
     #[must_use]
     pub fn is_moving(&self) -> bool {
         !self.next.is_empty()
     }
 
-    /// True when the slots already move towards the wanted replicas, so that the work done is kept.
-    /// False when all members of the next set are `gone`: none of them would ever fill the slots.
+    /// Returns true if the migration in progress already leads towards `wanted`, so that its
+    /// progress can be kept. Returns false if all members of the next set are `gone`, because none
+    /// of them would ever backfill the slots.
     fn is_on_its_way(&self, wanted: &[NodeId], gone: &[u16]) -> bool {
         let is_wanted = |node: &u16| wanted.contains(&NodeId(*node));
         let mut come = self.next.iter().filter(|node| !self.present.contains(node));
@@ -96,22 +100,22 @@ impl Run {
         is_there && come.all(is_wanted) && !go.any(is_wanted)
     }
 
-    /// True when the slots need to be filled by this member: by new members or, without any, by
-    /// those that stay.
+    /// Returns true if this member is responsible for backfilling the slots. That applies to new
+    /// members or, if none is added, to the remaining ones.
     fn is_filled_by(&self, node: u16) -> bool {
         let nobody_comes = self.next.iter().all(|it| self.present.contains(it));
         self.next.contains(&node) && (nobody_comes || !self.present.contains(&node))
     }
 
-    /// True while this member still has to fill the slots.
+    /// Returns true if this member has yet to backfill the slots.
     pub(super) fn waits_for(&self, node: u16) -> bool {
         self.is_filled_by(node) && !self.filled.contains(&node)
     }
 
-    /// True when the next set can become the present one: all new members have filled the slots,
-    /// with the copies of those that leave. Without new members, a majority of those that stay must
-    /// have filled them, since a leaving member may have one of the copies on which an acknowledged
-    /// write depends (seed 0x5a0bbd).
+    /// Returns true if the next set can become the current set: all new members have backfilled the
+    /// slots, including the data of the departing members. Without new members, a majority of the
+    /// remaining ones must have backfilled, because a departing member may be part of the quorum of
+    /// an acknowledged write (seed 0x5a0bbd).
     fn is_filled(&self) -> bool {
         let mut come = self.next.iter().filter(|node| !self.present.contains(node)).peekable();
         if come.peek().is_none() {
@@ -125,7 +129,7 @@ impl Run {
             == (other.since, &other.present, &other.next, &other.filled)
     }
 
-    /// True when the run can be part of a topology with these members.
+    /// Returns true if the run is valid in a topology with this epoch and these members.
     pub(super) fn is_valid(&self, epoch: u64, is_member: impl Fn(u16) -> bool) -> bool {
         let sets = [&self.present, &self.next, &self.filled];
         (1..=epoch).contains(&self.since)
@@ -138,7 +142,7 @@ impl Run {
     }
 }
 
-/// Appends a run, or extends an equal last one.
+/// Appends a run, merging it into the last one if they are equal.
 fn push(runs: &mut Vec<Run>, run: Run) {
     match runs.last_mut() {
         Some(before) if before.is_same(&run) => before.last = run.last,
@@ -146,8 +150,8 @@ fn push(runs: &mut Vec<Run>, run: Run) {
     }
 }
 
-/// Rebuilds the slots of a topology: cuts each run where the layout changes, and applies `change`
-/// to each piece. `change` also gets the index of the run.
+/// Rebuilds the slots of a topology: splits each run at the layout's boundaries and applies
+/// `change` to each piece. `change` also receives the index of the original run.
 fn rebuild(topology: &mut Topology, layout: &Layout, change: impl Fn(&mut Run, usize, &[NodeId])) {
     let mut runs = Vec::with_capacity(topology.slots.len());
     let mut first = 0;
@@ -163,8 +167,8 @@ fn rebuild(topology: &mut Topology, layout: &Layout, change: impl Fn(&mut Run, u
     topology.slots = runs;
 }
 
-/// Moves slots one step towards the layout, in the topology's epoch. `renewed` are members with a
-/// new store: earlier requests to them do not count.
+/// Starts the next migration step towards the layout, in the topology's epoch. `renewed` lists the
+/// members with a new store, which invalidates earlier requests to them.
 pub(super) fn plan(topology: &mut Topology, renewed: &[u16], clears: bool) {
     let layout = topology.layout();
     let (epoch, leaving) = (topology.epoch, topology.leaving.clone());
@@ -183,12 +187,12 @@ pub(super) fn plan(topology: &mut Topology, renewed: &[u16], clears: bool) {
     });
 }
 
-/// Applies ranges that members have filled. Slots that all new members have filled move to them,
-/// and take the next step.
+/// Applies the ranges that members have backfilled. A slot that all its new members have backfilled
+/// switches to the next set and starts its next step.
 pub(super) fn fill(topology: &mut Topology, filled: &[(u16, Filled)]) {
     let layout = topology.layout();
     let (epoch, leaving) = (topology.epoch, topology.leaving.clone());
-    // The filled ranges may begin and end within a run.
+    // A backfilled range may start or end inside a run.
     cut(topology, filled);
     let told = told_of(topology, filled);
     rebuild(topology, &layout, |run, index, wanted| {
@@ -208,7 +212,8 @@ pub(super) fn fill(topology: &mut Topology, filled: &[(u16, Filled)]) {
     });
 }
 
-/// For each run, the members that have filled it. A range counts only if its epoch is that of the run.
+/// Returns, for each run, the members that have backfilled it. A range counts only if its epoch
+/// matches the run's.
 fn told_of(topology: &Topology, filled: &[(u16, Filled)]) -> Vec<Set> {
     let runs = &topology.slots;
     let mut told = vec![Set::new(); runs.len()];
@@ -222,7 +227,7 @@ fn told_of(topology: &Topology, filled: &[(u16, Filled)]) -> Vec<Set> {
     told
 }
 
-/// Cuts runs at the ends of ranges.
+/// Splits runs at the boundaries of `ranges`.
 fn cut(topology: &mut Topology, ranges: &[(u16, Filled)]) {
     let mut ends: Vec<u16> = ranges.iter().map(|(_, it)| it.last).collect();
     ends.extend(ranges.iter().filter_map(|(_, it)| it.first.checked_sub(1)));
@@ -232,7 +237,7 @@ fn cut(topology: &mut Topology, ranges: &[(u16, Filled)]) {
     for run in &topology.slots {
         let from = ends.partition_point(|end| *end < first);
         let to = ends.partition_point(|end| *end < run.last);
-        // A range whose end lies before its start cuts nothing.
+        // An inverted range splits nothing.
         let inside = ends.get(from..to).unwrap_or_default().iter().copied();
         runs.extend(inside.chain([run.last]).map(|last| Run { last, ..run.clone() }));
         first = run.last + 1;
@@ -251,7 +256,7 @@ mod tests {
         Run { last: 9, since: 5, present: set(present), next: set(next), filled: set(filled) }
     }
 
-    /// A slot goes on to where it moves as long as that is wanted.
+    /// A migration continues as long as it leads towards the target layout.
     #[test]
     fn slot_keeps_its_destination_while_wanted() {
         let moves = run(&[1, 2, 3], &[2, 3, 4], &[]);
@@ -263,7 +268,7 @@ mod tests {
         assert!(!run(&[1], &[], &[]).is_on_its_way(&[NodeId(1)], &[]));
     }
 
-    /// A copy is given up once a quorum of the others have all that it may have.
+    /// A replica is dropped once a quorum of the remaining replicas has all of its data.
     #[test]
     fn copy_is_dropped_once_a_quorum_covers_it() {
         for (next, filled, is_filled) in [
@@ -278,8 +283,8 @@ mod tests {
         assert!(run(&[1, 2, 3], &[2, 3, 4], &[4]).is_filled());
     }
 
-    /// Seed 0x4aca71: a slot was to shrink from two copies to one when the member that should keep
-    /// the last one died, and the move never ended.
+    /// Seed 0x4aca71: a slot was shrinking from two replicas to one when the remaining member died,
+    /// and the migration never completed.
     #[test]
     fn slot_never_moves_to_gone_members_only() {
         let two = topology(2, 2);
@@ -290,7 +295,7 @@ mod tests {
         assert!(!removed.slots.iter().any(is_left_to_second), "the first has a copy");
     }
 
-    /// A slot is filled by who comes and where nobody does by who stays.
+    /// New members backfill a slot. If none is added, the remaining members do.
     #[test]
     fn slot_is_filled_by_newcomers_or_stayers() {
         let waits_for = |run: Run| (1..=4).filter(|node| run.waits_for(*node)).collect::<Vec<_>>();
@@ -300,7 +305,8 @@ mod tests {
         assert_eq!(waits_for(run(&[1, 2, 3], &[], &[])), [0; 0]);
     }
 
-    /// For each slot: does the member have a whole copy, and is the slot moving to it?
+    /// Returns, for each slot, whether the member is a current replica and whether it has yet to
+    /// backfill.
     fn copies(topology: &Topology, node: u16) -> Vec<(bool, bool)> {
         let of = |slot: u16| &topology.slots[topology.slots.partition_point(|it| it.last < slot)];
         let copy = |run: &Run| (run.present.contains(&node), run.waits_for(node));

@@ -1,33 +1,34 @@
-//! The bodies of frames other than messages.
+//! Length-prefixed frame bodies, used for all frame kinds except replication messages.
 //!
 //! ```text
-//!   | len 4 | bytes ... | zeros, to 8 |
+//!   | len 4 | bytes ... | zero padding to a multiple of 8 |
 //! ```
 //!
-//! Requests and answers begin with a byte that distinguishes them: [`ASK`] or [`ANSWER`].
+//! Requests and replies start with a tag byte: [`ASK`] or [`ANSWER`].
 
 use super::frame::{self, FrameWriter, Kind};
 
-/// First byte of a request.
+/// Tag byte of a request.
 pub const ASK: u8 = 0;
-/// First byte of an answer.
+/// Tag byte of a reply.
 pub const ANSWER: u8 = 1;
 
 const LEN_BYTES: usize = 4;
 
-/// Makes room in `out` for a frame header and the length of the body. Everything appended after
-/// this call is the body. Returns the start of the frame, for [`finish`].
+/// Reserves space in `out` for a frame header and the body length. Everything appended afterwards
+/// is the body. Returns the frame's offset, to be passed to [`finish`].
 pub fn begin(out: &mut Vec<u8>) -> usize {
     let start = frame::begin(out);
     out.extend_from_slice(&[0; LEN_BYTES]);
     start
 }
 
-/// Completes the frame at `start`, as returned by [`begin`], with the bytes appended since.
+/// Completes the frame at the offset `start` returned by [`begin`]. The bytes appended since then
+/// are its body.
 ///
 /// # Panics
 ///
-/// When the body is above [`frame::BODY_BYTES_MAX`].
+/// Panics if the body exceeds [`frame::BODY_BYTES_MAX`].
 pub fn finish(writer: &mut FrameWriter, kind: Kind, wall_ms: u64, start: usize, out: &mut Vec<u8>) {
     let body = start + frame::HEADER_BYTES;
     let len = u32::try_from(out.len() - body - LEN_BYTES).expect("a frame is below 4 GiB");
@@ -36,25 +37,25 @@ pub fn finish(writer: &mut FrameWriter, kind: Kind, wall_ms: u64, start: usize, 
     writer.finish(kind, wall_ms, start, out);
 }
 
-/// Appends a frame of `bytes` to `out`.
+/// Appends a frame that contains `bytes` to `out`.
 ///
 /// # Panics
 ///
-/// When the body is above [`frame::BODY_BYTES_MAX`].
+/// Panics if the body exceeds [`frame::BODY_BYTES_MAX`].
 pub fn write(writer: &mut FrameWriter, kind: Kind, wall_ms: u64, bytes: &[u8], out: &mut Vec<u8>) {
     let start = begin(out);
     out.extend_from_slice(bytes);
     finish(writer, kind, wall_ms, start, out);
 }
 
-/// The bytes of a body; `None` when its length field is wrong.
+/// Returns the payload of a body, or `None` if its length field is invalid.
 #[must_use]
 pub fn read(body: &[u8]) -> Option<&[u8]> {
     let (len, rest) = body.split_first_chunk::<LEN_BYTES>()?;
     rest.get(..u32::from_le_bytes(*len) as usize)
 }
 
-/// Puts the byte for a request or an answer before `bytes`.
+/// Prefixes `bytes` with a request or reply tag.
 #[must_use]
 pub fn tagged(tag: u8, bytes: &[u8]) -> Vec<u8> {
     let mut tagged = Vec::with_capacity(bytes.len() + 1);
@@ -95,7 +96,7 @@ mod tests {
         }
     }
 
-    /// A frame that was begun and not finished is not valid.
+    /// An unfinished frame is not valid.
     #[test]
     fn frame_has_room_for_header_and_length() {
         let mut out = vec![7; 16];

@@ -1,10 +1,10 @@
-//! Calls from one node to another, besides replication, and their answers.
+//! Remote procedure calls between nodes, other than replication, and their replies.
 //!
 //! ```text
-//!   | id 8 | call or answer (rkyv) |
+//!   | id 8 | call or reply (rkyv) |
 //! ```
 
-#![allow(missing_docs, reason = "what rkyv derives beside an enum has none")]
+#![allow(missing_docs, reason = "rkyv generates undocumented items")]
 
 use std::net::IpAddr;
 
@@ -13,37 +13,38 @@ use rkyv::{Archive, Deserialize, Serialize, rancor};
 
 use super::Malformed;
 
-const CALL: Malformed = Malformed("a call cannot be read");
+const CALL: Malformed = Malformed("malformed remote call");
 
 /// A request to another node.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Call {
-    /// Return the live keys with tokens from `from` to `to`, both included, in token order, from
-    /// about `budget` index slots.
+    /// Return the live keys with tokens in `from..=to`, in token order, scanning about `budget`
+    /// index slots.
     Walk { from: u64, to: u64, budget: u32 },
     /// Return the number of keys.
     Count,
-    /// Was everything up to this version removed?
+    /// Return whether all records up to this version have been flushed.
     HasCleared { timestamp: u64, node: u16 },
-    /// Has such a client asked this node for the map of slots? Only nodes of earlier versions ask this.
+    /// Return whether a client of this family has requested the slot map from this node. Sent only
+    /// by nodes running earlier versions.
     KnowsClientFamily(ClientFamily),
-    /// Take a snapshot with this name, of all versions up to the timestamp `cut`.
+    /// Take a snapshot with this name that includes all versions up to the timestamp `cut`.
     Snapshot { name: String, cut: u64 },
-    /// Is the snapshot with this name taken, and at which path?
+    /// Return whether the snapshot with this name is complete, and its path.
     SnapshotTaken(String),
-    /// Return about `budget` live keys from `first` on and before `end`, in the order of their bytes.
+    /// Return about `budget` live keys in `first..end`, in byte order.
     Range { first: Vec<u8>, end: Option<Vec<u8>>, budget: u32 },
-    /// Say how you are. Only for nodes of [`VERSION_REPORTS`](super::VERSION_REPORTS).
+    /// Return the node's health report. Requires [`VERSION_REPORTS`](super::VERSION_REPORTS).
     Report,
-    /// Start the repair with this number, unless it has begun, and return its progress. Only for nodes of
-    /// [`VERSION_REPAIR`](super::VERSION_REPAIR).
+    /// Start the repair with this ID unless it has already started, and return its progress.
+    /// Requires [`VERSION_REPAIR`](super::VERSION_REPAIR).
     Repair(u64),
 }
 
-/// Properties that all connections of one client share, as far as a server can see them.
+/// The properties, as seen by a server, that all connections of one client share.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
 pub struct ClientFamily {
-    /// Address that they come from.
+    /// Source address of the connections.
     pub host: IpAddr,
     /// Name of the client library.
     pub library: Vec<u8>,
@@ -51,48 +52,48 @@ pub struct ClientFamily {
     pub version: Vec<u8>,
 }
 
-/// What a node says of itself.
+/// A node's health report.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Report {
-    /// What an operator should see to.
+    /// Problems that need an operator's attention.
     pub troubles: Vec<String>,
-    /// Requests of clients per second.
+    /// Client requests per second.
     pub per_second: u64,
-    /// The 99th percentile of the times of reads and of writes, in microseconds; 0 if there were none.
+    /// 99th percentile read and write latency in microseconds; 0 without samples.
     pub times: [u32; 2],
-    /// Free bytes on the disk of its data; `None` without a disk.
+    /// Free bytes on the data disk; `None` without a disk.
     pub free_bytes: Option<u64>,
 }
 
-/// The answer to a [`Call`].
+/// The reply to a [`Call`].
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum CallAnswer {
-    /// Keys, and the token to continue from; `None` at the end.
+    /// Keys, and the token at which to resume; `None` at the end.
     Keys(Vec<Vec<u8>>, Option<u64>),
     /// A number of keys.
     Count(u64),
-    /// Yes or no.
+    /// A boolean result.
     Is(bool),
     /// Path of the snapshot on the node.
     Path(String),
-    /// The node does not serve its copies.
+    /// The node is not serving its replicas.
     NotServing,
-    /// The call has failed for this reason.
+    /// The call failed for this reason.
     Failed(String),
-    /// Keys, and the key to continue from; `None` at the end.
+    /// Keys, and the key at which to resume; `None` at the end.
     Range(Vec<Vec<u8>>, Option<Vec<u8>>),
-    /// The node does not keep the order of keys.
+    /// The node does not maintain key order.
     Unordered,
-    /// How the node is.
+    /// The node's health report.
     Report(Report),
-    /// The number of pending comparisons, and the reasons why others were given up.
+    /// The number of pending comparisons, and the reasons why others were abandoned.
     Repair(u64, Vec<String>),
 }
 
 macro_rules! bytes_of {
     ($($type:ty),*) => {$(
         impl $type {
-            /// The bytes of the call, with its number.
+            /// Serializes the message with its call ID.
             #[must_use]
             pub fn encode(&self, id: u64) -> Vec<u8> {
                 let bytes = rkyv::to_bytes::<rancor::Error>(self);
@@ -100,11 +101,11 @@ macro_rules! bytes_of {
                 [&id.to_le_bytes(), &bytes[..]].concat()
             }
 
-            /// Parses a call and its number; the bytes need no alignment.
+            /// Parses a message and its call ID. The bytes need not be aligned.
             ///
             /// # Errors
             ///
-            /// [`Malformed`] on anything else.
+            /// Returns [`Malformed`] for any other input.
             pub fn decode(bytes: &[u8]) -> Result<(u64, Self), Malformed> {
                 let (id, bytes) = bytes.split_first_chunk::<8>().ok_or(CALL)?;
                 let mut aligned: AlignedVec = AlignedVec::with_capacity(bytes.len());

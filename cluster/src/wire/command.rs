@@ -1,13 +1,13 @@
-//! Client commands that one node passes to another, and their replies.
+//! Client commands that one node forwards to another, and their replies.
 //!
 //! ```text
-//!  a command:  | id 8 | deadline 8 | protocol 1 | relayed 1 | count 4 | (len 4 | word) ...
-//!  a reply:    | id 8 | clock 8 | version 8 + 2 | end 1 | len 4 | bytes |
+//!  command:  | id 8 | deadline 8 | protocol 1 | relayed 1 | count 4 | (len 4 | argument) ...
+//!  reply:    | id 8 | clock 8 | version 8 + 2 | outcome 1 | len 4 | bytes |
 //! ```
 //!
-//! Numbers are little-endian. A [body](super::body) holds one or more of one kind. The deadline is
-//! a wall time in milliseconds: no command starts after it. Its words are its name and its
-//! arguments, as a client has sent them.
+//! Integers are little-endian. A [body](super::body) holds one or more commands, or one or more
+//! replies. The deadline is a wall-clock time in milliseconds after which the command must not
+//! start. The arguments, including the command name, are exactly those that the client sent.
 
 use smallvec::SmallVec;
 
@@ -15,61 +15,62 @@ use super::Malformed;
 use crate::model::{NodeId, Timestamp, Version};
 use crate::time::WallTime;
 
-const COMMAND: Malformed = Malformed("a command cannot be read");
-const REPLY: Malformed = Malformed("a reply to a command cannot be read");
+const COMMAND: Malformed = Malformed("malformed forwarded command");
+const REPLY: Malformed = Malformed("malformed reply to a forwarded command");
 
-/// A client command for another node.
+/// A client command forwarded to another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Command<'a> {
-    /// Number that the sender has chosen, for the reply.
+    /// ID chosen by the sender and echoed in the reply.
     pub id: u64,
-    /// The command does not start after this time.
+    /// The command must not start after this time.
     pub deadline: WallTime,
-    /// Version of the client protocol for the reply: 2 or 3.
+    /// RESP version of the reply: 2 or 3.
     pub protocol: u8,
-    /// The receiver must run the command even if another node would do it better: that node has
-    /// sent it.
+    /// If true, the receiver must run the command even if another node is better placed, because
+    /// that node is the sender.
     pub is_relayed: bool,
-    /// Name and arguments: at least one word.
+    /// The command name followed by its arguments; never empty.
     pub words: SmallVec<[&'a [u8]; 8]>,
 }
 
-/// The result of a command.
+/// The outcome of a forwarded command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The command was run: the bytes are the reply, in the client's protocol.
+    /// The command ran. The bytes are the reply in the client's protocol.
     Reply,
-    /// The command was one part of a request that counts, and this part counts or does not.
+    /// The command was one part of a request that returns a count. True if this part adds to the
+    /// count.
     Count(bool),
-    /// The command was not done; the bytes say why.
+    /// The command had no effect. The bytes give the reason.
     Failed,
-    /// The command may have been done, or may take effect later; the bytes say why.
+    /// The command may have taken effect, or may still do so. The bytes give the reason.
     Uncertain,
-    /// The command did not start, and will not.
+    /// The command did not start and never will.
     Unbegun,
 }
 
 /// The reply to a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommandReply<'a> {
-    /// The number of the command.
+    /// ID of the command.
     pub id: u64,
-    /// The clock of the node that has run the command: later commands must get versions above it.
+    /// Clock of the node that ran the command. Later commands must get higher versions.
     pub clock: Timestamp,
-    /// The version that the command has written or read.
+    /// The version that the command wrote or read.
     pub version: Version,
-    /// Result of the command.
+    /// Outcome of the command.
     pub end: End,
-    /// The reply, or the reason.
+    /// The reply, or the reason for the failure.
     pub bytes: &'a [u8],
 }
 
 impl<'a> Command<'a> {
-    /// The bytes of the command.
+    /// Serializes the command.
     ///
     /// # Panics
     ///
-    /// When it has no word, or a word has 4 GiB or more.
+    /// Panics if the command has no name, or an argument is 4 GiB or larger.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         assert!(!self.words.is_empty(), "a command has a name");
@@ -86,11 +87,11 @@ impl<'a> Command<'a> {
         entry
     }
 
-    /// Parses one command at the front of a body, and removes it.
+    /// Parses one command from the front of `rest` and advances past it.
     ///
     /// # Errors
     ///
-    /// [`Malformed`].
+    /// Returns [`Malformed`] if the bytes are not a valid command.
     pub fn take(rest: &mut &'a [u8]) -> Result<Self, Malformed> {
         Self::try_take(rest).ok_or(COMMAND)
     }
@@ -111,11 +112,11 @@ impl<'a> Command<'a> {
 }
 
 impl<'a> CommandReply<'a> {
-    /// The bytes of the reply.
+    /// Serializes the reply.
     ///
     /// # Panics
     ///
-    /// When the reply has 4 GiB or more.
+    /// Panics if the reply is 4 GiB or larger.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut entry = Vec::with_capacity(31 + self.bytes.len());
@@ -136,11 +137,11 @@ impl<'a> CommandReply<'a> {
         entry
     }
 
-    /// Parses one reply at the front of a body, and removes it.
+    /// Parses one reply from the front of `rest` and advances past it.
     ///
     /// # Errors
     ///
-    /// [`Malformed`].
+    /// Returns [`Malformed`] if the bytes are not a valid reply.
     pub fn take(rest: &mut &'a [u8]) -> Result<Self, Malformed> {
         Self::try_take(rest).ok_or(REPLY)
     }
@@ -207,7 +208,7 @@ mod tests {
         End::Uncertain,
     ];
 
-    /// A distinct version for each pair of numbers.
+    /// Returns a distinct version for each pair of numbers.
     const fn version(clock: u64, id: u64) -> Version {
         Version { timestamp: Timestamp(clock ^ id), node: NodeId(id as u16) }
     }

@@ -1,14 +1,15 @@
-//! Questions about the differences between two nodes' copies of a range of tokens, and their answers.
+//! Anti-entropy requests and replies, which find the differences between two replicas in a token
+//! range.
 //!
 //! ```text
-//!   Question   first | last | newer than | own: a digest, or the versions themselves
-//!   Answer     the same | digests of the range's parts | records that the asker has to forget, and those that it lacks
+//!   request   first | last | newer than | the requester's digest or version list
+//!   reply     equal | subrange digests | records that the requester must purge, and those it is missing
 //! ```
 //!
-//! Both travel as the value of a mutation whose key is the first token, so they are routed like
-//! requests about keys. Reading is safe on arbitrary bytes.
+//! Both are sent as the value of a mutation. A request's key is its first token, so it is routed
+//! like a request for a key. Decoding is safe on arbitrary bytes.
 
-#![allow(missing_docs, reason = "what rkyv derives beside an enum has none")]
+#![allow(missing_docs, reason = "rkyv generates undocumented items")]
 
 use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize, rancor};
@@ -18,47 +19,49 @@ use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Mutation};
 use crate::token::Token;
 
-/// A question to another node about a range of tokens.
+/// A request to compare a range of tokens with another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Question {
     /// Range of tokens to compare.
     pub stretch: Stretch,
-    /// Records up to this timestamp do not matter.
+    /// Records up to this timestamp are ignored.
     pub newer_than: Timestamp,
-    /// The asker's records in the range.
+    /// Summary of the requester's records in the range.
     pub own: Own,
 }
 
-/// The asker's records in a range, in one of two forms.
+/// A summary of the requester's records in a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Own {
-    /// A digest: is yours the same?
+    /// A digest. The peer replies whether its own digest is equal.
     Digest(Digest),
-    /// All versions, in token order: which records do I lack?
+    /// All versions in token order. The peer replies with the records that the requester is
+    /// missing.
     Versions(Vec<(Token, Version)>),
 }
 
-/// The answer to a [`Question`].
+/// The reply to a [`Question`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ComparisonAnswer<'a> {
-    /// To a digest: mine is the same.
+    /// The digests are equal.
     Same,
-    /// To a digest: the digests of the range's [`PART_COUNT`] parts, in order.
+    /// The digests differ. Contains the digests of the [`PART_COUNT`] subranges, in order.
     Parts(Vec<Digest>),
-    /// To a digest: there are too many keys for one digest; ask about the parts.
+    /// The range has too many keys for one digest. The requester must compare the subranges.
     TooMany,
-    /// To versions: the records that the asker lacks.
+    /// Reply to a version list: the records that the requester is missing.
     Records(Records<'a>),
 }
 
-/// Records that the asker lacks.
+/// Records that the requester is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Records<'a> {
-    /// First token of the next question; `None` when the range is complete.
+    /// First token of the next request; `None` if the range is complete.
     pub next: Option<Token>,
-    /// Versions of the asker that were deleted everywhere, by deletions that are already forgotten.
+    /// The requester's versions that were deleted everywhere and whose tombstones are already
+    /// purged.
     gone: &'a [[u8; GONE_BYTES]],
-    /// Archived mutations, each behind its length.
+    /// Length-prefixed serialized mutations.
     bytes: &'a [u8],
 }
 
@@ -87,16 +90,16 @@ const PARTS: u8 = 1;
 const TOO_MANY: u8 = 2;
 const RECORDS: u8 = 3;
 const DIGEST_BYTES: usize = 16;
-/// Size of one such version: a token, a timestamp, a node.
+/// Size of one deleted version: token, timestamp and node.
 const GONE_BYTES: usize = 18;
 
-/// The bytes are neither a question nor an answer.
+/// The bytes are not a valid anti-entropy request or reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a comparison between nodes")]
+#[error("malformed anti-entropy message")]
 pub struct DecodeError;
 
 impl Question {
-    /// The mutation that carries the question.
+    /// Serializes the request as a mutation.
     #[must_use]
     pub fn encode(&self) -> AlignedVec {
         let own = match &self.own {
@@ -110,11 +113,11 @@ impl Question {
         encode(self.stretch.first, &value)
     }
 
-    /// Reads what [`Question::encode`] wrote.
+    /// Parses the output of [`Question::encode`].
     ///
     /// # Errors
     ///
-    /// [`DecodeError`] on anything else.
+    /// Returns [`DecodeError`] for any other input.
     pub fn decode(mutation: &Mutation<'_>) -> Result<Self, DecodeError> {
         let first = first_token(mutation).ok_or(DecodeError)?;
         let mut value: AlignedVec = AlignedVec::new();
@@ -133,7 +136,7 @@ impl Question {
     }
 }
 
-/// The first token of a question or an answer, which selects the shard.
+/// Returns the first token of a request or reply, which selects the shard.
 #[must_use]
 pub fn first_token(mutation: &Mutation<'_>) -> Option<Token> {
     Some(Token(u64::from_be_bytes(mutation.key.try_into().ok()?)))
@@ -148,7 +151,7 @@ fn version(known: &WireRecord) -> (Token, Version) {
     (Token(token), Version { timestamp: Timestamp(timestamp), node: NodeId(node) })
 }
 
-/// Every valid record has a version above zero, so these carry one, too.
+/// Placeholder version for the carrier mutation, because every valid record has a nonzero version.
 const WRITTEN: Version = Version { timestamp: Timestamp(1), node: NodeId(0) };
 
 fn encode(first: Token, value: &[u8]) -> AlignedVec {
@@ -156,18 +159,19 @@ fn encode(first: Token, value: &[u8]) -> AlignedVec {
     mutation::encode(&Mutation::new(&key, Some(value), WRITTEN))
 }
 
-/// Builds an answer.
+/// Builds the reply to an anti-entropy request.
 #[derive(Debug)]
 pub struct AnswerWriter {
     value: Vec<u8>,
 }
 
 impl AnswerWriter {
-    /// [`ComparisonAnswer::Same`], [`ComparisonAnswer::TooMany`] or [`ComparisonAnswer::Parts`].
+    /// Encodes [`ComparisonAnswer::Same`], [`ComparisonAnswer::TooMany`] or
+    /// [`ComparisonAnswer::Parts`].
     ///
     /// # Panics
     ///
-    /// On records, which are added one by one, and on another number of parts.
+    /// Panics if given records, which must be added one by one, or the wrong number of subranges.
     #[must_use]
     pub fn digests(answer: &ComparisonAnswer<'_>) -> Self {
         let mut value = Vec::new();
@@ -187,17 +191,18 @@ impl AnswerWriter {
         Self { value }
     }
 
-    /// Starts [`ComparisonAnswer::Records`] without records. The versions in `gone` come from the question.
+    /// Starts an empty [`ComparisonAnswer::Records`] reply. The versions in `gone` come from the
+    /// request.
     ///
     /// # Panics
     ///
-    /// When `gone` has more versions than fit into a question.
+    /// Panics if `gone` has more than `VERSION_COUNT_MAX` versions.
     #[must_use]
     pub fn records(gone: &[(Token, Version)]) -> Self {
         assert!(gone.len() <= VERSION_COUNT_MAX);
         let mut value = vec![RECORDS];
         value.extend_from_slice(&[0; 8]);
-        value.push(u8::try_from(gone.len()).expect("a question has under 256 ranges"));
+        value.push(u8::try_from(gone.len()).expect("a reply has under 256 deleted versions"));
         for (token, version) in gone {
             value.extend_from_slice(&token.0.to_le_bytes());
             value.extend_from_slice(&version.timestamp.0.to_le_bytes());
@@ -214,23 +219,23 @@ impl AnswerWriter {
         self.value.extend_from_slice(&archive);
     }
 
-    /// Length of the answer so far, in bytes.
+    /// Returns the length of the reply so far, in bytes.
     #[must_use]
     pub const fn len(&self) -> usize {
         self.value.len()
     }
 
-    /// Always false for a valid answer: even the shortest has bytes.
+    /// Returns false, because even the shortest reply has a tag byte.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.value.is_empty()
     }
 
-    /// The mutation that carries the answer. `next` is the first token of the next question.
+    /// Serializes the reply as a mutation. `next` is the first token of the next request.
     #[must_use]
     pub fn finish(mut self, next: Option<Token>) -> AlignedVec {
         if self.value[0] == RECORDS {
-            // Zero stands for the end: no range continues at the first token.
+            // Zero marks the end, because no range resumes at the minimum token.
             self.value[1..9].copy_from_slice(&next.map_or(0, |next| next.0).to_le_bytes());
         }
         encode(Token::MIN, &self.value)
@@ -238,11 +243,11 @@ impl AnswerWriter {
 }
 
 impl<'a> ComparisonAnswer<'a> {
-    /// Parses the mutation of an [`AnswerWriter`].
+    /// Parses a mutation produced by an [`AnswerWriter`].
     ///
     /// # Errors
     ///
-    /// [`DecodeError`] on anything else.
+    /// Returns [`DecodeError`] for any other input.
     pub fn decode(mutation: &Mutation<'a>) -> Result<Self, DecodeError> {
         let (kind, rest) = mutation.value.and_then(<[u8]>::split_first).ok_or(DecodeError)?;
         match (*kind, rest.len()) {
@@ -280,12 +285,13 @@ fn gone(bytes: &[u8; GONE_BYTES]) -> (Token, Version) {
 }
 
 impl<'a> Records<'a> {
-    /// Versions of the asker that were deleted everywhere.
+    /// Returns the requester's versions that were deleted everywhere.
     pub fn gone(&self) -> impl Iterator<Item = (Token, Version)> {
         self.gone.iter().map(gone)
     }
 
-    /// The archives with their mutations. Ends after the first invalid one.
+    /// Iterates over the records, each in serialized and parsed form. Stops after the first invalid
+    /// one.
     pub fn iter(&self) -> impl Iterator<Item = Result<(&'a [u8], Mutation<'a>), DecodeError>> {
         let mut rest = self.bytes;
         std::iter::from_fn(move || {

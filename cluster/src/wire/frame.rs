@@ -1,22 +1,22 @@
-//! Frames: the units that nodes send each other on a connection.
+//! Frames: the unit of transmission on a connection between nodes.
 //!
 //! ```text
 //!  0      4        5      6      8      12     16     24        32      48
 //!  | GKVF | format | kind | zero | body | zero | wall | counter | check | body ... |
 //! ```
 //!
-//! Numbers are little-endian. `body` is the length of the body in bytes, a multiple of 8; `wall` the
-//! sender's clock in milliseconds since 1970; `counter` counts the frames of one direction from 0.
-//! A frame is followed by zeros up to a multiple of 16.
+//! Integers are little-endian. `body` is the body length in bytes, a multiple of 8. `wall` is the
+//! sender's clock in milliseconds since the Unix epoch. `counter` numbers the frames of one
+//! direction from 0. Each frame is zero-padded to a multiple of 16 bytes.
 //!
-//! `check` covers the header before it and the body. On a connection without keys it is xxh3-128;
-//! with keys it is the first 16 bytes of keyed BLAKE3, so that frames can be neither forged nor
-//! changed, repeated, left out or moved.
+//! `check` covers the preceding header fields and the body. On a connection without keys it is
+//! xxh3-128. With keys it is the first 16 bytes of keyed BLAKE3, so frames cannot be forged,
+//! modified, replayed, dropped or reordered.
 //!
-//! A frame is valid when its check agrees and its counter is the next one. An invalid frame ends
-//! the connection, since the start of the next frame is unknown.
+//! A frame is valid if its check matches and its counter is the next in sequence. An invalid frame
+//! closes the connection, because the start of the following frame is unknown.
 //!
-//! A [`FrameReader`] collects bytes in a buffer that is aligned for archives, so that a body is
+//! A [`FrameReader`] collects bytes in a buffer that is aligned for rkyv archives, so bodies are
 //! read in place.
 
 use rkyv::util::AlignedVec;
@@ -24,19 +24,19 @@ use xxhash_rust::xxh3::Xxh3;
 
 /// Length of the header, in bytes.
 pub const HEADER_BYTES: usize = 48;
-/// Longest body, in bytes: the largest value with its key.
+/// Maximum body length in bytes: enough for the largest value and its key.
 pub const BODY_BYTES_MAX: usize = 513 << 20;
-/// Longest body, in bytes, from a sender that has not proved its identity.
+/// Maximum body length in bytes before the sender has authenticated.
 pub const STRANGER_BODY_BYTES_MAX: usize = 4 << 10;
 
 const MAGIC: [u8; 4] = *b"GKVF";
 const FORMAT: u8 = 1;
 const CHECK_AT: usize = 32;
 const CHECK_BYTES: usize = 16;
-/// Alignment of frames, and so of their bodies.
+/// Alignment of frames, and therefore of their bodies.
 const ALIGNMENT: usize = 16;
-/// Most memory that an idle reader keeps. A reader also gives back memory of which it has used
-/// little for a while.
+/// Maximum buffer capacity that an idle reader retains. A reader also frees a buffer that has been
+/// mostly unused for a while.
 const IDLE_BYTES_MAX: usize = 1 << 20;
 const IDLE_BYTES: usize = 64 << 10;
 
@@ -49,24 +49,24 @@ const _: () = assert!(HEADER_BYTES.is_multiple_of(ALIGNMENT));
 pub enum Kind {
     /// A part of the handshake.
     Handshake = 1,
-    /// Messages between coordinators and replicas.
+    /// Replication messages between coordinators and replicas.
     Messages = 2,
-    /// A question about the topology, or its answer.
+    /// A topology consensus request or reply.
     Agreement = 3,
-    /// A full exchange of members.
+    /// A full exchange of membership state.
     Exchange = 4,
-    /// A command for another node, or its answer.
+    /// A command forwarded to another node, or its reply.
     Command = 5,
-    /// Messages for subscribers, and what they need.
+    /// Pub/sub messages and subscription updates.
     PubSub = 6,
 }
 
-/// The check of the frames in one direction.
+/// The integrity check applied to the frames of one direction.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Seal {
-    /// A checksum, which detects accidents.
+    /// A checksum, which detects accidental corruption.
     Checksum,
-    /// A keyed hash with a secret of the two ends, which also detects forgeries.
+    /// A MAC keyed with a secret that both ends share, which also detects forgery.
     Key([u8; 32]),
 }
 
@@ -100,41 +100,41 @@ impl Seal {
     }
 }
 
-/// Reason why a connection is ended.
+/// A framing error. It closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// The bytes do not begin like a frame.
-    #[error("not a frame")]
+    /// The bytes do not start with a valid frame header.
+    #[error("invalid frame header")]
     NotAFrame,
-    /// The frame announces a longer body than is allowed.
-    #[error("a frame of {bytes} bytes is longer than the {max} allowed")]
+    /// The declared body length exceeds the limit.
+    #[error("frame of {bytes} bytes exceeds the limit of {max} bytes")]
     TooLong {
-        /// The announced length.
+        /// The declared length.
         bytes: usize,
-        /// The longest body allowed.
+        /// The maximum body length.
         max: usize,
     },
-    /// The check of the frame does not agree.
-    #[error("a frame's check does not agree")]
+    /// The checksum or MAC does not match.
+    #[error("frame failed its integrity check")]
     Damaged,
-    /// The counter of the frame is not the next one.
-    #[error("a frame was repeated, or one was left out")]
+    /// The frame counter is not the next in sequence.
+    #[error("frame is out of sequence: a frame was repeated or dropped")]
     OutOfOrder,
 }
 
-/// A frame that has arrived.
+/// A received frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame<'a> {
     /// The kind of the body.
     pub kind: Kind,
-    /// The sender's clock, in milliseconds since 1970.
+    /// The sender's clock, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
-    /// The body, aligned for archives.
+    /// The body, aligned for rkyv archives.
     pub body: &'a [u8],
 }
 
-/// Makes room in `out` for a frame header; everything appended after this call is the body. Returns
-/// the start of the frame, for [`FrameWriter::finish`].
+/// Reserves space in `out` for a frame header. Everything appended afterwards is the body. Returns
+/// the frame's offset, to be passed to [`FrameWriter::finish`].
 pub fn begin(out: &mut Vec<u8>) -> usize {
     let start = out.len();
     out.resize(start + HEADER_BYTES, 0);
@@ -155,7 +155,7 @@ impl Default for FrameWriter {
 }
 
 impl FrameWriter {
-    /// Sets the check of the following frames.
+    /// Sets the integrity check for subsequent frames.
     pub fn set_seal(&mut self, seal: Seal) {
         self.seal = seal;
     }
@@ -164,18 +164,19 @@ impl FrameWriter {
     ///
     /// # Panics
     ///
-    /// When the body's length is not a multiple of 8, or above [`BODY_BYTES_MAX`].
+    /// Panics if the body length is not a multiple of 8 or exceeds [`BODY_BYTES_MAX`].
     pub fn write(&mut self, kind: Kind, wall_ms: u64, body: &[u8], out: &mut Vec<u8>) {
         let start = begin(out);
         out.extend_from_slice(body);
         self.finish(kind, wall_ms, start, out);
     }
 
-    /// Completes the frame at `start`, as returned by [`begin`], with the bytes appended since.
+    /// Completes the frame at the offset `start` returned by [`begin`]. The bytes appended since
+    /// then are its body.
     ///
     /// # Panics
     ///
-    /// As [`FrameWriter::write`].
+    /// Panics under the same conditions as [`FrameWriter::write`].
     pub fn finish(&mut self, kind: Kind, wall_ms: u64, start: usize, out: &mut Vec<u8>) {
         let (header, body) = out[start..].split_at_mut(HEADER_BYTES);
         assert!(body.len().is_multiple_of(8));
@@ -194,15 +195,15 @@ impl FrameWriter {
     }
 }
 
-/// Collects the frames of one direction from the bytes that arrive.
+/// Reassembles the frames of one direction from received bytes.
 pub struct FrameReader {
     seal: Seal,
     counter: u64,
     body_bytes_max: usize,
     buffer: AlignedVec,
-    /// Start of the first frame that was not read yet.
+    /// Offset of the first unread frame.
     start: usize,
-    /// Most bytes held at a time lately.
+    /// Recent peak of the buffered bytes.
     usual_bytes: usize,
 }
 
@@ -220,14 +221,15 @@ impl Default for FrameReader {
 }
 
 impl FrameReader {
-    /// Sets the check of the following frames, and allows long ones: the sender has proved its
-    /// identity.
+    /// Sets the integrity check for subsequent frames and lifts the pre-authentication size limit.
+    /// Called once the sender has authenticated.
     pub fn admit(&mut self, seal: Seal) {
         self.seal = seal;
         self.body_bytes_max = BODY_BYTES_MAX;
     }
 
-    /// Appends bytes. The buffer never holds more than the announced frame and the bytes that came with it.
+    /// Appends received bytes. The buffer never holds more than the declared frame plus the bytes
+    /// received with it.
     pub fn push(&mut self, bytes: &[u8]) {
         if self.start > 0 {
             let rest = self.buffer.len() - self.start;
@@ -246,17 +248,17 @@ impl FrameReader {
         self.usual_bytes = self.usual_bytes.max(self.buffer.len());
     }
 
-    /// Bytes of memory held.
+    /// Returns the buffer capacity in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         self.buffer.capacity()
     }
 
-    /// The next complete frame; `None` while it has not arrived whole.
+    /// Returns the next frame, or `None` if it has not been fully received.
     ///
     /// # Errors
     ///
-    /// [`FrameError`]: the connection cannot be used any more.
+    /// Returns a [`FrameError`], after which the connection is unusable.
     pub fn next_frame(&mut self) -> Result<Option<Frame<'_>>, FrameError> {
         let rest = &self.buffer[self.start..];
         let Some(header) = rest.get(..HEADER_BYTES) else {
@@ -302,7 +304,7 @@ impl FrameReader {
     }
 }
 
-/// Length of a frame with its padding.
+/// Returns the length of a frame including its padding.
 const fn padded(len: usize) -> usize {
     len.next_multiple_of(ALIGNMENT)
 }
@@ -383,7 +385,6 @@ mod tests {
         }
     }
 
-    /// A frame repeated left out or made without the key is refused.
     #[test]
     fn repeated_skipped_or_unkeyed_frame_is_refused() {
         let bytes = frames(KEY, &[vec![1; 8], vec![2; 8]]);

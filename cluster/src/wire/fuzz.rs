@@ -1,4 +1,4 @@
-//! Arbitrary and damaged bytes for each decoder of this room: see [`crate::fuzz`].
+//! Feeds arbitrary and corrupted bytes to each decoder in this module: see [`crate::fuzz`].
 
 use rkyv::util::AlignedVec;
 
@@ -11,7 +11,7 @@ use super::{body, preamble};
 use crate::fuzz::{self, Source};
 use crate::mutation::{self, Mutation};
 
-/// One of each message, without its name.
+/// Returns the bytes of each sample message.
 fn samples() -> Vec<Vec<u8>> {
     let hexadecimal = |line: &str| -> Vec<u8> {
         let digits = line.rsplit(' ').next().unwrap_or_default().as_bytes();
@@ -21,7 +21,7 @@ fn samples() -> Vec<Vec<u8>> {
     include_str!("samples.txt").lines().map(hexadecimal).collect()
 }
 
-/// Reads a mutation in all ways that a message can mean it.
+/// Decodes a mutation as each payload that a message can carry in it.
 fn compare(mutation: &Mutation<'_>) {
     if let Ok(question) = Question::decode(mutation) {
         let again = question.encode();

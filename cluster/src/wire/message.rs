@@ -1,20 +1,19 @@
-//! Messages about keys between the cores of two nodes.
+//! Replication messages between the cores of two nodes.
 //!
-//! A message is a head of a few integers, an [`Ask`] or a [`Reply`], and, mostly, a mutation in its
-//! one archived form. A frame carries many, one after the other:
+//! A message consists of a small header, an [`Ask`] or a [`Reply`], usually followed by a
+//! serialized mutation. A frame carries many messages back to back:
 //!
 //! ```text
 //!  0          4              8                  8 + head, to 8      + mutation, to 8
 //!  | head len | mutation len | head (rkyv) .... | mutation (rkyv) .. |
 //! ```
 //!
-//! Both lengths are in bytes, without the padding to a multiple of 8; a mutation of length 0 is
-//! none. Keys travel as mutations without a value.
+//! Both lengths are in bytes and exclude the padding to a multiple of 8. A length of 0 means no
+//! mutation. A bare key is sent as a mutation without a value.
 //!
-//! The frame around has a checksum, or a code that proves who sent it; reading is safe on arbitrary
-//! bytes all the same.
+//! The enclosing frame has a checksum or a MAC, but decoding is safe on arbitrary bytes regardless.
 
-#![allow(missing_docs, reason = "what rkyv derives beside an enum has none")]
+#![allow(missing_docs, reason = "rkyv generates undocumented items")]
 
 use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize, rancor};
@@ -22,12 +21,12 @@ use rkyv::{Archive, Deserialize, Serialize, rancor};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Mutation};
 
-/// A coordinator's number for a request; unique on its core for as long as its node runs.
+/// A coordinator's request ID. It is unique on its core for the lifetime of the node.
 pub type RequestId = u64;
 
-/// A version on the wire.
+/// The wire form of a version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedStamp, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedStamp, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Stamp(u64, u16);
 
 impl From<Version> for Stamp {
@@ -42,37 +41,37 @@ impl From<Stamp> for Version {
     }
 }
 
-/// Reason why a replica refuses a request.
+/// The reason why a replica rejects a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedReason, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedReason, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub enum Reason {
-    /// The request is about another topology than the replica's.
+    /// The request refers to a different topology than the replica's.
     Epoch,
-    /// The topology is being changed: try again.
+    /// A topology change is in progress. The request should be retried.
     Frozen,
-    /// The replica keeps no copy of the key.
+    /// The node is not a replica of the key.
     NotMine,
     /// The replica has lost its data.
     Empty,
-    /// The replica may lack writes that it has acknowledged.
+    /// The replica is recovering and may be missing writes that it acknowledged.
     Behind,
-    /// The version is further ahead of the replica's clock than the allowed drift.
+    /// The version is ahead of the replica's clock by more than the allowed drift.
     Drift,
     /// The disk is full.
     DiskFull,
     /// The replica's memory is full.
     OutOfMemory,
-    /// The log or the disk has failed.
+    /// The write-ahead log or the disk has failed.
     Failed,
-    /// The replica has too much to do.
+    /// The replica is overloaded.
     Overloaded,
 }
 
-/// A coordinator's request to a replica, about the key of the mutation that comes with it.
+/// A coordinator's request to a replica. It concerns the key of the accompanying mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedAsk, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedAsk, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Ask {
-    /// Number for the reply; 0 when no reply is wanted, which only a repair may have.
+    /// ID echoed in the reply. 0 requests no reply and is allowed only for repairs.
     pub request: RequestId,
     /// The epoch that the request refers to.
     pub epoch: u64,
@@ -82,40 +81,45 @@ pub struct Ask {
 
 /// The kinds of requests to a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedAskKind, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedAskKind, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub enum AskKind {
     /// Apply the mutation.
     Write,
     /// Return the record of the key.
     Read,
-    /// Promise to accept nothing for the key below the mutation's version, which is a ballot, and
-    /// return the record.
+    /// Paxos phase 1: promise to accept nothing for the key below the ballot, which is the
+    /// mutation's version, and return the record.
     Prepare,
-    /// Accept the mutation, whose version is the ballot.
+    /// Paxos phase 2: accept the mutation, whose version is the ballot.
     Accept,
-    /// Merge the mutation: the replica has an older version, or missed this one while it was away.
+    /// Merge the mutation, because the replica has an older version or missed this one while
+    /// unreachable.
     Repair,
-    /// As [`AskKind::Repair`], for a record found by a comparison, however old it is.
+    /// Like [`AskKind::Repair`], but for a record found by anti-entropy, which is accepted
+    /// regardless of age.
     Merge,
-    /// Show the clock, which the frame of the reply contains. The key means nothing.
+    /// Return the clock in the reply's frame header. The key is ignored.
     Clock,
-    /// Remember that the asker's shard, whose number is the key, has this version on disk, in the
-    /// store that the value names.
+    /// Store a watermark: the requester's shard has this version on disk. The key is the shard
+    /// number, and the value identifies the store.
     Mark,
-    /// Return the mark remembered for that shard and store.
+    /// Return the watermark stored for that shard and store.
     ReadWatermark,
-    /// Compare the copies of a range. The mutation is a [`Question`](super::comparison::Question).
+    /// Compare a token range for anti-entropy. The mutation is a
+    /// [`Question`](super::comparison::Question).
     Compare,
-    /// As [`AskKind::Prepare`], from a node that has a copy itself: the value of a large hash is not returned.
+    /// Like [`AskKind::Prepare`], but from a node that is itself a replica, so the value of a large
+    /// hash is omitted from the reply.
     PrepareBrief,
-    /// As [`AskKind::Accept`], with a [delta](crate::hash::delta) in place of the value.
+    /// Like [`AskKind::Accept`], but with a [delta](crate::hash::delta) in place of the value.
     AcceptDelta,
-    /// As [`AskKind::Read`], from the first replica of the key, which asks for a [`Lease`].
+    /// Like [`AskKind::Read`], but from the key's first replica, which also requests a [`Lease`].
     ReadForLease,
 }
 
 impl AskKind {
-    /// The request of which this one is a variant; any other one itself.
+    /// Returns the basic request kind that this kind is a variant of, or `self` if it is already
+    /// basic.
     #[must_use]
     pub const fn in_full(self) -> Self {
         match self {
@@ -129,96 +133,103 @@ impl AskKind {
 
 /// A replica's reply to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedReply, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedReply, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Reply {
-    /// The number of the request, which includes the number of the try: so late replies are recognized.
+    /// ID of the request. It includes the attempt number, so late replies can be recognized.
     pub request: RequestId,
     /// The result of the request.
     pub kind: ReplyKind,
-    /// The lease that the replica has granted for the key's slot. It travels beside the reply, whose bytes are older.
+    /// The lease that the replica has granted for the key's slot. It is encoded outside the reply,
+    /// whose wire format predates leases.
     #[rkyv(with = rkyv::with::Skip)]
     pub lease: Option<Lease>,
 }
 
 impl Reply {
-    /// A reply without a lease.
+    /// Creates a reply without a lease.
     #[must_use]
     pub const fn new(request: RequestId, kind: ReplyKind) -> Self {
         Self { request, kind, lease: None }
     }
 }
 
-/// A node may answer linearizable reads from its own copy: see [`Grants`](crate::replication::Grants).
+/// Permission for a node to serve linearizable reads from its local replica: see
+/// [`Grants`](crate::replication::Grants).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
-    /// That node; number 0 when the replica has been restarted and does not know it.
+    /// The lease holder; 0 if the replica has restarted and does not know the holder.
     pub holder: NodeId,
-    /// Time until the lease ends, in milliseconds.
+    /// Remaining duration of the lease, in milliseconds.
     pub left_ms: u32,
 }
 
-/// The results of requests; the kind of the request determines which of them may come.
+/// The result of a request. The request kind determines which results are possible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedReplyKind, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedReplyKind, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub enum ReplyKind {
-    /// The mutation was applied, or was superseded before. If a plain write was superseded, the reply comes with
-    /// a mutation that has the newer version, and neither key nor value. Nodes of release 0.2.0 ignore it.
+    /// The mutation was applied or had already been superseded. If a plain write was superseded,
+    /// the reply carries a mutation with the newer version and neither key nor value. Nodes running
+    /// release 0.2.0 ignore it.
     Written {
-        /// True when it replaced a live value.
+        /// True if the write replaced a live value.
         replaced: bool,
     },
-    /// The mutation that comes with the reply is the replica's record; without one it has none.
+    /// The accompanying mutation is the replica's record. No mutation means that the replica has no
+    /// record.
     Found {
-        /// True when the replica knows that it got the record by a write or an accepted change, in order.
+        /// True if the replica knows that it received the record in order, through a write or an
+        /// accepted proposal.
         is_sure: bool,
     },
-    /// The replica accepts nothing below the ballot. The mutation that comes with the reply is its record.
+    /// The replica promises to accept nothing below the ballot. The accompanying mutation is its
+    /// record.
     Promised {
         /// As for [`ReplyKind::Found`].
         is_sure: bool,
     },
     /// The ballot is accepted.
     Accepted,
-    /// A larger version was promised or accepted before.
+    /// The request was preempted: the replica has already promised or accepted a higher version.
     Outbid {
-        /// The larger version.
+        /// The higher version.
         by: Stamp,
     },
-    /// The request was refused.
+    /// The request was rejected.
     Refused {
         /// The epoch of the replica's topology.
         epoch: u64,
-        /// Reason of the refusal.
+        /// The reason for the rejection.
         reason: Reason,
     },
-    /// The clock is in the header of the frame.
+    /// The replica's clock is in the frame header.
     Clock,
     /// The last version stored with [`AskKind::Mark`].
     Recalled {
-        /// The version; zero when there is none.
+        /// The watermark; zero if none is stored.
         mark: Stamp,
     },
-    /// The mutation that comes with the reply is an [`Answer`](super::comparison::ComparisonAnswer).
+    /// The accompanying mutation is an [anti-entropy reply](super::comparison::ComparisonAnswer).
     Compared {
-        /// True when the replica surely has every write that it has acknowledged in the range.
+        /// True if the replica is known to hold every write that it acknowledged in the range.
         is_whole: bool,
     },
-    /// As [`ReplyKind::Promised`], but the record has a value that was left out.
+    /// Like [`ReplyKind::Promised`], but the record's value is omitted.
     PromisedBrief {
         /// As for [`ReplyKind::Found`].
         is_sure: bool,
     },
-    /// The replica has another version than the one from which the delta leads. Nothing was accepted.
+    /// The replica's version is not the base of the delta. Nothing was accepted.
     BaseMissing,
 }
 
-/// A message without its mutation.
+/// The header of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedHead, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedHead, attr(allow(missing_docs, reason = "documented on the source type")))]
 enum Head {
     Ask(Ask),
     Reply(Reply),
-    /// With the fields of a [`Lease`]. They fill the room behind the tag, so that all heads keep their size.
+    /// A reply with the fields of a [`Lease`]. They fit in the padding after the tag, so the header
+    /// size is unchanged.
     LeasedReply(u16, u32, Reply),
 }
 
@@ -227,26 +238,26 @@ enum Head {
 pub enum Message<'a> {
     /// A request to a replica.
     Ask(Ask, Mutation<'a>),
-    /// A reply to a coordinator, perhaps with a record.
+    /// A reply to a coordinator, optionally with a record.
     Reply(Reply, Option<Mutation<'a>>),
 }
 
-/// The bytes are not messages.
+/// The bytes are not valid replication messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a message between nodes")]
+#[error("malformed replication message")]
 pub struct DecodeError;
 
 const LENGTHS_BYTES: usize = 8;
 const ALIGNMENT: usize = 8;
 
-/// Appends a request to a frame's body, which begins and ends in `body` at a multiple of 8.
-/// `mutation` is an archive (see [`mutation::encode`]).
+/// Appends a request to a frame body. The length of `body` is a multiple of 8 before and after the
+/// call. `mutation` is serialized (see [`mutation::encode`]).
 pub fn push_ask(ask: Ask, mutation: &[u8], body: &mut Vec<u8>) {
     assert!(!mutation.is_empty(), "a request has a key");
     push(Head::Ask(ask), mutation, body);
 }
 
-/// Appends a reply to a frame's body, as [`push_ask`]; `record` is empty for none.
+/// Appends a reply to a frame body, like [`push_ask`]. An empty `record` means no record.
 pub fn push_reply(reply: Reply, record: &[u8], body: &mut Vec<u8>) {
     let head = match reply.lease {
         None => Head::Reply(reply),
@@ -276,7 +287,8 @@ fn pad(body: &mut Vec<u8>) {
     body.resize(to, 0);
 }
 
-/// The messages in a frame's body, which is aligned to 8 bytes. Ends after the first invalid one.
+/// Iterates over the messages in a frame body, which must be 8-byte aligned. Stops after the first
+/// invalid one.
 pub fn read(body: &[u8]) -> impl Iterator<Item = Result<Message<'_>, DecodeError>> {
     let mut rest = body;
     let mut has_failed = false;
@@ -322,8 +334,8 @@ fn read_one<'a>(rest: &mut &'a [u8]) -> Result<Message<'a>, DecodeError> {
     if is_possible { Ok(Message::Reply(reply, mutation)) } else { Err(DecodeError) }
 }
 
-/// True when a replica can send this reply: the absence of a record is always sure, and a record
-/// has a version above zero.
+/// Returns true if a correct replica could have sent this reply: an absent record always has
+/// `is_sure` set, and a record has a nonzero version.
 fn tells_what_can_be(kind: ReplyKind, record: Option<&Mutation<'_>>) -> bool {
     match (kind, record) {
         (ReplyKind::Found { is_sure } | ReplyKind::Promised { is_sure }, None) => is_sure,
@@ -346,7 +358,7 @@ mod tests {
 
     use super::*;
 
-    /// The body with the alignment that a frame's reader gives it.
+    /// Copies the body into a buffer with the alignment that a frame reader provides.
     fn aligned(body: &[u8]) -> AlignedVec {
         let mut aligned = AlignedVec::with_capacity(body.len());
         aligned.extend_from_slice(body);

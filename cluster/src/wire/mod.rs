@@ -1,39 +1,39 @@
-//! All bytes between nodes on connections, and the version of their protocol.
+//! The wire format of connections between nodes, and the protocol version.
 //!
 //! ```text
-//!   preamble | frame | frame | ...                    from the node that connects
-//!            | frame | frame | ...                    to that node
+//!   preamble | frame | frame | ...                    from the connecting node
+//!            | frame | frame | ...                    to the connecting node
 //! ```
 //!
-//! | room | bytes that it defines |
+//! | module | defines |
 //! |---|---|
 //! | [`preamble`] | the first bytes of a connection |
-//! | [`frame`] | the envelope of a body: kind, check, place in the order |
-//! | [`body`] | bodies other than messages: a length, and a byte for request or answer |
-//! | [`message`] | requests and replies of coordinators and replicas about keys |
-//! | [`comparison`] | differences between the copies of a range |
-//! | [`command`] | client commands passed to another node, and their replies |
-//! | [`call`] | calls to another node besides replication |
-//! | [`pubsub`] | messages for subscribers, who wants them, and keys that have changed |
+//! | [`frame`] | the envelope of a body: kind, integrity check, sequence number |
+//! | [`body`] | bodies other than messages: a length and a request or reply tag |
+//! | [`message`] | replication requests and replies between coordinators and replicas |
+//! | [`comparison`] | anti-entropy requests and replies |
+//! | [`command`] | forwarded client commands and their replies |
+//! | [`call`] | remote calls other than replication |
+//! | [`pubsub`] | pub/sub messages, subscriptions and key invalidations |
 //! | [`identity`](crate::identity) | the handshake, which comes first |
-//! | [`agreement`](crate::topology::agreement) | questions about the topology, and their answers |
-//! | [`swim`](crate::swim) | failure detection: exchanges, which come in frames, and datagrams |
+//! | [`agreement`](crate::topology::agreement) | topology consensus requests and replies |
+//! | [`swim`](crate::swim) | failure detection: state exchanges in frames, and datagrams |
 //!
 //! # Versions
 //!
-//! A cluster is upgraded one node after another, so nodes of the versions [`VERSION_MIN`] to
-//! [`VERSION`] talk to each other. The topology has the version that all members speak
-//! ([`Topology::version`](crate::topology::Topology::version)); newer messages are sent only after it
-//! has risen. So:
+//! Clusters are upgraded one node at a time, so nodes with versions from [`VERSION_MIN`] to
+//! [`VERSION`] must interoperate. The topology records the version that all members support
+//! ([`Topology::version`](crate::topology::Topology::version)), and newer messages are sent only
+//! after it has been raised. The rules are:
 //!
-//! - The bytes of an existing message never change: `samples.txt` has one of each, and a test compares them.
-//! - A new message goes to the end of its enum, with a new [`VERSION`] as the first that knows it:
-//!   see [`VERSION_REPORTS`].
-//! - When upgrades from the oldest version are no longer supported, raise [`VERSION_MIN`] and delete
-//!   the code that only such nodes need. Nodes without a common version refuse each other with a
-//!   clear message, since the versions come first on every connection.
+//! - The encoding of an existing message never changes. `samples.txt` holds one example of each,
+//!   and a test checks them.
+//! - A new message is appended to its enum and gated on a new [`VERSION`]: see [`VERSION_REPORTS`].
+//! - To drop support for upgrades from the oldest version, raise [`VERSION_MIN`] and delete the
+//!   code that only such nodes need. Nodes without a common version reject each other with a clear
+//!   error, because every connection starts with the versions.
 //!
-//! Frames, introductions and datagrams also have a format byte of their own, since they are read
+//! Frames, introductions and datagrams also have their own format byte, because they are parsed
 //! before the sender is known.
 
 pub mod body;
@@ -49,47 +49,47 @@ pub mod pubsub;
 #[cfg(test)]
 mod samples;
 
-/// The latest version of the protocol between nodes that this code speaks.
+/// The latest inter-node protocol version that this build supports.
 pub const VERSION: u16 = 18;
 
-/// The oldest one that it speaks.
+/// The oldest inter-node protocol version that this build supports.
 pub const VERSION_MIN: u16 = 12;
 
-/// The first version whose nodes keep a slot's copies in different zones while it moves. All nodes must take the same
-/// steps: see [`layout`](crate::topology).
+/// The first version that keeps a slot's replicas in different zones during migration. All nodes
+/// must compute the same steps: see [`layout`](crate::topology).
 pub(crate) const VERSION_ZONES: u16 = 13;
 
-/// The first version whose nodes understand [`Refusal::WouldLose`](crate::topology::Refusal::WouldLose).
+/// The first version that supports [`Refusal::WouldLose`](crate::topology::Refusal::WouldLose).
 pub(crate) const VERSION_LOSS: u16 = 13;
 
-/// The first version whose nodes ask each other how they are: see [`call::Call::Report`].
+/// The first version that supports health reports: see [`call::Call::Report`].
 pub const VERSION_REPORTS: u16 = 14;
 
-/// The first version whose nodes keep hashes, and know the brief forms of requests about them.
+/// The first version that supports hashes and the abbreviated requests for them.
 pub const VERSION_HASHES: u16 = 15;
 
-/// The first version whose nodes pass messages to subscribers: see [`pubsub`].
+/// The first version that forwards pub/sub messages: see [`pubsub`].
 pub const VERSION_PUBSUB: u16 = 15;
 
-/// The first version whose nodes keep [`receipts`](crate::receipts).
+/// The first version that stores [`receipts`](crate::receipts).
 pub const VERSION_RECEIPTS: u16 = 16;
 
-/// The first version whose nodes grant and respect [leases](message::Lease).
+/// The first version that grants and honors [leases](message::Lease).
 pub(crate) const VERSION_LEASES: u16 = 17;
 
-/// The first version in which members with one place each divide the ring evenly.
+/// The first version in which members with one virtual node each divide the ring evenly.
 pub(crate) const VERSION_EVEN_RANGES: u16 = 18;
 
-/// The first version whose nodes take part in a repair of the whole cluster: see [`call::Call::Repair`].
+/// The first version that supports cluster-wide repair: see [`call::Call::Repair`].
 pub const VERSION_REPAIR: u16 = 18;
 
-/// The bytes are malformed: the text says how.
+/// A decoding error with a description of the malformed input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Malformed(&'static str);
 
 impl From<Malformed> for &'static str {
-    /// The description of the error.
+    /// Returns the description of the error.
     fn from(malformed: Malformed) -> Self {
         malformed.0
     }

@@ -1,20 +1,20 @@
-//! The first bytes of a connection, sent by the node that connects: its protocol version and the
-//! core that it wants. They are read before the socket is passed to that core.
+//! The first bytes of a connection. The connecting node sends its protocol versions and the
+//! destination core. They are read before the socket is passed to that core.
 //!
 //! ```text
 //!  0        6         8         10          11     12            14     16
 //!  | GRIDKV | version | target  | encrypted | zero | version min | zero |
 //! ```
 //!
-//! A node that speaks none of these versions answers with a preamble of its own and closes, so that
-//! both ends can report the difference.
+//! A node that supports none of these versions replies with its own preamble and closes the
+//! connection, so that both ends can report the mismatch.
 
 use super::{VERSION, VERSION_MIN};
 
 /// Length of a preamble, in bytes.
 pub const BYTES: usize = 16;
 
-/// The target for the core that speaks for the whole node, instead of a shard.
+/// The target that selects the node's control core instead of a shard.
 pub const CONTROL: u16 = u16::MAX;
 
 const MAGIC: [u8; 6] = *b"GRIDKV";
@@ -22,29 +22,29 @@ const MAGIC: [u8; 6] = *b"GRIDKV";
 /// The content of a preamble.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Preamble {
-    /// Latest protocol version that the sender speaks.
+    /// Latest protocol version that the sender supports.
     pub version: u16,
-    /// Oldest protocol version that the sender speaks.
+    /// Oldest protocol version that the sender supports.
     pub version_min: u16,
-    /// Number of the wanted shard within the node, or [`CONTROL`].
+    /// Number of the destination shard within the node, or [`CONTROL`].
     pub target: u16,
-    /// True when all later bytes are encrypted.
+    /// True if the rest of the connection is encrypted.
     pub is_encrypted: bool,
 }
 
-/// The bytes are not a preamble: the other end is not a node.
+/// The bytes are not a preamble, so the peer is not a GridKV node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a GridKV node")]
 pub struct NotANode;
 
 impl Preamble {
-    /// A preamble with the versions of this program.
+    /// Creates a preamble with the versions that this build supports.
     #[must_use]
     pub const fn new(target: u16, is_encrypted: bool) -> Self {
         Self { version: VERSION, version_min: VERSION_MIN, target, is_encrypted }
     }
 
-    /// The bytes of the preamble.
+    /// Serializes the preamble.
     #[must_use]
     pub fn encode(self) -> [u8; BYTES] {
         let mut bytes = [0; BYTES];
@@ -56,19 +56,19 @@ impl Preamble {
         bytes
     }
 
-    /// The reason why this node cannot talk to the sender, if any. `is_encrypted`: this node
-    /// encrypts its connections.
+    /// Returns the reason why the sender is incompatible with this node, if any. `is_encrypted` is
+    /// true if this node encrypts its connections.
     #[must_use]
     pub fn difference(self, is_encrypted: bool) -> Option<String> {
         if self.version < VERSION_MIN || self.version_min > VERSION {
             return Some(format!(
-                "it speaks version {} of the protocol between nodes, this node versions {VERSION_MIN} to {VERSION}",
+                "the peer uses cluster protocol version {}, but this node supports versions {VERSION_MIN} to {VERSION}",
                 self.version
             ));
         }
         let difference = match (self.is_encrypted, is_encrypted) {
-            (true, false) => "it encrypts what nodes say to each other, and this node does not",
-            (false, true) => "it does not encrypt what nodes say to each other, and this node does",
+            (true, false) => "the peer encrypts cluster traffic, but this node does not",
+            (false, true) => "the peer does not encrypt cluster traffic, but this node does",
             _ => return None,
         };
         Some(format!("{difference} (cluster_security)"))
@@ -78,7 +78,7 @@ impl Preamble {
     ///
     /// # Errors
     ///
-    /// [`NotANode`] when the bytes are not a preamble.
+    /// Returns [`NotANode`] if the bytes are not a preamble.
     pub fn decode(bytes: &[u8; BYTES]) -> Result<Self, NotANode> {
         if bytes[..6] != MAGIC || bytes[10] > 1 || [bytes[11], bytes[14], bytes[15]] != [0; 3] {
             return Err(NotANode);

@@ -1,54 +1,56 @@
-//! Messages for subscribers and keys that have changed, between cores and between nodes; and what a node wants of them.
+//! Pub/sub messages and key invalidations between cores and between nodes, and the subscription
+//! updates that route them.
 //!
 //! ```text
 //!   entry:  | kind 1 | name len 4 | payload len 4 | name | payload |
 //!   frame:  | PeerMessage (rkyv) |
 //! ```
 
-#![allow(missing_docs, reason = "what rkyv derives beside an enum has none")]
+#![allow(missing_docs, reason = "rkyv generates undocumented items")]
 
 use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
 use super::Malformed;
 
-/// The kinds of subscriptions. Each has names of its own.
+/// The kind of a subscription. Each kind has its own namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
 pub enum TopicKind {
-    /// A channel of PUBLISH.
+    /// A PUBLISH channel.
     Channel,
-    /// A glob pattern for such channels.
+    /// A glob pattern over PUBLISH channels.
     Pattern,
-    /// A channel of SPUBLISH.
+    /// An SPUBLISH channel.
     Shard,
-    /// All keys that change, for near caches. The name is empty.
+    /// All key changes, for client-side caches. The name is empty.
     Changes,
 }
 
-/// A channel, a pattern or the changed keys, as a subscription names it. Equal names of different kinds are unrelated.
+/// The target of a subscription: a channel, a pattern or key changes. Equal names of different
+/// kinds are unrelated.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
 pub struct Topic {
     pub kind: TopicKind,
     pub name: Vec<u8>,
 }
 
-/// One of the items that travel in a batch.
+/// One item of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entry<'a> {
     /// A message on a channel of [`TopicKind::Channel`] or [`TopicKind::Shard`].
     Message { kind: TopicKind, channel: &'a [u8], payload: &'a [u8] },
-    /// Cached copies of a key are out of date. `writer` is the client of this node that has changed it, or 0.
+    /// Invalidates cached values of a key. `writer` is the local client that changed the key, or 0.
     Changed { key: &'a [u8], writer: u64 },
     /// Any key may have changed.
     Flushed,
 }
 
 impl<'a> Entry<'a> {
-    /// Appends it to a batch.
+    /// Appends the entry to a batch.
     ///
     /// # Panics
     ///
-    /// When a part of it has 4 GiB.
+    /// Panics if the name or payload is 4 GiB or larger.
     pub fn push(&self, batch: &mut Vec<u8>) {
         let writer_bytes;
         let (kind, name, payload): (u8, &[u8], &[u8]) = match *self {
@@ -61,13 +63,15 @@ impl<'a> Entry<'a> {
             }
             Self::Flushed => (3, &[], &[]),
         };
-        let lens = [name, payload]
-            .map(|it| u32::try_from(it.len()).expect("a word is below 4 GiB").to_le_bytes());
+        let lens = [name, payload].map(|it| {
+            u32::try_from(it.len()).expect("a name or payload is below 4 GiB").to_le_bytes()
+        });
         batch.push(kind);
         [lens.as_flattened(), name, payload].iter().for_each(|part| batch.extend_from_slice(part));
     }
 
-    /// Takes the first entry off a batch; `None` at its end, or at bytes that are no entry.
+    /// Parses the first entry of a batch and advances past it. Returns `None` at the end or on
+    /// invalid bytes.
     pub fn take(batch: &mut &'a [u8]) -> Option<Self> {
         let (kind, rest) = batch.split_first()?;
         let (name_len, rest) = rest.split_first_chunk()?;
@@ -88,70 +92,73 @@ impl<'a> Entry<'a> {
         Some(entry)
     }
 
-    /// The entries of a batch, up to the first invalid one.
+    /// Iterates over the entries of a batch, stopping at the first invalid one.
     pub fn all(mut batch: &'a [u8]) -> impl Iterator<Item = Self> {
         std::iter::from_fn(move || Self::take(&mut batch))
     }
 }
 
-/// A place in a series of messages: the series, which no other one shares, and a number in it from 1 on.
+/// A position in a message series: the unique series ID and a sequence number starting at 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Position {
     pub series: u64,
     pub number: u64,
 }
 
-/// The head of a batch of changed keys.
+/// The header of a batch of key invalidations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ChangesHead {
-    /// Each core has a series for each receiver.
+    /// Each core has a separate series per receiver.
     pub position: Position,
     pub core: u32,
     pub core_count: u32,
-    /// The sender's clock, in milliseconds since 1970: all earlier changes of the core were sent.
+    /// The sender's clock in milliseconds since the Unix epoch. The core has sent all earlier
+    /// changes.
     pub wall_ms: u64,
 }
 
-/// The body of a frame of [`Kind::PubSub`](super::frame::Kind::PubSub). Only for nodes of
+/// The body of a [`Kind::PubSub`](super::frame::Kind::PubSub) frame. Requires
 /// [`VERSION_PUBSUB`](super::VERSION_PUBSUB).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum PeerMessage {
     /// A batch of [`Entry::Message`].
     Messages(Vec<u8>),
-    /// Topics, each with whether the sender wants it. The first of a series replaces all earlier series.
+    /// Subscription updates: each topic with whether the sender subscribes to it. The first update
+    /// of a series replaces all earlier series.
     Interest(Position, Vec<(Topic, bool)>),
-    /// The answer to an interest: false when it does not follow the last one that the receiver knows.
+    /// Acknowledges a subscription update. False if the update does not follow the last one that
+    /// the receiver has.
     Taken(Position, bool),
-    /// A batch of other entries; an empty one shows that the link works.
+    /// A batch of invalidation entries. An empty batch serves as a heartbeat.
     Changes(ChangesHead, Vec<u8>),
 }
 
 impl PeerMessage {
-    /// Its bytes.
+    /// Serializes the message.
     ///
     /// # Panics
     ///
-    /// When it has 2 GiB.
+    /// Panics if the message is 2 GiB or larger.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         rkyv::api::high::to_bytes_in::<_, rancor::Error>(self, Vec::new())
             .expect("writing into memory does not fail")
     }
 
-    /// Parses a message; the bytes need no alignment.
+    /// Parses a message. The bytes need not be aligned.
     ///
     /// # Errors
     ///
-    /// [`Malformed`] on anything else.
+    /// Returns [`Malformed`] for any other input.
     pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
         let mut aligned: AlignedVec = AlignedVec::with_capacity(bytes.len());
         aligned.extend_from_slice(bytes);
         rkyv::from_bytes::<Self, rancor::Error>(&aligned)
-            .map_err(|_| Malformed("a message for subscribers cannot be read"))
+            .map_err(|_| Malformed("malformed pub/sub message"))
     }
 }
 
-/// One message of each kind, with one entry of each.
+/// Returns one message and one entry of each kind.
 #[cfg(test)]
 pub(super) fn samples() -> (Vec<PeerMessage>, [Entry<'static>; 5]) {
     let message = |kind| Entry::Message { kind, channel: b"news", payload: b"hello" };

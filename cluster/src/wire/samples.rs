@@ -1,8 +1,9 @@
-//! The bytes of each message, as `samples.txt` has them: nodes of all versions from
-//! [`VERSION_MIN`](super::VERSION_MIN) on read and write the same.
+//! Golden encodings of every message, stored in `samples.txt`. All versions from
+//! [`VERSION_MIN`](super::VERSION_MIN) on must read and write the same bytes.
 //!
-//! A message that is new is added here, and to the file by a run with `UPDATE_SAMPLES=1`. A line that differs is a
-//! message that other nodes would misread: it becomes a new message beside the old one.
+//! To add a message, add it here and run the test with `UPDATE_SAMPLES=1`. A changed line means
+//! that other nodes would misread the message: add a new message instead of changing the existing
+//! one.
 
 use std::fmt::Write;
 
@@ -32,7 +33,7 @@ fn light(number: u16) -> Member {
     Member { weight: 1, version: VERSION_MIN, ..member(number) }
 }
 
-/// A cluster in which slots move.
+/// Returns a topology with migrating slots.
 fn topology() -> Topology {
     let first = Topology::first(7, [7; 16], 2, light(1));
     first.after(&Change::Join(light(2))).unwrap().unwrap()
@@ -62,7 +63,7 @@ fn requests() -> Vec<Request> {
     let news = || News::Changes { base: STAMP, changes: changes(), latest };
     let (base, ballot) = (STAMP, BALLOT);
     vec![
-        Request::Ask(STAMP),
+        Request::Fetch(STAMP),
         Request::Prepare { news: news(), base, ballot, is_barrier: true },
         Request::Accept { news: News::Nothing, base, ballot, change: Change::Clear(77, 2) },
         Request::Tell(News::Whole(Box::new(topology()))),
@@ -78,7 +79,7 @@ fn answers() -> Vec<Answer> {
         Answer::Lacks(STAMP),
         Answer::Promised { voter, ballot, accepted, latest: 3 },
         Answer::Accepted { voter, ballot },
-        Answer::Refused(BALLOT),
+        Answer::Nack(BALLOT),
         Answer::Pending,
         Answer::Rejected(Refusal::Outdated),
     ]
@@ -196,14 +197,14 @@ fn calls() -> Vec<Vec<u8>> {
     calls.iter().map(|it| it.encode(6)).chain(answers).collect()
 }
 
-/// Those of version 12.
+/// Returns the messages added in version 12.
 fn ranges() -> Vec<Vec<u8>> {
     let call = Call::Range { first: b"a".to_vec(), end: Some(b"b".to_vec()), budget: 3 };
     let answer = CallAnswer::Range(vec![b"key".to_vec()], Some(b"next".to_vec()));
     vec![call.encode(6), answer.encode(6), CallAnswer::Unordered.encode(6)]
 }
 
-/// Those of version 14.
+/// Returns the messages added in version 14.
 fn reports() -> Vec<Vec<u8>> {
     let troubles = vec!["why".to_owned()];
     let report = Report { troubles, per_second: 3, times: [4, 5], free_bytes: Some(6) };
@@ -254,7 +255,7 @@ fn nodes_of_all_versions_read_and_write_same() {
     assert_eq!(known.lines().count(), samples.lines().count(), "run it with UPDATE_SAMPLES=1");
 }
 
-/// What members of one version say is read by the other.
+/// Messages written by one version must be readable by the others.
 #[test]
 fn samples_are_read_by_every_version() {
     for request in requests() {

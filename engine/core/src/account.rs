@@ -1,5 +1,5 @@
-//! Counters for the bytes that wait in one core: added when something begins to wait, and
-//! subtracted when it ends.
+//! Per-core byte accounting: memory held for pending requests and clients, and the work budget of
+//! one event loop iteration.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -8,15 +8,16 @@ use std::time::Duration;
 
 use crate::clock::Clock;
 
-/// One connection may keep one part in this many of what all clients of a core may keep, and all connections of a
-/// user with restricted rights one part in [`USER_PART`]: so none can leave the others without room.
+/// Divisor of the core's limit for client state that gives the limit for one connection.
+/// [`USER_PART`] does the same for all connections of a restricted user. Together they keep one
+/// connection or user from starving the others.
 const CONNECTION_PART: usize = 8;
 const USER_PART: usize = 2;
 
-/// Rough size in bytes of what is kept besides the bytes of a key or name.
+/// Approximate overhead of one entry in bytes, excluding its key or name.
 pub const ENTRY_BYTES: usize = 64;
 
-/// A sum of bytes, shared by all code that adds to it on one core.
+/// A byte counter. Clones share the same total, within one core.
 #[derive(Clone, Debug, Default)]
 pub struct Account(Rc<Cell<usize>>);
 
@@ -30,17 +31,17 @@ impl Account {
         self.0.set(self.0.get().saturating_add(bytes));
     }
 
-    /// Subtracts bytes that were added.
+    /// Subtracts bytes that were added earlier.
     ///
     /// # Panics
     ///
-    /// When more is subtracted than was added.
+    /// Panics if `bytes` exceeds the total.
     pub(crate) fn subtract(&self, bytes: usize) {
         let left = self.0.get().checked_sub(bytes);
         self.0.set(left.expect("the account covers its charges"));
     }
 
-    /// Replaces a part of the sum.
+    /// Changes one contribution to the total from `before` to `after`.
     #[inline]
     pub(crate) fn replace(&self, before: usize, after: usize) {
         if before != after {
@@ -49,15 +50,15 @@ impl Account {
         }
     }
 
-    /// Adds bytes for as long as the returned value lives.
+    /// Adds `bytes` until the returned guard is dropped.
     pub fn weigh(&self, bytes: usize) -> Weight {
         self.add(bytes);
         Weight { account: self.clone(), bytes }
     }
 }
 
-/// Bytes that a core has handled for others since it last looked up: those of requests, replies and values. Beyond
-/// [`Effort::TURN`] it turns to other work, and goes on later.
+/// The work that a core has done since it last yielded, measured in bytes of requests, replies and
+/// values. Once it reaches [`Effort::TURN`], the core yields to other work and resumes later.
 #[derive(Clone, Debug)]
 pub struct Effort {
     spent: Account,
@@ -65,17 +66,17 @@ pub struct Effort {
 }
 
 impl Effort {
-    /// Some milliseconds of work.
+    /// The budget of one event loop iteration: a few milliseconds of work.
     pub const TURN: usize = 8 << 20;
-    /// What any request counts, besides its bytes.
+    /// The fixed cost of a request, in addition to its bytes.
     pub const REQUEST: usize = 4 << 10;
 
-    /// A counter at zero. `clock` times long work.
+    /// Creates a counter at zero. `clock` measures long-running work.
     pub fn new(clock: Rc<dyn Clock>) -> Self {
         Self { spent: Account::default(), clock }
     }
 
-    /// The clock that long work is timed with.
+    /// Returns the clock that measures long-running work.
     pub fn clock(&self) -> &Rc<dyn Clock> {
         &self.clock
     }
@@ -91,24 +92,24 @@ impl Effort {
         self.spent.add(bytes);
     }
 
-    /// Adds work that was timed: a byte takes about a nanosecond.
+    /// Adds timed work, counting one nanosecond as one byte.
     pub fn add_time(&self, took: Duration) {
         self.spent.add(usize::try_from(took.as_nanos()).unwrap_or(usize::MAX));
     }
 
     #[inline]
-    /// True when the core should turn to other work.
+    /// Returns true if the budget is exhausted and the core should yield.
     pub fn is_spent(&self) -> bool {
         self.spent.bytes() >= Self::TURN
     }
 
-    /// Begins to count anew.
+    /// Resets the counter to zero.
     pub fn renew(&self) {
         self.spent.replace(self.spent.bytes(), 0);
     }
 }
 
-/// Replies that clients have not read.
+/// Counts the reply bytes that clients have not read yet.
 #[derive(Clone, Debug, Default)]
 pub struct Unread {
     all: Account,
@@ -116,26 +117,26 @@ pub struct Unread {
 }
 
 impl Unread {
-    /// The bytes of all clients.
+    /// Returns the total over all clients.
     pub fn bytes(&self) -> usize {
         self.all.bytes()
     }
 
-    /// Replaces the bytes of one client.
+    /// Changes one client's unread bytes from `before` to `after`.
     #[inline]
     pub fn replace(&self, before: usize, after: usize) {
         self.all.replace(before, after);
         self.client_count.replace(usize::from(before > 0), usize::from(after > 0));
     }
 
-    /// Whether a client with so many of the bytes has to wait, since all clients together have reached `limit`: those
-    /// with less than their part go on.
+    /// Returns true if a client with `own_bytes` unread must be paused: the total has reached
+    /// `limit` and the client exceeds an equal share of it.
     pub fn leave_no_room(&self, own_bytes: usize, limit: usize) -> bool {
         self.bytes() >= limit && own_bytes > limit / self.client_count.bytes().max(1)
     }
 }
 
-/// Bytes that are counted until this is dropped.
+/// A charge against an account, released on drop.
 #[derive(Debug)]
 pub struct Weight {
     account: Account,
@@ -159,18 +160,19 @@ impl Drop for Weight {
     }
 }
 
-/// What the clients of a core keep there between their requests: queued requests, watched keys, subscriptions.
+/// Memory that a core holds for its clients between requests: queued requests, watched keys and
+/// subscriptions.
 #[derive(Debug, Default)]
 pub struct Kept {
-    /// The bytes of all clients.
+    /// The total over all clients.
     pub all: Account,
-    /// The parts of users with restricted rights.
+    /// The total of each user with restricted permissions.
     users: BTreeMap<String, Account>,
 }
 
 impl Kept {
-    /// The accounts for a connection. `user` is its user, if that has restricted rights, and `limit` is for the bytes of
-    /// all clients.
+    /// Returns the accounts to charge for a connection. `user` is the connection's user if that
+    /// user is restricted. `limit` applies to the total over all clients, in bytes.
     pub fn owner(&mut self, user: Option<&str>, limit: usize) -> Owner {
         let user = user.map(|name| match self.users.get(name) {
             Some(account) => account.clone(),
@@ -183,7 +185,7 @@ impl Kept {
     }
 }
 
-/// The accounts in which bytes of one connection are counted.
+/// The accounts to which one connection's memory is charged.
 #[derive(Clone, Debug)]
 pub struct Owner {
     all: Account,
@@ -191,7 +193,7 @@ pub struct Owner {
     limit: usize,
 }
 
-/// Bytes that a core keeps for one connection.
+/// Memory that a core holds for one connection.
 #[derive(Debug)]
 pub struct Share {
     all: Weight,
@@ -200,7 +202,7 @@ pub struct Share {
 }
 
 impl Owner {
-    /// An empty share in these accounts.
+    /// Creates an empty share in these accounts.
     pub fn share(&self) -> Share {
         let user = self.user.as_ref().map(|account| account.weigh(0));
         Share { all: self.all.weigh(0), user, limit: self.limit }
@@ -208,7 +210,7 @@ impl Owner {
 }
 
 impl Share {
-    /// Gives back bytes that were added.
+    /// Releases bytes that were added earlier.
     pub fn subtract(&mut self, bytes: usize) {
         for weight in std::iter::once(&mut self.all).chain(&mut self.user) {
             weight.account.subtract(bytes);
@@ -216,7 +218,7 @@ impl Share {
         }
     }
 
-    /// Adds bytes, if there is room for them. Otherwise returns for whom there is none.
+    /// Adds `bytes`, or returns the name of the limit that they would exceed.
     pub fn add(&mut self, bytes: usize) -> Result<(), &'static str> {
         if self.all.bytes + bytes > self.limit / CONNECTION_PART {
             return Err("one connection");
@@ -266,7 +268,7 @@ mod tests {
         assert_eq!(kept.users.len(), 1, "users without bytes are forgotten");
     }
 
-    /// Clients that read nothing take the room, and one that reads late still has its part.
+    /// Clients that never read exhaust the limit, but a slow reader still gets its share.
     #[test]
     fn unread_replies_leave_each_client_its_part() {
         let unread = Unread::default();

@@ -1,40 +1,43 @@
-//! The clocks that a driver hands to a core, for work that measures itself.
+//! The clocks that the driver provides to a core for timing long-running work.
 
 use std::cell::Cell;
 use std::time::Duration;
 
 use gridkv_cluster::WallTime;
 
-/// Clocks that go on within a turn. Everything else uses the time at which the turn began.
+/// Clocks that advance within an event loop iteration. All other code uses the time at which the
+/// iteration started.
 pub trait Clock: std::fmt::Debug {
-    /// The time of day.
+    /// Returns the wall-clock time.
     fn wall(&self) -> WallTime;
 
-    /// The time of day at full resolution, as the time since 1970.
+    /// Returns the wall-clock time at full resolution, as the time since the Unix epoch.
     fn since_epoch(&self) -> Duration {
         Duration::from_millis(self.wall().as_millis())
     }
 
-    /// Time since any fixed moment. It is read often, and must be cheap.
+    /// Returns the time since an arbitrary fixed point. Called often, so it must be cheap.
     fn monotonic(&self) -> Duration;
 
-    /// Like [`Clock::monotonic`], but cheaper still: it may be some milliseconds old. Scripts read it at each call.
+    /// Like [`Clock::monotonic`], but cheaper, and possibly a few milliseconds stale. Scripts read
+    /// it on every call.
     fn coarse(&self) -> Duration {
         self.monotonic()
     }
 
-    /// Processor time of the core since any fixed moment. Only long scripts and transactions read it.
+    /// Returns the core's CPU time since an arbitrary fixed point. Only long scripts and
+    /// transactions read it.
     fn processor(&self) -> Duration;
 }
 
-/// A clock that moves only when it is told to, for simulations and tests.
+/// A manually advanced clock for simulations and tests.
 #[derive(Debug, Default)]
 pub struct ManualClock {
-    /// The time of day.
+    /// The wall-clock time.
     pub wall: Cell<WallTime>,
-    /// The other two clocks.
+    /// The value of the monotonic and CPU clocks.
     pub elapsed: Cell<Duration>,
-    /// Added to `elapsed` at each reading, as the time that work takes.
+    /// Added to `elapsed` on each monotonic reading, to simulate the duration of work.
     pub step: Duration,
 }
 

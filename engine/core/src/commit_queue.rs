@@ -1,12 +1,13 @@
-//! Answers that wait until the log of a shard is durable.
+//! Holds replies until the write-ahead log of their shard is durable.
 //!
-//! A hold is a position in a shard's log. Answers that wait for the same position leave together;
-//! replies of a connection stay in its own queue, which is told to look again.
+//! A hold is a position in a shard's log. Replies that wait for the same position are released
+//! together. A connection keeps its held replies in its own queue and is only notified when to
+//! check it again.
 //!
 //! # Invariants
 //!
-//! - A held answer leaves once: when the log is durable up to its hold, or as an error when the log
-//!   has failed before.
+//! - A held reply is released exactly once: when the log is durable up to its hold, or as an error
+//!   if the log fails first.
 
 use std::collections::BTreeMap;
 
@@ -17,21 +18,21 @@ use crate::locks::BranchId;
 use crate::reply_to::{Part, ReplyTo};
 use crate::wait::{DurablePoint, DurablePoints};
 
-/// All answers that wait for one hold.
+/// All replies that wait for one hold.
 #[derive(Default)]
 pub(crate) struct HeldAnswers {
-    /// Connections whose output begins with a held reply.
+    /// Connections whose next reply is held.
     pub(crate) connections: Vec<u64>,
     parts: Vec<(ReplyTo, Part, u32)>,
-    /// The bytes of the reply parts, one after the other.
+    /// The bytes of the reply parts, concatenated.
     bytes: Vec<u8>,
-    /// Jobs, each with the other holds that it waits for.
+    /// Jobs, each with its remaining holds.
     pub(crate) jobs: Vec<(Box<dyn Job>, DurablePoints)>,
     pub(crate) branches: Vec<BranchId>,
 }
 
 impl HeldAnswers {
-    /// The parts of replies, each with its receiver.
+    /// Returns the reply parts, each with its destination.
     pub(crate) fn parts(&self) -> impl Iterator<Item = (ReplyTo, Part, &[u8])> {
         let mut rest = &self.bytes[..];
         self.parts.iter().map(move |(reply_to, part, len)| {
@@ -42,16 +43,16 @@ impl HeldAnswers {
     }
 }
 
-/// All held answers of one core.
+/// All held replies of one core.
 #[derive(Default)]
 pub(crate) struct CommitQueue {
     batches: BTreeMap<DurablePoint, HeldAnswers>,
-    /// Answers in them. Replies in the queues of connections are not counted.
+    /// The number of held replies, excluding those in connection queues.
     count: usize,
 }
 
 impl CommitQueue {
-    /// The number of answers that are held, without the replies in the queues of connections.
+    /// Returns the number of held replies, excluding those in connection queues.
     pub(crate) const fn count(&self) -> usize {
         self.count
     }
@@ -60,7 +61,7 @@ impl CommitQueue {
         self.batches.is_empty()
     }
 
-    /// Holds a part of a reply.
+    /// Holds a reply part.
     pub(crate) fn part(&mut self, hold: DurablePoint, reply_to: ReplyTo, part: Part, bytes: &[u8]) {
         self.count += 1;
         let batch = self.batches.entry(hold).or_default();
@@ -69,27 +70,27 @@ impl CommitQueue {
         batch.bytes.extend_from_slice(bytes);
     }
 
-    /// Holds the answer of a job until the first of `holds` is durable; the others are waited for
-    /// after that.
+    /// Holds the result of a job until the first of `holds` is durable. The job then waits for the
+    /// remaining holds.
     pub(crate) fn job(&mut self, job: Box<dyn Job>, mut holds: DurablePoints) {
         let hold = holds.remove(0);
         self.count += 1;
         self.batches.entry(hold).or_default().jobs.push((job, holds));
     }
 
-    /// Lets a transaction wait.
+    /// Holds a transaction branch.
     pub(crate) fn branch(&mut self, hold: DurablePoint, id: BranchId) {
         self.count += 1;
         self.batches.entry(hold).or_default().branches.push(id);
     }
 
-    /// Notes that a connection's output begins with a held reply.
+    /// Records that the next reply of a connection is held.
     pub(crate) fn connection(&mut self, hold: DurablePoint, id: u64) {
         self.batches.entry(hold).or_default().connections.push(id);
     }
 
-    /// Takes out the answers that wait for the lowest hold of `shard`, if that is at most
-    /// `through`.
+    /// Removes and returns the replies that wait for the lowest hold of `shard`, if that hold is at
+    /// most `through`.
     pub(crate) fn take(
         &mut self,
         shard: u16,
@@ -108,7 +109,7 @@ impl CommitQueue {
 mod tests {
     use super::*;
 
-    /// What is held is taken in the order of its log and no further.
+    /// Held replies are released in log order, and only up to the durable position.
     #[test]
     fn answers_are_released_in_log_order() {
         let mut held = CommitQueue::default();

@@ -1,18 +1,20 @@
-//! Work that cannot run yet: its value must be read first, the log has no room, or its key is locked.
+//! Queues work that cannot run yet because its value must be read from disk, the write-ahead log is
+//! full, or its key is locked.
 //!
 //! ```text
-//!   tickets -> queue of a key: first (runs again when all its tickets are ready), second, third ...
-//!           -> work without a key, in a queue of its own
+//!   tickets -> per-key queue: first (retried when all its tickets are ready), second, third ...
+//!           -> keyless work, each in its own queue
 //! ```
 //!
 //! # Invariants
 //!
-//! - While work waits for a key, later work for that key waits behind it: commands on a key run in the order in which
-//!   they arrived, from any connection, core or thread.
-//! - The first entry of a queue waits for tickets or for a lock. Every ticket becomes ready and every lock is
-//!   released, so every queue ends.
-//! - Records that were read for an entry stay in memory until it has ended. So it makes progress, whatever else is read.
-//! - An entry owns its bytes, and they are counted while it waits.
+//! - While work waits for a key, later work for that key queues behind it. Commands on a key
+//!   therefore run in arrival order, regardless of their connection, core or thread.
+//! - The first entry of a queue waits for tickets or for a lock. Every ticket becomes ready and
+//!   every lock is released, so every queue drains.
+//! - Records that were read for an entry stay pinned in memory until the entry completes, so other
+//!   reads cannot keep it from making progress.
+//! - An entry owns its bytes, which are accounted for while it waits.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -26,18 +28,19 @@ use crate::locks::BranchId;
 use crate::request::Request;
 use crate::wait::{Wait, Waits};
 
-/// While this many entries wait, no more work is begun, however small it is.
+/// While this many entries are queued, no new work is started, however small.
 const ENTRY_COUNT_MAX: usize = 16 << 10;
-/// Work that has waited for longer is reported.
+/// Work that has waited this long is reported as stuck.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// Time between two looks at the work that waits.
+/// Interval between checks for stuck work.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Work that can be run again.
+/// Work that can be retried.
 pub(crate) enum Waiting {
     Request(Request),
     Job(Box<dyn Job>),
-    /// A transaction that wants to lock the key of its queue, or, without a key, waits for tickets.
+    /// A transaction branch that waits to lock the key of its queue or, in a keyless queue, for
+    /// tickets.
     Branch(BranchId, Access),
 }
 
@@ -50,7 +53,7 @@ impl Waiting {
         }
     }
 
-    /// All its bytes, and those among them that it does not count by itself.
+    /// Returns the total size in bytes, and the portion that the work does not account for itself.
     fn bytes(&self) -> (usize, usize) {
         match self {
             Self::Request(request) => (request.memory_bytes(), 0),
@@ -76,13 +79,13 @@ pub(crate) enum QueueId {
 
 pub(crate) struct QueueEntry {
     pub(crate) work: Waiting,
-    /// Tickets that are ready, to be released when the work has ended.
+    /// Ready tickets, to be released when the work completes.
     pub(crate) tickets: Vec<Wait>,
-    /// The first error of these.
+    /// The first error among the ready tickets.
     pub(crate) error: Option<Error>,
-    /// Tickets that are not ready.
+    /// The number of tickets that are not ready.
     awaited_count: usize,
-    /// The first look that saw it wait for tickets.
+    /// The time of the first check that found the entry waiting for tickets.
     seen_at: Option<Instant>,
     is_reported: bool,
 }
@@ -97,14 +100,14 @@ impl QueueEntry {
 /// Work that has waited for the disk for a long time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stuck {
-    /// The name of its command, or its kind.
+    /// The command name, or the kind of work.
     pub name: &'static str,
-    /// At least ten seconds.
+    /// The time spent waiting, at least ten seconds.
     pub waited: Duration,
 }
 
 pub(crate) struct DiskQueue {
-    /// None of them is empty.
+    /// Empty queues are removed.
     queues: BTreeMap<QueueId, VecDeque<QueueEntry>>,
     tickets: BTreeMap<Wait, QueueId>,
     keyless_count: u64,
@@ -116,7 +119,8 @@ pub(crate) struct DiskQueue {
 }
 
 impl DiskQueue {
-    /// Beyond `bytes_max` the queue is full. The bytes of jobs are added to `account`; requests count their own.
+    /// Creates a queue that is full at `bytes_max`. The bytes of jobs are charged to `account`;
+    /// requests account for their own.
     pub(crate) const fn new(bytes_max: usize, account: Account) -> Self {
         Self {
             queues: BTreeMap::new(),
@@ -134,23 +138,27 @@ impl DiskQueue {
         self.len
     }
 
-    /// Whether so much waits that no more work may be begun.
+    /// Returns true if so much work is queued that no new work may start.
     #[inline]
     pub(crate) const fn is_full(&self) -> bool {
         self.len >= ENTRY_COUNT_MAX || self.bytes >= self.bytes_max
     }
 
-    /// Whether work waits for `token`, so that later work for it must wait, too.
+    /// Returns true if work is queued for `token`, in which case later work for it must also queue.
     #[inline]
     pub(crate) fn has(&self, token: Token) -> bool {
         self.len > 0 && self.queues.contains_key(&QueueId::Key(token))
     }
 
-    /// Puts work at the end of its key's queue. Only the first of a queue has run, and so has `waits`.
+    /// Appends work to its key's queue. Only the first entry of a queue has already run, so only it
+    /// can have `waits`.
     pub(crate) fn push(&mut self, token: Option<Token>, work: Waiting, waits: Waits) {
         self.keyless_count += u64::from(token.is_none());
         let id = token.map_or(QueueId::Keyless(self.keyless_count), QueueId::Key);
-        assert!(waits.is_empty() || !self.queues.contains_key(&id), "no work overtakes its queue");
+        assert!(
+            waits.is_empty() || !self.queues.contains_key(&id),
+            "work must not overtake its key's queue"
+        );
         let mut entry = QueueEntry {
             work,
             tickets: Vec::new(),
@@ -162,9 +170,9 @@ impl DiskQueue {
         self.enter(id, &mut entry, waits).push_back(entry);
     }
 
-    /// Puts back the entry that was just taken: it waits again.
+    /// Returns the entry that was just popped to the front of its queue, to wait again.
     pub(crate) fn put_back(&mut self, id: QueueId, mut entry: QueueEntry, waits: Waits) {
-        assert!(!waits.is_empty(), "work that waits again has a ticket");
+        assert!(!waits.is_empty(), "requeued work must wait for a ticket");
         self.enter(id, &mut entry, waits).push_front(entry);
     }
 
@@ -181,22 +189,23 @@ impl DiskQueue {
         entry.awaited_count = waits.len();
         for wait in waits {
             let before = self.tickets.insert(wait, id);
-            assert!(before.is_none(), "a ticket is given out once");
+            assert!(before.is_none(), "a ticket is issued only once");
         }
         self.queues.entry(id).or_insert_with(|| VecDeque::with_capacity(1))
     }
 
-    /// Notes that a ticket is ready. Returns the queue that has waited for it, if there is one.
+    /// Marks a ticket as ready. Returns the queue that was waiting for it, if any.
     pub(crate) fn on_ready(&mut self, wait: Wait, result: Result<(), Error>) -> Option<QueueId> {
         let id = self.tickets.remove(&wait)?;
-        let entry = &mut self.queues.get_mut(&id).expect("a queue stays while it waits")[0];
+        let entry =
+            &mut self.queues.get_mut(&id).expect("a queue exists while it waits for a ticket")[0];
         entry.awaited_count -= 1;
         entry.tickets.push(wait);
         entry.error = entry.error.take().or_else(|| result.err());
         Some(id)
     }
 
-    /// Takes the first entry of a queue, if its tickets are ready and `may_run` agrees.
+    /// Pops the first entry of a queue if its tickets are ready and `may_run` returns true.
     pub(crate) fn pop(
         &mut self,
         id: QueueId,
@@ -218,7 +227,7 @@ impl DiskQueue {
         Some(entry)
     }
 
-    /// Returns the work that has become stuck since the last call. It looks once a second.
+    /// Returns the work that has become stuck since the last call. Checks at most once per second.
     pub(crate) fn newly_stuck(&mut self, now: Instant) -> Vec<Stuck> {
         if self.len == 0 || now < self.look_at {
             return Vec::new();
@@ -232,7 +241,7 @@ impl DiskQueue {
         first.filter(|entry| entry.awaited_count > 0).filter_map(report).collect()
     }
 
-    /// All work that is stuck.
+    /// Returns all stuck work.
     pub(crate) fn stuck(&self, now: Instant) -> Vec<Stuck> {
         self.queues.values().filter_map(|queue| queue[0].stuck(now)).collect()
     }

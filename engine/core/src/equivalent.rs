@@ -1,27 +1,28 @@
-//! Calls of the API as commands of clients, which another node can run in their place.
+//! Translates embedded API calls into equivalent client commands that another node can run.
 //!
-//! In a cluster, changes of one key are best proposed by one node: two nodes that do it at the same
-//! time get in each other's way, and may not learn the outcome of their proposals. A client's request
-//! is forwarded to that node as it is; a call is forwarded as the command that does the same.
+//! In a cluster, a single node should propose all read-modify-writes of a key. Concurrent proposers
+//! preempt each other and may not learn the outcome of their proposals. A client request is
+//! forwarded to the proposer unchanged, and an API call is forwarded as its equivalent command.
 //!
-//! Calls without such a command stay here: a closure cannot be sent, and no command returns a
-//! version.
+//! Calls without an equivalent command run on the local node: a closure cannot be sent, and no
+//! command returns a version.
 
 use crate::reply_to::Part;
 use crate::resp::{Protocol, Value, parse_reply};
 use crate::shard::{Condition, Expiry, SetOptions, SetOutcome};
 
-/// A command: its name, and its arguments.
+/// A command name followed by its arguments.
 pub type Words = Vec<Vec<u8>>;
 
-/// The protocol of the replies that calls read.
+/// The protocol of the replies to equivalent commands.
 pub(crate) const PROTOCOL: Protocol = Protocol::Resp2;
 
-/// A command that does the same as a call.
+/// A command that is equivalent to an API call.
 pub struct Equivalent<T> {
-    /// The command, with its name.
+    /// The command name and arguments.
     pub words: Words,
-    /// Converts the reply to the call's result; `None` for a reply that the command cannot give.
+    /// Converts the reply to the call's result. Returns `None` for a reply that the command cannot
+    /// produce.
     pub read: fn(Value) -> Option<T>,
 }
 
@@ -65,7 +66,7 @@ pub fn take(key: &[u8]) -> Words {
     words([b"GETDEL", key])
 }
 
-/// `None` for conditions on versions.
+/// `SET`. Returns `None` for a version condition, which no command can express.
 pub fn set(key: &[u8], value: &[u8], options: &SetOptions) -> Option<Words> {
     let mut set = words([b"SET", key, value]);
     match &options.condition {
@@ -83,7 +84,7 @@ pub fn set(key: &[u8], value: &[u8], options: &SetOptions) -> Option<Words> {
     Some(set)
 }
 
-/// `None` if the expiry stays as it is.
+/// `GETEX`. Returns `None` if the expiry is to stay unchanged.
 pub fn get_and_expire(key: &[u8], expiry: Expiry) -> Option<Words> {
     let mut touch = words([b"GETEX", key]);
     match expiry {
@@ -93,13 +94,14 @@ pub fn get_and_expire(key: &[u8], expiry: Expiry) -> Option<Words> {
     Some(touch)
 }
 
-/// `None` for no expiry: PERSIST does not say whether there is a value.
+/// `PEXPIRE` or `PEXPIREAT`. Returns `None` if no expiry is set, because `PERSIST` does not report
+/// whether the key exists.
 pub fn expire(key: &[u8], expiry: Expiry) -> Option<Words> {
     let [name, time] = time(expiry, [b"PEXPIRE", b"PEXPIREAT"])?;
     Some(vec![name, key.to_vec(), time])
 }
 
-/// The time in milliseconds, after the name for relative or for absolute times.
+/// Returns the `relative` or `absolute` keyword, followed by the time in milliseconds.
 fn time(expiry: Expiry, [relative, absolute]: [&[u8]; 2]) -> Option<[Vec<u8>; 2]> {
     let (name, millis) = match expiry {
         Expiry::Never | Expiry::Keep => return None,
@@ -109,7 +111,7 @@ fn time(expiry: Expiry, [relative, absolute]: [&[u8]; 2]) -> Option<[Vec<u8>; 2]
     Some([name.to_vec(), millis.to_string().into_bytes()])
 }
 
-/// Converts the reply of another node.
+/// Decodes the reply from another node.
 pub(crate) fn value_of(part: &Part, bytes: &[u8]) -> Option<Value> {
     match part {
         Part::Count(counts) => Some(Value::Integer((*counts).into())),
@@ -118,22 +120,22 @@ pub(crate) fn value_of(part: &Part, bytes: &[u8]) -> Option<Value> {
     }
 }
 
-/// Reads a reply that is a number; `None` for another.
+/// Converts an integer reply. Returns `None` for any other reply.
 pub fn integer(reply: Value) -> Option<i64> {
     if let Value::Integer(number) = reply { Some(number) } else { None }
 }
 
-/// Reads a reply that is a length; `None` for another.
+/// Converts a length reply. Returns `None` for any other reply.
 pub fn length(reply: Value) -> Option<usize> {
     integer(reply).and_then(|length| length.try_into().ok())
 }
 
-/// Reads a reply that is 0 or 1; `None` for another.
+/// Converts a reply of 0 or 1. Returns `None` if the reply is not an integer.
 pub fn flag(reply: Value) -> Option<bool> {
     integer(reply).map(|number| number != 0)
 }
 
-/// Reads a reply that is a value or null; `None` for another.
+/// Converts a bulk or null reply. Returns `None` for any other reply.
 pub fn value(reply: Value) -> Option<Option<Vec<u8>>> {
     match reply {
         Value::Null => Some(None),
@@ -142,7 +144,7 @@ pub fn value(reply: Value) -> Option<Option<Vec<u8>>> {
     }
 }
 
-/// The version is reported separately.
+/// Converts the reply to `SET`. The version is reported separately.
 pub fn outcome(reply: Value) -> Option<SetOutcome> {
     match reply {
         Value::Null => Some(SetOutcome::ConditionFailed),

@@ -1,36 +1,36 @@
-//! Errors of calls on keys, each with the state that it leaves behind.
+//! Errors of key operations. Each variant documents whether the operation took effect.
 
 use gridkv_cluster::replication::Why;
 use gridkv_cluster::topology::Refusal;
 use gridkv_storage::ReadError;
 
-/// A call to a store failed. [`Error::outcome`] says whether the store may have changed.
+/// An operation on the store failed. [`Error::outcome`] reports whether the store may have changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The store is full and its policy is to refuse writes, or nothing could be evicted. Not
-    /// applied.
+    /// The store is full, and either its policy is to reject writes or nothing could be evicted.
+    /// Not applied.
     #[error("out of memory: {used_bytes} of {max_bytes} bytes in use by the shard")]
     OutOfMemory {
         /// Bytes in use by the shard.
         used_bytes: u64,
-        /// The shard's part of `max_memory`.
+        /// The shard's share of `max_memory`.
         max_bytes: u64,
     },
-    /// The key is longer than allowed. Not applied.
+    /// The key exceeds the maximum length. Not applied.
     #[error("key of {bytes} bytes is longer than the {max_bytes} allowed")]
     KeyTooLarge {
-        /// The key's length.
+        /// The length of the key in bytes.
         bytes: usize,
-        /// The longest allowed key.
+        /// The maximum key length in bytes.
         max_bytes: usize,
     },
-    /// The value is longer than `max_value`. Not applied.
+    /// The value exceeds `max_value`. Not applied.
     #[error("value of {bytes} bytes is longer than the {max_bytes} allowed")]
     ValueTooLarge {
-        /// The value's length.
+        /// The length of the value in bytes.
         bytes: usize,
-        /// The longest allowed value.
+        /// The maximum value length in bytes.
         max_bytes: usize,
     },
     /// The values that a transaction reads and writes need more memory than is available to it. Not applied.
@@ -46,164 +46,175 @@ pub enum Error {
         "the transaction writes {bytes} bytes to one shard, more than one log segment holds: split it"
     )]
     TransactionTooLarge {
-        /// The size of its log records in that shard.
+        /// The size of the transaction's log records in that shard, in bytes.
         bytes: usize,
     },
-    /// The value is not a decimal integer of 64 bits. Not applied.
+    /// The value is not a 64-bit decimal integer. Not applied.
     #[error("value is not an integer or out of range")]
     NotAnInteger,
-    /// The key has a hash and the call is for strings, or the other way round. Not applied.
+    /// A string operation was used on a hash, or a hash operation on a string. Not applied.
     #[error("the key holds another type of value")]
     WrongType,
-    /// A member of the cluster runs a version that cannot keep hashes, or the answers of `once`. Not applied.
-    #[error("this needs all members of the cluster to be upgraded")]
+    /// A cluster member runs a version that cannot store hashes or the recorded replies of `once`.
+    /// Not applied.
+    #[error("this operation requires all members of the cluster to be upgraded")]
     NotUpgraded,
-    /// A call with an id (`Handle::once`) is refused, for this reason. Not applied.
+    /// An exactly-once call (`Handle::once`) was rejected. Not applied.
     #[error("once: {0}")]
     Once(OnceRefusal),
-    /// A typed key or value could not be encoded or decoded, for this reason. Not applied.
-    #[error("a key or value does not fit its type: {0}")]
+    /// A typed key or value could not be encoded or decoded. Not applied.
+    #[error("cannot encode or decode a typed key or value: {0}")]
     Codec(Box<str>),
-    /// A keyspace cannot be used, for this reason. Not applied.
+    /// A keyspace cannot be used. Not applied.
     #[error("keyspaces: {0}")]
     Keyspace(Box<str>),
     /// The sum does not fit into 64 bits. Not applied.
     #[error("increment or decrement would overflow")]
     Overflow,
-    /// The key belongs to another shard than the one that was used. Not applied.
+    /// The key does not belong to the shard on which the operation was called. Not applied.
     #[error("the key belongs to another shard")]
     WrongShard,
-    /// A key of a transaction has another hash tag than the key that the transaction was begun with. Not applied.
+    /// A key of a transaction has a different hash tag than the key with which the transaction was
+    /// started. Not applied.
     #[error(
-        "the keys of a transaction need one hash tag: put their common part in braces, as in `{{42}}:session`"
+        "the keys of a transaction must share one hash tag: put their common part in braces, as in `{{42}}:session`"
     )]
     WrongTag,
-    /// The value must be read from disk first, or the store is still making room: in its log, or by eviction. Only a
-    /// [`Shard`](crate::shard::Shard) returns this. A transaction then runs again, a closure of
-    /// `Handle::run_on` does not; all other calls wait. Not applied: try again.
-    #[error("the store has no room for the write at the moment: try again")]
+    /// The value must be read from disk first, or the store is still freeing space in its
+    /// write-ahead log or by eviction. Only a [`Shard`](crate::shard::Shard) returns this error. A
+    /// transaction is then retried automatically, but a closure of `Handle::run_on` is not. All
+    /// other calls wait. Not applied: try again.
+    #[error("the store is reading the value from disk or freeing space: try again")]
     Busy,
     /// The value could not be read from disk. Other values may be readable. Not applied.
     #[error(transparent)]
     Read(Box<ReadError>),
-    /// The disk is full. Deletions of whole keys are accepted, if not always at once, and free space. Removing some
-    /// fields of a hash rewrites it, and is refused. Not applied.
-    #[error("the disk is full: writes are refused, reads and deletions of whole keys are served")]
+    /// The disk is full. Deletions of entire keys are accepted, possibly after a delay, and free
+    /// space. Removing some fields of a hash rewrites the hash and is rejected. Not applied.
+    #[error("the disk is full: writes are rejected, but keys can still be read and deleted")]
     DiskFull,
-    /// A write to the log has failed, so the shard refuses writes. Not applied.
-    #[error("the log has failed: writes are refused, reads are served; see the node's log")]
+    /// A write to the write-ahead log failed, so the shard rejects writes. Not applied.
+    #[error(
+        "the write-ahead log has failed: writes are rejected, but reads are still served; see the server log"
+    )]
     LogFailed,
-    /// The log failed before the write, or the value that was read, was durable. A write has been
-    /// applied, and is lost when the engine ends.
-    #[error("the log could not be made durable: the write may be lost")]
+    /// The write-ahead log failed before the write, or the value that was read, became durable. A
+    /// write was applied in memory and is lost when the engine stops.
+    #[error("the write-ahead log could not be made durable: the write may be lost")]
     NotDurable,
-    /// One shard has written its part of a transaction or a flush, and another has refused its part.
-    #[error("only a part was written: {0}")]
+    /// One shard applied its part of a transaction or flush, and another shard rejected its part.
+    #[error("the operation was only partially applied: {0}")]
     Partly(Box<Self>),
-    /// The engine has been shut down, or was when the call was made. Not applied.
+    /// The engine was shut down before or during the call. Not applied.
     #[error("the engine is closed: it was shut down, or its `Engine` was dropped")]
     Closed,
     /// The core that owns the key stopped after a panic before the call reached it. Not applied.
-    #[error("core {core} has stopped; the others go on")]
+    #[error("core {core} has stopped; the other cores are still running")]
     CoreStopped {
-        /// The core's number.
+        /// The index of the core.
         core: usize,
     },
-    /// The cluster cannot carry out the call: too few replicas answer, or they refuse. Not applied.
+    /// The cluster cannot execute the call, because too few replicas are reachable or they rejected
+    /// it. Not applied.
     #[error("{why}")]
     NotApplied {
         /// The reason.
         why: Why,
     },
-    /// The replicas did not confirm the call in time. A write may have been applied, or be applied
-    /// later.
-    #[error("{why}: whether it was done is not known")]
+    /// The replicas did not acknowledge the call in time. A write may have been applied, or may be
+    /// applied later.
+    #[error("{why}: the outcome is unknown")]
     Unknown {
         /// The reason.
         why: Why,
     },
-    /// The members of the cluster do not agree on the change. Not applied.
+    /// The cluster members did not reach consensus on the topology change. Not applied.
     #[error("{refusal}")]
     TopologyRefused {
         /// The reason.
         refusal: Refusal,
     },
-    /// The members of the cluster were asked to vote for the change, and did not decide in time. It may
-    /// have been applied, or be applied later: a member that finds the unfinished vote completes it.
-    #[error("{refusal}: whether it was done is not known")]
+    /// The topology change was proposed, but the cluster members did not decide it in time. It may
+    /// have been applied, or may be applied later, because a member that finds the unfinished vote
+    /// completes it.
+    #[error("{refusal}: the outcome is unknown")]
     TopologyUnknown {
         /// The reason.
         refusal: Refusal,
     },
-    /// A closure on a core has only this node's copy of a key. Not applied.
-    #[error("keys have copies on other nodes: closures on one core cannot use them")]
+    /// The keys are replicated, but a closure on a core sees only this node's replica. Not applied.
+    #[error("keys are replicated to other nodes: a closure on one core cannot access them")]
     Replicated,
-    /// The engine keeps no changes to follow (`change_log`).
+    /// The change log is disabled (`change_log`).
     #[error("the change log is off: set `change_log` to a size, such as 16MiB")]
     ChangeLogOff,
-    /// A core would wait for itself: a blocking call was made on it, or any call within a closure. Not applied.
+    /// The call would deadlock its core: it is a blocking call on that core, or any call inside a
+    /// closure. Not applied.
     #[error(
         "a core cannot wait for itself: use the `Shard` in a closure, and await calls in a task"
     )]
     OnCore,
-    /// A closure or a task of the service has panicked on a core. The store goes on.
-    #[error("the closure or task has panicked: {message}")]
+    /// A closure or task of the application panicked on a core. The store keeps running.
+    #[error("the closure or task panicked: {message}")]
     Panicked {
-        /// The message of the panic.
+        /// The panic message.
         message: Box<str>,
-        /// An update or a transaction has written nothing. Other closures and tasks keep their earlier writes.
+        /// An update or transaction has written nothing. Other closures and tasks keep the writes
+        /// that preceded the panic.
         outcome: Outcome,
     },
-    /// The process was forked after the engine was opened, and a child has none of its threads. Not applied.
-    #[error("the engine belongs to the parent of this process: open engines after `fork`")]
+    /// The process forked after the engine was opened, and the child does not inherit the engine's
+    /// threads. Not applied.
+    #[error("the engine belongs to the parent process: open engines after `fork`")]
     Forked,
-    /// The call took longer than its limit (`Blocking::with_timeout`).
-    #[error("no answer in time{}", if *outcome == Outcome::Unknown { ": whether it was done is not known" } else { "" })]
+    /// The call exceeded its timeout (`Blocking::with_timeout`).
+    #[error("the call timed out{}", if *outcome == Outcome::Unknown { ": the outcome is unknown" } else { "" })]
     TimedOut {
-        /// The outcome: a read has changed nothing; a write may have been applied, or be applied
-        /// later.
+        /// A read has changed nothing. A write may have been applied, or may be applied later.
         outcome: Outcome,
     },
-    /// The core, or the engine, stopped while the call was under way. A write may or may not have
+    /// The core or the engine stopped while the call was in flight. A write may or may not have
     /// been applied.
-    #[error("the core stopped while the call was under way: its outcome is unknown")]
+    #[error("the core stopped while the call was in flight: its outcome is unknown")]
     Interrupted,
 }
 
-/// The reason why a call with an id is refused.
+/// The reason why an exactly-once call was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OnceRefusal {
-    /// The key has the answer of another request under this id.
+    /// The key has the reply of a different request recorded under this ID.
     #[error("this id was used for another request")]
     OtherRequest,
-    /// The key has the answer of a request with this id and a higher number. This one may have been done before that.
-    #[error("a later request of this sequence was done")]
+    /// The key has the reply of a request with this ID and a higher sequence number. This request
+    /// may have been applied earlier.
+    #[error("a later request of this sequence was already applied")]
     Superseded,
-    /// The call would remove the key, so that nothing could keep its answer.
-    #[error("the request would remove the key, with which its answer is kept")]
+    /// The call would remove the key, which is where its reply is recorded.
+    #[error("the request would remove the key that stores its reply")]
     RemovesKey,
-    /// The answer has more than 4 KiB.
-    #[error("the answer is longer than the 4096 bytes that are kept")]
+    /// The reply is larger than 4 KiB.
+    #[error("the reply exceeds the limit of 4096 bytes for a recorded reply")]
     AnswerTooLarge,
-    /// The key has 64 KiB of answers that must still be kept. Try again later, or use a sequence.
+    /// The key has 64 KiB of recorded replies that must still be retained. Try again later, or use
+    /// sequence numbers.
     #[error(
-        "the key has too many recent answers: try again later, or number the requests of one id"
+        "the key has too many recorded replies: try again later, or use one id with sequence numbers"
     )]
     Full,
 }
 
-/// The outcome of a write that failed.
+/// The outcome of a failed write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The store is unchanged.
     NotApplied,
-    /// The write may or may not have taken effect: read before trying again.
+    /// The write may or may not have taken effect. Read the key before retrying.
     Unknown,
 }
 
 impl Error {
-    /// Whether the store may have changed.
+    /// Returns whether the store may have changed.
     #[must_use]
     pub const fn outcome(&self) -> Outcome {
         match self {

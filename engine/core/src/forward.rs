@@ -1,13 +1,14 @@
-//! Requests for keys of other cores. They are collected while a core serves its clients, posted
-//! once a turn in one batch per core, and answered in one batch.
+//! Batches requests for keys that other cores of this node own. Requests accumulate while a core
+//! serves its clients. They are posted once per event loop iteration, in one batch per core, and
+//! the replies return in batches as well.
 //!
 //! # Invariants
 //!
-//! - Requests to one core are numbered in the order in which they are posted, and begun in that
-//!   order. An answer carries its request's number, since a request that waits for a disk is
-//!   answered later. Each request is answered once.
-//! - Unanswered requests to one core are bounded in number and bytes. Beyond that, connections with
-//!   requests for that core are not served until answers arrive.
+//! - Requests to one core are numbered in the order in which they are posted, and start in that
+//!   order. A reply carries its request's number, because a request that waits for the disk
+//!   completes out of order. Each request gets exactly one reply.
+//! - Outstanding requests to one core are bounded in count and bytes. At the limit, connections
+//!   with requests for that core are paused until replies arrive.
 
 use std::collections::VecDeque;
 
@@ -18,13 +19,13 @@ use crate::reply_to::{Part, ReplySlot, ReplyTo};
 use crate::request::RequestHeader;
 use crate::transaction::execution::TransactionStep;
 
-/// Largest number of unanswered requests to one core.
+/// Maximum number of outstanding requests to one core.
 const REQUEST_COUNT_MAX: usize = 16 << 10;
-/// Largest number of bytes of unanswered requests to one core.
+/// Maximum total size in bytes of the outstanding requests to one core.
 const REQUEST_BYTES_MAX: usize = 32 << 20;
 
-/// Bounds on the requests and bytes of a batch, beyond which no request is added: a core serves whole
-/// batches, and has other work to do.
+/// A batch is closed at this many requests or at `BATCH_BYTES_MAX` bytes. The limits keep a single
+/// batch from monopolizing the core that serves it.
 const BATCH_COUNT_MAX: usize = 512;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
@@ -38,7 +39,7 @@ pub enum Mail {
     Steps(TransactionSteps),
 }
 
-/// A batch of messages of transactions.
+/// A batch of transaction messages.
 pub struct TransactionSteps(pub(crate) Vec<TransactionStep>);
 
 struct Forwarded {
@@ -46,24 +47,24 @@ struct Forwarded {
     argument_count: u32,
 }
 
-/// A batch of requests for keys of the receiver.
+/// A batch of requests for keys that the receiving core owns.
 pub struct Requests {
     from: usize,
     /// The number of the first request.
     first_id: u64,
     requests: Vec<Forwarded>,
-    /// Lengths of all arguments, in order.
+    /// The lengths of all arguments, in order.
     lengths: Vec<u32>,
-    /// The arguments, one after the other.
+    /// The arguments, concatenated.
     bytes: Vec<u8>,
-    /// How far the batch was served: the numbers of requests, of lengths and of bytes.
+    /// The resume position, as offsets into `requests`, `lengths` and `bytes`.
     served: (usize, usize, usize),
 }
 
-/// A batch of answers, to as many requests.
+/// A batch of replies, one per request.
 pub struct Answers {
     from: usize,
-    /// Parts of replies, each with the number of its request.
+    /// Reply parts, each with the number of its request.
     parts: Vec<(u64, AnswerPart)>,
     bytes: Vec<u8>,
 }
@@ -78,14 +79,14 @@ enum AnswerPart {
 
 /// The state of the exchange with one other core.
 struct CoreLink {
-    /// Full batches, which wait to be posted before the current one.
+    /// Full batches that must be posted before the current one.
     full: VecDeque<Requests>,
     requests: Requests,
     answers: Answers,
     steps: Vec<TransactionStep>,
     is_stopped: bool,
-    /// The receivers for the requests from number `base` on, with the bytes of each request; `None`
-    /// for requests that were answered before an earlier one.
+    /// The reply slot and size in bytes of each request from number `base` on. `None` marks a
+    /// request that completed before an earlier one.
     waiting: VecDeque<Option<(ReplySlot, u32)>>,
     base: u64,
     waiting_bytes: usize,
@@ -95,9 +96,10 @@ struct CoreLink {
 pub(crate) struct CoreLinks {
     own: usize,
     links: Vec<CoreLink>,
-    /// A bit for each link that may have something to post, so that a turn costs no more with many cores.
+    /// One bit per link that may have something to post, so that the cost of an event loop
+    /// iteration does not grow with the number of cores.
     unposted: Vec<u64>,
-    /// Number and bytes of all unanswered requests.
+    /// The count and total size of all outstanding requests.
     waiting_count: usize,
     waiting_bytes: usize,
 }
@@ -124,7 +126,7 @@ impl CoreLinks {
         }
     }
 
-    /// The link to a core, to add something that is to be posted.
+    /// Returns the link to `core` and marks it as having something to post.
     #[inline]
     fn fill(&mut self, core: usize) -> &mut CoreLink {
         self.unposted[core / 64] |= 1 << (core % 64);
@@ -136,12 +138,12 @@ impl CoreLinks {
         self.waiting_bytes
     }
 
-    /// The number of requests without an answer.
+    /// Returns the number of outstanding requests.
     pub(crate) const fn waiting_count(&self) -> usize {
         self.waiting_count
     }
 
-    /// Whether a connection may send more requests to that core. The own core always has room.
+    /// Returns true if a connection may send more requests to `core`. Always true for this core.
     #[inline]
     pub(crate) fn has_room(&self, core: usize) -> bool {
         let link = &self.links[core];
@@ -181,14 +183,14 @@ impl CoreLinks {
         self.waiting_count += 1;
     }
 
-    /// Adds an answer to the next batch for `core`.
+    /// Adds a reply to the next batch for `core`.
     pub(crate) fn answer(&mut self, core: usize, id: u64, part: Part, bytes: &[u8]) {
         let answers = &mut self.fill(core).answers;
         answers.bytes.extend_from_slice(bytes);
         answers.add(id, part, bytes.len());
     }
 
-    /// Sends a message of a transaction to another core.
+    /// Sends a transaction message to another core.
     pub(crate) fn send(&mut self, core: usize, step: TransactionStep) {
         assert_ne!(core, self.own);
         self.fill(core).steps.push(step);
@@ -198,17 +200,18 @@ impl CoreLinks {
         self.links[core].is_stopped
     }
 
-    /// The bytes of the next batch for `core`. An answer that is written there is named by [`CoreLinks::end_answer`].
+    /// Returns the reply buffer of the next batch for `core`. After writing a reply to it, call
+    /// [`CoreLinks::end_answer`].
     pub(crate) fn answer_buffer(&mut self, core: usize) -> &mut Vec<u8> {
         &mut self.links[core].answers.bytes
     }
 
-    /// Adds the answer whose `len` bytes were written last.
+    /// Adds the reply that occupies the last `len` bytes of the buffer.
     pub(crate) fn end_answer(&mut self, core: usize, id: u64, part: Part, len: usize) {
         self.fill(core).answers.add(id, part, len);
     }
 
-    /// Matches the answers of a batch with their receivers.
+    /// Matches the replies of a batch with their reply slots.
     pub(crate) fn take_answers<'a>(
         &mut self,
         batch: &'a Answers,
@@ -218,9 +221,9 @@ impl CoreLinks {
         self.waiting_count -= batch.parts.len();
         let mut bytes = &batch.bytes[..];
         for (id, part) in &batch.parts {
-            let index = usize::try_from(id - link.base).expect("requests are counted with usize");
+            let index = usize::try_from(id - link.base).expect("the request index fits into usize");
             let (reply_slot, request_bytes) =
-                link.waiting[index].take().expect("a request is answered once");
+                link.waiting[index].take().expect("a request gets only one reply");
             link.waiting_bytes -= request_bytes as usize;
             self.waiting_bytes -= request_bytes as usize;
             while let Some(None) = link.waiting.front() {
@@ -239,7 +242,7 @@ impl CoreLinks {
         answers
     }
 
-    /// Gives up all requests to `core`, which has stopped. Returns their receivers.
+    /// Abandons all requests to `core`, which has stopped. Returns their reply slots.
     pub(crate) fn give_up(&mut self, core: usize) -> Vec<ReplySlot> {
         let link = &mut self.links[core];
         link.full.clear();
@@ -253,7 +256,8 @@ impl CoreLinks {
         link.waiting.drain(..).flatten().map(|(reply_slot, _)| reply_slot).collect()
     }
 
-    /// Posts the batches. `post` returns one for which there is no room; then the result is true.
+    /// Posts the pending batches. `post` returns a batch if the mailbox is full. Returns true if
+    /// any batch remains.
     pub(crate) fn post(&mut self, mut post: impl FnMut(usize, Mail) -> Option<Mail>) -> bool {
         let mut is_behind = false;
         for (word, unposted) in self.unposted.iter_mut().enumerate() {
@@ -273,7 +277,7 @@ impl CoreLinks {
 }
 
 impl CoreLink {
-    /// Posts batches until `post` returns one. Returns true when none is left.
+    /// Posts batches until `post` rejects one. Returns true if none remains.
     fn post(&mut self, post: impl FnMut(Mail) -> Option<Mail>) -> bool {
         match std::iter::from_fn(|| self.take_mail()).find_map(post) {
             None => return true,
@@ -284,7 +288,8 @@ impl CoreLink {
         false
     }
 
-    /// The next batch. Answers and steps go first: they make room.
+    /// Takes the next batch. Replies and transaction messages go first, because they free
+    /// resources.
     fn take_mail(&mut self) -> Option<Mail> {
         let own = self.requests.from;
         if !self.answers.parts.is_empty() {
@@ -304,13 +309,13 @@ impl CoreLink {
 }
 
 impl Requests {
-    /// The number of requests that are still to be served.
+    /// Returns the number of requests that have not been served yet.
     pub fn count(&self) -> usize {
         self.requests.len() - self.served.0
     }
 
-    /// Makes `core` serve the requests, in order, and prefetch the records of the next ones. It stops behind one
-    /// for which `serve` returns false, and goes on there when it is called again.
+    /// Serves the requests in order on `core`, prefetching the records of upcoming ones. Stops
+    /// after a request for which `serve` returns false, and resumes there on the next call.
     pub(crate) fn for_each<W>(
         &mut self,
         core: &mut W,
@@ -358,14 +363,14 @@ impl Answers {
         Self { from, parts: Vec::new(), bytes: Vec::new() }
     }
 
-    /// Adds the answer whose `len` bytes were written last.
+    /// Adds the reply that occupies the last `len` bytes of the buffer.
     fn add(&mut self, id: u64, part: Part, len: usize) {
         let len = u32::try_from(len).expect("a reply is below 4 GiB");
         let part = match part {
             Part::Reply => AnswerPart::Reply(len),
             Part::Count(counted) => AnswerPart::Count(counted),
             Part::Failed => AnswerPart::Failed(len),
-            Part::Wait => unreachable!("a waiting part is not an answer"),
+            Part::Wait => unreachable!("a part that must wait is never sent as a reply"),
         };
         self.parts.push((id, part));
     }

@@ -1,14 +1,14 @@
-//! Redis' patterns for keys: `*`, `?`, `[a-z]`, `[^a]`, and `\` to quote.
+//! Redis glob patterns: `*`, `?`, `[a-z]`, `[^a]`, and `\` as the escape character.
 
-/// Whether `text` matches `pattern`. Takes at most time in proportion to the product of the two
-/// lengths: on a mismatch only the last `*` is tried again.
+/// Returns true if `text` matches `pattern`. Takes `O(pattern.len() * text.len())` time, because a
+/// mismatch backtracks only to the last `*`.
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     let mut steps = u64::MAX;
     matches_within(pattern, text, &mut steps).expect("the match has unlimited steps")
 }
 
-/// Like [`matches()`], in at most `steps` steps, from which those that it has taken are subtracted. `None` if these do
-/// not suffice.
+/// Like [`matches()`], but takes at most `steps` steps and subtracts the steps taken. Returns
+/// `None` if the budget runs out.
 pub fn matches_within(pattern: &[u8], text: &[u8], steps: &mut u64) -> Option<bool> {
     let (mut p, mut t) = (0, 0);
     let mut retry: Option<(usize, usize)> = None;
@@ -23,7 +23,7 @@ pub fn matches_within(pattern: &[u8], text: &[u8], steps: &mut u64) -> Option<bo
             continue;
         }
         let (next, is_match) = match_one(pattern, p, text[t]);
-        // A class has many bytes.
+        // A long character class costs extra steps.
         *steps = steps.checked_sub((next - p) as u64 / 4)?;
         if is_match {
             p = next;

@@ -1,8 +1,8 @@
-//! Calls of the embedded API, and steps of commands that run as tasks: closures whose results are
-//! waited for.
+//! Jobs: closures that run on a core and return a result to a waiting caller. Embedded API calls
+//! and the steps of task commands are jobs.
 //!
-//! A job whose value is on disk waits until it was read, and is run again from its start. Its
-//! result is returned when its writes are durable.
+//! A job whose value is on disk waits for the read and is then restarted from the beginning. Its
+//! result is returned once its writes are durable.
 
 use gridkv_cluster::replication::Level;
 use gridkv_cluster::{Token, Version};
@@ -12,12 +12,12 @@ use crate::error::Error;
 use crate::resp::Value;
 use crate::shards::Shards;
 
-/// The use that a job makes of its key, where keys have copies on other nodes.
+/// How a job accesses keys. This determines whether it goes through replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// The job concerns only this core.
+    /// The job affects only this core.
     Local,
-    /// The job may use any key of this core, which has no copies elsewhere.
+    /// The job may access any key of this core. The keys must not be replicated.
     Any,
     /// The job only reads the key.
     Read,
@@ -25,84 +25,85 @@ pub enum Access {
     Write,
 }
 
-/// Work for a core, which has access to its shards.
+/// Work that runs on a core with access to its shards.
 pub trait Job: Send {
-    /// The use that it makes of its key.
+    /// Returns how the job accesses its key.
     fn access(&self) -> Access {
         Access::Local
     }
 
-    /// Its key; empty for a job that concerns only this core.
+    /// Returns the key, which is empty for a job that affects only this core.
     fn key(&self) -> &[u8] {
         &[]
     }
 
-    /// Memory of its data, in bytes; constant while it waits.
+    /// Returns the memory used by the job's data in bytes. Must stay constant while the job waits.
     fn memory_bytes(&self) -> usize {
         self.key().len()
     }
 
-    /// Its name for reports of what waits.
+    /// Returns a name for reports about stuck work.
     fn name(&self) -> &'static str {
         "a call"
     }
 
-    /// Whether somebody still waits for its result, or it has to be run to its end in any case.
+    /// Returns true if a caller still waits for the result, or if the job must complete regardless.
     fn is_wanted(&self) -> bool {
         true
     }
 
-    /// The number of replicas that it waits for.
+    /// Returns the consistency level.
     fn level(&self) -> Level {
         Level::Quorum
     }
 
-    /// The token of its key. It does not overtake other work that waits for that.
+    /// Returns the token of the key. The job does not overtake other work that is queued for that
+    /// token.
     fn token(&self) -> Option<Token>;
 
-    /// Whether it may be run again.
+    /// Returns true if the job may be retried after waiting.
     fn can_wait(&self) -> bool;
 
-    /// Runs it, and keeps the result.
+    /// Runs the job and stores its result.
     fn run(&mut self, shards: &mut Shards);
 
-    /// Sets the version that it has found, perhaps that of a deletion, or that its write was given.
-    /// Called before it is finished, where copies are on other nodes: while the job runs the
-    /// version is not certain.
+    /// Sets the version that the job read, which may be that of a tombstone, or the version
+    /// assigned to its write. For replicated keys this is called before `finish`, because the
+    /// version is not final while the job runs.
     fn on_version(&mut self, _version: Version) {}
 
-    /// The command of clients that does the same, so that another node can run it.
+    /// Returns the equivalent client command, so that another node can run the job.
     fn command(&self) -> Option<Words> {
         None
     }
 
-    /// Sets the reply to that command. Returns whether the reply is valid.
+    /// Sets the result from the reply to that command. Returns true if the reply is valid.
     fn replied(&mut self, _reply: Value) -> bool {
         false
     }
 
-    /// Sends the result of the last run, or this error.
+    /// Sends the caller the result of the last run, or the error in `end`.
     fn finish(self: Box<Self>, end: Result<(), Error>);
 }
 
-/// The key that a job uses, and how.
+/// The key that a job accesses, and how.
 pub struct JobHeader {
-    /// The use that it makes of the key.
+    /// The kind of access.
     pub access: Access,
     /// Empty for a job without a key.
     pub key: Vec<u8>,
-    /// The replicas that it waits for.
+    /// The consistency level.
     pub level: Level,
-    /// Memory of its other data, in bytes.
+    /// The memory used by the job's other data, in bytes.
     pub bytes: usize,
 }
 
-/// Puts the version of a write into the result.
+/// Stores the version of a write in the result.
 pub(crate) type Stamp<T> = fn(&mut T, Version);
 
-/// Functions that a job needs if its key has copies on other nodes.
+/// Hooks that a job needs if its key is replicated.
 pub struct Copies<T> {
-    /// Set if the result has the version of the write.
+    /// Set if the result contains the version of the write.
     pub stamp: Option<Stamp<T>>,
     /// Set if another node can run the job as a command.
     pub equivalent: Option<Equivalent<T>>,
@@ -115,20 +116,20 @@ impl<T> Default for Copies<T> {
 }
 
 impl JobHeader {
-    /// A job without a key.
+    /// The header of a job without a key.
     pub(crate) const NOTHING: Self =
         Self { access: Access::Local, key: Vec::new(), level: Level::Quorum, bytes: 0 };
-    /// A job on any keys.
+    /// The header of a job that may access any key.
     pub const ANYTHING: Self =
         Self { access: Access::Any, key: Vec::new(), level: Level::Quorum, bytes: 0 };
 }
 
-/// A closure, and the receiver of its result.
+/// A job made of a closure and the channel for its result.
 struct Errand<T, F> {
     token: Option<Token>,
     header: JobHeader,
     can_wait: bool,
-    /// Whether it is one step of a walk, which nobody misses.
+    /// True for one step of a scan, which may be dropped if its caller is gone.
     is_step: bool,
     work: F,
     copies: Copies<T>,
@@ -136,7 +137,7 @@ struct Errand<T, F> {
     answer: oneshot::Sender<Result<T, Error>>,
 }
 
-/// Receives the result of a job. It fails when the job's core stops.
+/// Receives the result of a job. Fails if the job's core stops.
 pub type JobResult<T> = oneshot::AsyncReceiver<Result<T, Error>>;
 
 impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for Errand<T, F> {
@@ -155,7 +156,7 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for Errand<T
     }
 
     fn name(&self) -> &'static str {
-        if self.is_step { "a walk over keys" } else { "a call" }
+        if self.is_step { "a key scan" } else { "a call" }
     }
 
     fn is_wanted(&self) -> bool {
@@ -202,15 +203,15 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for Errand<T
     }
 }
 
-/// A job that is run again if it had to wait. Before it fails with [`Error::Busy`] it must change
-/// nothing, or keep track of its changes.
+/// Creates a job that is retried after waiting. Before it fails with [`Error::Busy`], it must
+/// either change nothing or keep track of its changes.
 pub fn repeatable<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> (Box<dyn Job>, JobResult<T>) {
     repeatable_about(JobHeader::NOTHING, None, work, Copies::default())
 }
 
-/// Like [`repeatable`], with a key: if the key has copies on other nodes, the job runs as a dry run.
+/// Like [`repeatable`], for a job with a key. If the key is replicated, the job runs as a dry run.
 pub fn repeatable_about<T: Send + 'static>(
     header: JobHeader,
     token: Option<Token>,
@@ -223,7 +224,8 @@ pub fn repeatable_about<T: Send + 'static>(
     (Box::new(errand), receiver)
 }
 
-/// One step of a walk over the keys of a core. It ends early when nobody waits for it any more.
+/// Creates one step of a scan over the keys of a core. The step is dropped if its caller stops
+/// waiting.
 pub fn step<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> (Box<dyn Job>, JobResult<T>) {
@@ -234,7 +236,7 @@ pub fn step<T: Send + 'static>(
     (Box::new(errand), receiver)
 }
 
-/// A job that is run once.
+/// Creates a job that runs exactly once.
 pub fn once<T: Send + 'static>(
     access: Access,
     work: impl FnOnce(&mut Shards) -> T + Send + 'static,

@@ -1,23 +1,29 @@
-//! The decisions of one core about its keys: events in, outputs out. No clock, socket, file or thread.
+//! The per-core logic of GridKV as a sans-I/O state machine: events in, outputs out. It uses no
+//! clock, socket, file or thread.
 //!
 //! ```text
-//!   requests --+                        +--> shards: commands, transactions, scripts, walks
-//!   jobs ------+--> Core --> its key's -+
-//!   mail ------+      |      queue      +--> replication, where keys have copies on other nodes
-//!                     +--> other cores            |
-//!   answers <------ commit queue <----------------+
+//!   requests --+                       +--> shards: commands, transactions, scripts, scans
+//!   jobs ------+--> Core --> per-key --+
+//!   mail ------+      |      queue     +--> replication, if keys are replicated
+//!                     +--> other cores           |
+//!   replies <------ commit queue <---------------+
 //! ```
 //!
-//! Begin with [`machine::Core`]. The package `gridkv` drives it with threads and rings, the simulator with values.
-//! Services use `gridkv`: what that does not re-export may change with any version.
+//! Start with [`machine::Core`]. The `gridkv` crate drives it with threads and io_uring, and the
+//! simulator drives it with generated events. Applications should depend on `gridkv`: anything that
+//! it does not re-export may change in any version.
 //!
-//! - [`commands`]: the table of all commands, and those on keys; [`scripts`]; [`acl`]: the rights to send them
-//! - [`shard`], [`shards`]: the stores, and what a call has to [`wait`] for; [`views`]: what is derived from them
-//! - [`disk_queue`]: work that cannot run yet; [`forward`]: work for other cores; [`job`]: calls of the embedded API
-//! - [`transaction`]: several keys as one; [`walk`]: all keys, step by step
-//! - [`pubsub`]: messages for subscribers, and invalidations for near caches
-//! - [`replication`]: one core's part in a cluster
-//! - [`resp`]: the protocol of clients; [`replies`]: the order of one client's replies; [`rdb`], [`aof`]: Redis' files
+//! - [`commands`]: the command table and the key commands; [`scripts`]: Lua scripts; [`acl`]:
+//!   permissions
+//! - [`shard`], [`shards`]: the stores; [`wait`]: the conditions that a call waits for; [`views`]:
+//!   state derived from the stores
+//! - [`disk_queue`]: work that cannot run yet; [`forward`]: requests to other cores; [`job`]:
+//!   embedded API calls
+//! - [`transaction`]: atomic multi-key operations; [`walk`]: incremental key scans
+//! - [`pubsub`]: messages for subscribers, and invalidations for client-side caches
+//! - [`replication`]: dispatch of requests to the replicas in a cluster
+//! - [`resp`]: the client protocol; [`replies`]: per-client reply ordering; [`rdb`], [`aof`]: Redis
+//!   file formats
 
 #![forbid(unsafe_code)]
 #![cfg_attr(

@@ -1,10 +1,11 @@
-//! The locks that transactions hold on the keys of one core.
+//! The key locks that transactions hold on one core.
 //!
-//! Work that needs a locked key waits in the key's queue, as it would for the disk. Work that may use any key has no
-//! such queue: a flush, and a closure of the service. It waits at the *gate* until no key is locked or waited for,
-//! and later transactions wait behind it.
+//! Work that needs a locked key waits in that key's queue, as it would for the disk. Work that may
+//! access any key (a flush, or an application closure) has no such queue. It waits at the *gate*
+//! until no key is locked or waited for, and later transactions queue behind it.
 //!
-//! Eviction and expiry take no lock: a transaction that has read a record goes on as if the record had gone later.
+//! Eviction and expiry take no locks. A transaction that has read a record proceeds as if the
+//! record had been removed afterwards.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -13,13 +14,13 @@ use gridkv_cluster::Token;
 
 use crate::job::{Access, Job};
 
-/// The part of a transaction on one core, by a number that this core gives out.
+/// Identifies a branch, which is the part of a transaction on one core. Assigned by that core.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BranchId(pub(crate) u64);
 
-/// Work at the gate.
+/// Work that waits at the gate.
 pub(crate) enum Gated {
-    /// A transaction on some keys.
+    /// A transaction on specific keys.
     Keys(BranchId),
     /// A transaction on all keys.
     Core(BranchId),
@@ -28,7 +29,7 @@ pub(crate) enum Gated {
 
 #[derive(Debug, PartialEq, Eq)]
 enum KeyLock {
-    /// With the number of its holders.
+    /// A shared lock, with the number of holders.
     Shared(u32),
     Exclusive,
 }
@@ -36,27 +37,27 @@ enum KeyLock {
 #[derive(Default)]
 pub(crate) struct Locks {
     keys: BTreeMap<Token, KeyLock>,
-    /// Transactions that have passed the gate: they hold locks, or wait for them.
+    /// The number of transactions that have passed the gate and hold or wait for locks.
     entered_count: usize,
-    /// Whether the one that has entered uses all keys.
+    /// True if the transaction that has passed the gate uses all keys.
     is_core_locked: bool,
     gate: VecDeque<Gated>,
 }
 
 impl Locks {
-    /// True when nothing is locked or waits for a lock.
+    /// Returns true if no lock is held or waited for.
     #[inline]
     pub(crate) fn is_idle(&self) -> bool {
         self.entered_count == 0 && self.gate.is_empty()
     }
 
-    /// True when a new transaction would wait at the gate.
+    /// Returns true if a new transaction would wait at the gate.
     #[inline]
     pub(crate) fn is_closed(&self) -> bool {
         self.is_core_locked || !self.gate.is_empty()
     }
 
-    /// True when a lock forbids this use of a key.
+    /// Returns true if a lock conflicts with this access to the key.
     #[inline]
     pub(crate) fn forbid(&self, token: Token, access: Access) -> bool {
         let forbids = |lock| access != Access::Read || lock == &KeyLock::Exclusive;
@@ -69,13 +70,13 @@ impl Locks {
         *lock = match (&*lock, access) {
             (KeyLock::Shared(count), Access::Read) => KeyLock::Shared(count + 1),
             (KeyLock::Shared(0), _) => KeyLock::Exclusive,
-            _ => panic!("a key is locked only when no lock forbids it"),
+            _ => panic!("a key must not be locked while a conflicting lock is held"),
         };
     }
 
     pub(crate) fn unlock(&mut self, token: Token) {
         let Entry::Occupied(mut lock) = self.keys.entry(token) else {
-            panic!("a key is unlocked once")
+            panic!("only a locked key can be unlocked")
         };
         match lock.get_mut() {
             KeyLock::Shared(count @ 2..) => *count -= 1,
@@ -83,12 +84,13 @@ impl Locks {
         }
     }
 
-    /// Puts work behind all that waits at the gate.
+    /// Appends work to the queue at the gate.
     pub(crate) fn arrive(&mut self, work: Gated) {
         self.gate.push_back(work);
     }
 
-    /// The first work at the gate, if it may pass. A transaction that has passed ends with [`Locks::leave`].
+    /// Returns the first work at the gate if it may pass. An admitted transaction must later call
+    /// [`Locks::leave`].
     pub(crate) fn admit(&mut self) -> Option<Gated> {
         let needs_all = !matches!(self.gate.front()?, Gated::Keys(_));
         if self.is_core_locked || (needs_all && self.entered_count > 0) {
@@ -100,7 +102,7 @@ impl Locks {
         Some(work)
     }
 
-    /// Called when a transaction has unlocked its keys.
+    /// Records that a transaction has unlocked its keys.
     pub(crate) fn leave(&mut self) {
         self.entered_count -= 1;
         self.is_core_locked = false;

@@ -1,33 +1,34 @@
-//! The receivers of answers: clients, other cores, other nodes.
+//! The destinations of replies: clients, other cores and other nodes.
 
 use gridkv_cluster::WallTime;
 
-/// The sender of a request.
+/// The sender of a request, to which the reply goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "`id` is the sender's number for the request")]
+#[expect(missing_docs, reason = "`id` is the sender's ID for the request")]
 pub enum ReplyTo {
     /// A client of this core.
     Client(ReplySlot),
-    /// Another core, for a client of its own.
+    /// Another core, on behalf of one of its clients.
     Core { core: usize, id: u64 },
-    /// Another node, for a client of its own that waits until `deadline`.
+    /// Another node, on behalf of one of its clients, which waits until `deadline`.
     Peer { link: LinkId, id: u64, deadline: WallTime },
 }
 
-/// The receiver of an answer: a connection, and the place of the reply in its queue.
+/// The destination of a client's reply: a connection and a position in its reply queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplySlot {
-    /// The driver's number for the connection.
+    /// The driver's ID for the connection.
     pub connection: u64,
-    /// From [`Replies::wait`](crate::replies::Replies::wait).
+    /// The sequence number from [`Replies::wait`](crate::replies::Replies::wait).
     pub sequence: u64,
 }
 
-/// The link to a peer, by which its requests are answered: a number that the driver gives out.
+/// Identifies the peer link on which a request arrived and its reply is sent. Assigned by the
+/// driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LinkId(pub u32);
 
-/// The receiver of a replica's answer.
+/// The destination of a replica's reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
     /// This core's own coordinator.
@@ -36,15 +37,16 @@ pub(crate) enum Source {
     Link(LinkId),
 }
 
-/// The result of one part of a request.
+/// The result of one single-key part of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     /// The reply was written.
     Reply,
-    /// Whether the key counts.
+    /// A per-key result of a counting command: true if the key counts.
     Count(bool),
-    /// The text of an error was written.
+    /// An error message was written.
     Failed,
-    /// Nothing has happened: the shard says what to wait for, and then the part must be run again.
+    /// Nothing has happened. The shard reports what to wait for, after which the part must be
+    /// retried.
     Wait,
 }

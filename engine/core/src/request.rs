@@ -1,4 +1,4 @@
-//! One part of a request, copied out of the input buffer because it has to wait.
+//! A single-key request that was copied out of the input buffer because it has to wait.
 
 use gridkv_cluster::Token;
 use gridkv_cluster::replication::Level;
@@ -11,34 +11,34 @@ use crate::reply_to::{Part, ReplyTo};
 use crate::resp::Protocol;
 use crate::shard::Shard;
 
-/// A part of a request for one key, without its words.
+/// The metadata of a single-key request, without its arguments.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestHeader {
-    /// A command on one key, or on each of several.
+    /// A single-key command, or a command that runs once per key.
     pub command: &'static Command,
     /// The protocol of the reply.
     pub protocol: Protocol,
     /// The token of the key.
     pub token: Token,
-    /// The replicas that it waits for, in a cluster.
+    /// The consistency level, in a cluster.
     pub level: Level,
-    /// The connection, by a number that is unique on this node.
+    /// The connection ID, unique on this node.
     pub client: u64,
-    /// The client, if its near cache is not told of its own writes; else 0.
+    /// The client ID if the client receives no invalidations for its own writes, otherwise 0.
     pub writer: u64,
 }
 
-/// A part of a request.
+/// A single-key request that owns its arguments.
 pub(crate) struct Request {
     pub(crate) reply_to: ReplyTo,
     command: &'static Command,
     protocol: Protocol,
     pub(crate) token: Token,
     pub(crate) client: u64,
-    /// Its arguments, one after the other, and the end of each.
+    /// The concatenated arguments. `ends` holds the end offset of each.
     bytes: Vec<u8>,
     ends: SmallVec<[usize; 3]>,
-    /// Counts its memory while it waits.
+    /// Accounts for the request's memory while it waits.
     weight: Weight,
 }
 
@@ -72,17 +72,17 @@ impl Request {
         (0..self.ends.len()).map(|index| self.argument(index))
     }
 
-    /// The memory of the request, in bytes.
+    /// Returns the memory of the request, in bytes.
     pub(crate) const fn memory_bytes(&self) -> usize {
         self.weight.bytes()
     }
 
-    /// The use that it makes of its key.
+    /// Returns how the request accesses its key.
     pub(crate) fn access(&self) -> Access {
         self.command.access()
     }
 
-    /// The protocol version for the reply.
+    /// Returns the protocol version of the reply.
     pub(crate) fn protocol(&self) -> Protocol {
         self.protocol
     }
@@ -91,7 +91,7 @@ impl Request {
         self.command.name
     }
 
-    /// The command's name, and its arguments as they stand in a part of a request.
+    /// Returns the command name followed by the arguments of this single-key part.
     pub(crate) fn words(&self) -> SmallVec<[&[u8]; 8]> {
         let name = std::iter::once(self.command.name.as_bytes());
         name.chain(self.arguments()).collect()

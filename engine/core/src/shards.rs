@@ -14,32 +14,32 @@ use crate::wait::{DurablePoint, DurablePoints, HoldState, Wait, Waits};
 /// The layout of a node's shards over its cores: contiguous runs, as even as possible.
 #[derive(Clone, Copy, Debug)]
 pub struct Layout {
-    /// At least 1.
+    /// The number of shards. At least 1.
     pub shard_count: u16,
-    /// At least 1. If there are more cores than shards, some have none.
+    /// The number of cores. At least 1. If there are more cores than shards, some cores have none.
     pub core_count: usize,
 }
 
 impl Layout {
-    /// The core that runs the shard of `token`.
+    /// Returns the core that owns `token`.
     #[inline]
     pub fn core_of(self, token: Token) -> usize {
         self.core_of_shard(self.shard_of(token))
     }
 
-    /// The shard that owns `token`, by its number in the node.
+    /// Returns the index of the shard that owns `token`.
     #[inline]
     pub fn shard_of(self, token: Token) -> u16 {
         ShardRange::owner(token, self.shard_count).0
     }
 
     #[inline]
-    /// The core that runs a shard.
+    /// Returns the core that runs `shard`.
     pub fn core_of_shard(self, shard: u16) -> usize {
         usize::from(shard) * self.core_count / usize::from(self.shard_count)
     }
 
-    /// The shards of a core, in order.
+    /// Returns the shards of a core, in order.
     pub fn shards_of(self, core: usize) -> impl Iterator<Item = u16> {
         (0..self.shard_count).filter(move |shard| self.core_of_shard(*shard) == core)
     }
@@ -49,19 +49,19 @@ impl Layout {
 pub struct Shards {
     layout: Layout,
     own_core: usize,
-    /// The key that tokens are computed with.
+    /// The hash key for computing tokens.
     token_key: TokenKey,
     effort: Effort,
     changed: Rc<ChangedKeys>,
     first: u16,
     shards: Vec<Shard>,
-    /// Whether tokens were computed with another key before.
+    /// True if the token key has been replaced.
     was_rekeyed: bool,
     next_to_expire: usize,
 }
 
 impl Shards {
-    /// The keys that have changed on this core, with the directory of subscriptions.
+    /// Returns this core's changed keys, which also give access to the subscription directory.
     #[inline]
     pub const fn changed(&self) -> &Rc<ChangedKeys> {
         &self.changed
@@ -94,18 +94,18 @@ impl Shards {
         }
     }
 
-    /// The shards and cores of the node.
+    /// Returns the layout of the node's shards and cores.
     pub fn layout(&self) -> Layout {
         self.layout
     }
 
-    /// The key that tokens are computed with.
+    /// Returns the hash key for computing tokens.
     #[inline]
     pub fn token_key(&self) -> &TokenKey {
         &self.token_key
     }
 
-    /// Computes tokens with another key from now on. Returns `false` if a shard is not empty.
+    /// Replaces the token key. Returns `false` if a shard is not empty.
     pub fn rekey(&mut self, token_key: &TokenKey) -> bool {
         let is_rekeyed = self.shards.iter_mut().all(|shard| shard.rekey(token_key));
         if is_rekeyed {
@@ -115,26 +115,26 @@ impl Shards {
         is_rekeyed
     }
 
-    /// Whether tokens were computed with another key before.
+    /// Returns true if the token key has been replaced.
     pub(crate) fn was_rekeyed(&self) -> bool {
         self.was_rekeyed
     }
 
-    /// Whether `token` belongs to this core.
+    /// Returns true if this core owns `token`.
     #[inline]
     pub fn owns(&self, token: Token) -> bool {
         self.core_of(token) == self.own_core
     }
 
     #[inline]
-    /// The core that owns `token`.
+    /// Returns the core that owns `token`.
     pub fn core_of(&self, token: Token) -> usize {
         // A single core owns everything, so there is nothing to compute.
         if self.layout.core_count == 1 { self.own_core } else { self.layout.core_of(token) }
     }
 
-    /// Runs `work` and writes all its changes at once, or none if it fails or has to wait. After a crash each
-    /// shard has either all of the changes that were written to it, or none.
+    /// Runs `work` and applies all its writes atomically, or none if it fails or has to wait. After
+    /// a crash, each shard has either all of its writes or none.
     ///
     /// # Errors
     ///
@@ -160,35 +160,35 @@ impl Shards {
         result
     }
 
-    /// The work of this turn.
+    /// Returns the work budget of the current event loop iteration.
     #[inline]
     pub const fn effort(&self) -> &Effort {
         &self.effort
     }
 
-    /// The shard of a token of this core.
+    /// Returns the shard that owns `token`.
     ///
     /// # Panics
     ///
-    /// When the token belongs to another core.
+    /// Panics if the token belongs to another core.
     #[inline]
     pub fn of(&mut self, token: Token) -> &mut Shard {
         let shard = ShardRange::owner(token, self.layout.shard_count);
         &mut self.shards[usize::from(shard.0 - self.first)]
     }
 
-    /// The first and the last token that this core owns; `None` for a core without a shard.
+    /// Returns the first and last token that this core owns, or `None` if it has no shards.
     pub fn ends(&self) -> Option<(Token, Token)> {
         let range = |shard: &Shard| ShardRange::new(shard.index(), self.layout.shard_count);
         let (first, last) = (self.shards.first()?, self.shards.last()?);
         Some((range(first).first(), range(last).last()))
     }
 
-    /// A shard of this core, by its number in the node.
+    /// Returns a shard of this core by its index in the node.
     ///
     /// # Panics
     ///
-    /// When the shard belongs to another core.
+    /// Panics if the shard belongs to another core.
     pub(crate) fn by_index(&mut self, index: u16) -> &mut Shard {
         &mut self.shards[usize::from(index - self.first)]
     }
@@ -207,14 +207,15 @@ impl Shards {
         }
     }
 
-    /// Sets the time by which expiries are judged and versions given. A driver calls it when a turn begins.
+    /// Sets the time used for expiry and for new versions. The driver calls this at the start of
+    /// each event loop iteration.
     pub fn set_now(&mut self, now: WallTime) {
         for shard in &mut self.shards {
             shard.set_now(now);
         }
     }
 
-    /// The reason why some of the shards refuse writes for lack of space, for operators.
+    /// Returns a message for operators if any shard rejects writes for lack of space.
     pub fn fullness(&self) -> Option<&'static str> {
         if self.iter().any(Shard::is_full) {
             Some("the disk is full: writes are refused")
@@ -224,8 +225,8 @@ impl Shards {
         }
     }
 
-    /// Removes records that had expired by `until`, with a bounded amount of work. Shards take
-    /// turns.
+    /// Removes records that had expired by `until`, with a bounded amount of work. Successive calls
+    /// visit the shards round-robin.
     pub(crate) fn collect_expired(&mut self, budget: usize, until: WallTime) -> usize {
         if self.shards.is_empty() {
             return 0;
@@ -234,14 +235,14 @@ impl Shards {
         self.shards[self.next_to_expire].collect_expired(budget, until)
     }
 
-    /// Gives each store its turn.
+    /// Lets each store do its pending work.
     pub(crate) fn turn(&mut self, now: Instant) {
         for shard in &mut self.shards {
             shard.turn(now);
         }
     }
 
-    /// The next ticket that is ready.
+    /// Returns the next ticket that is ready.
     pub(crate) fn poll_ready(&mut self) -> Option<(Wait, Result<(), ReadError>)> {
         self.shards.iter_mut().find_map(|shard| {
             let (ticket, result) = shard.poll_ready()?;
@@ -254,76 +255,78 @@ impl Shards {
         self.by_index(wait.shard).release(wait.ticket);
     }
 
-    /// The tickets that the last job waits for before it is run again; empty if it has ended.
+    /// Takes the tickets that the last job must wait for before it is retried. They are empty if it
+    /// has completed.
     pub(crate) fn take_waits(&mut self) -> Waits {
         let waits: Waits = self.shards.iter_mut().flat_map(Shard::take_waits).collect();
         if !waits.is_empty() {
-            // It has shown nothing of the other shards either.
+            // The job has not returned data from the other shards either.
             self.take_holds();
         }
         waits
     }
 
-    /// Forgets the tickets of a job that is not run again.
+    /// Discards the waits of a job that will not be retried.
     pub(crate) fn forget_waits(&mut self) {
         self.shards.iter_mut().for_each(Shard::forget_wait);
     }
 
-    /// The positions that must be durable before the result of the last job may be sent.
+    /// Takes the positions that must be durable before the last job's result may be sent.
     pub(crate) fn take_holds(&mut self) -> DurablePoints {
         self.shards.iter_mut().filter_map(Shard::take_hold).collect()
     }
 
-    /// The state of a hold, as of the last turn.
+    /// Returns the state of a hold as of the last event loop iteration.
     pub fn hold_state(&self, hold: DurablePoint) -> HoldState {
         self.shards[usize::from(hold.shard - self.first)].hold_state(hold.position)
     }
 
-    /// The position up to which the holds of each shard are decided.
+    /// Returns, for each shard, the position up to which holds are either durable or lost.
     pub(crate) fn decided(&self) -> SmallVec<[(u16, LogPosition); 8]> {
         self.shards.iter().map(|shard| (shard.index(), shard.decided())).collect()
     }
 
-    /// Whether the stores have logs, and so have work in every turn.
+    /// Returns true if the stores have write-ahead logs, and therefore work in every iteration.
     #[inline]
     pub fn have_logs(&self) -> bool {
         self.shards.first().is_some_and(Shard::has_log)
     }
 
-    /// The shards themselves, for a core that lends them.
+    /// Returns the vector of shards, so that the core can lend it.
     pub(crate) const fn all_mut(&mut self) -> &mut Vec<Shard> {
         &mut self.shards
     }
 
-    /// Holds the answer of the current job until `hold` is durable.
+    /// Holds the result of the current job until `hold` is durable.
     pub fn hold(&mut self, hold: DurablePoint) {
         self.by_index(hold.shard).hold_until(hold.position);
     }
 
-    /// The shards, in order.
+    /// Returns the shards in order.
     pub fn iter(&self) -> impl Iterator<Item = &Shard> {
         self.shards.iter()
     }
 
-    /// The shards, in order.
+    /// Returns the shards in order.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut Shard> {
         self.shards.iter_mut()
     }
 }
 
-/// The logs of a core, ready for a snapshot.
+/// The rolled write-ahead logs of a core, ready for a snapshot.
 #[derive(Debug)]
 pub struct Rolled {
-    /// For each shard, the names of files that do not change any more; `None` when the stores have none.
+    /// The names of each shard's immutable files, or `None` if the stores have no files.
     pub files: Option<Vec<Vec<String>>>,
-    /// Records that were appended to the logs.
+    /// The number of records appended to the logs.
     pub record_count: u64,
 }
 
-/// The work of a job that rolls a core's logs. The job ends when all earlier writes are durable.
+/// Returns the work of a job that rolls a core's logs. The job completes when all earlier writes
+/// are durable.
 pub fn roll_logs() -> impl FnMut(&mut Shards) -> Result<Rolled, Error> + Send {
     let mut rolled_count = 0;
-    // Run again when a log has no room to roll; logs that were rolled already are skipped.
+    // The job is retried if a log has no space to roll. Logs that were already rolled are skipped.
     move |shards: &mut Shards| {
         for shard in shards.iter_mut().skip(rolled_count) {
             shard.roll()?;
@@ -336,11 +339,12 @@ pub fn roll_logs() -> impl FnMut(&mut Shards) -> Result<Rolled, Error> + Send {
     }
 }
 
-/// Runs `work` for each item, also after one that has to wait: so all that is missing is read at the same time.
+/// Runs `work` for every item, even after one has to wait, so that all missing values are read
+/// concurrently.
 ///
 /// # Errors
 ///
-/// The first error of `work`; [`Error::Busy`] only if there is no other.
+/// The first error of `work`. [`Error::Busy`] is returned only if there is no other error.
 pub fn for_all<I, T>(
     items: impl IntoIterator<Item = I>,
     mut work: impl FnMut(I) -> Result<T, Error>,

@@ -1,13 +1,14 @@
-//! What a shard derives from its records: copies for other threads, the order of its keys, and news for a listener
-//! and for near caches.
+//! State that a shard derives from its records: the read index for other threads, the sorted set of
+//! keys, and notifications for the removal listener and for client-side caches.
 //!
-//! Every change of a record passes `Views::on_event`, before anybody can see its effect.
+//! Every change of a record passes through `Views::on_event` before its effect is visible.
 //!
 //! # Invariants
 //!
-//! - The read index has only records that a read on the core would return at once.
-//! - The sets of keys have all keys that they are for, and perhaps some that are gone: a flush names none. Their users
-//!   ask the store, and a sweep removes these in steps.
+//! - The read index contains only records that a read on the core would return immediately.
+//! - The key sets contain all keys that they cover, and possibly some that no longer exist, because
+//!   a flush reports no keys. Their users check with the store, and an incremental sweep removes
+//!   the stale keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -19,22 +20,22 @@ use gridkv_storage::{KeyRange, RemovalCause, Stats, StoreEvent};
 
 use crate::pubsub::changed::ChangedKeys;
 
-/// One shared read in this many is reported to the core.
+/// One in this many shared reads is reported to the core.
 pub const SAMPLED_ONE_IN: u8 = 64;
-/// Keys of each set that a step of the sweep checks.
+/// The number of keys per set that one step of the sweep checks.
 const SWEPT_COUNT: usize = 128;
 
-/// Gets the keys whose values have expired or were evicted.
+/// Receives the keys that have expired or were evicted.
 pub type RemovalListener = Box<dyn Fn(&[u8], RemovalCause)>;
 
-/// The views that a shard is to keep.
+/// Selects the views that a shard maintains.
 #[derive(Default)]
 pub struct ViewOptions {
-    /// For reads from other threads.
+    /// The index for reads from other threads.
     pub read_index: Option<ReadIndex>,
-    /// Whether to keep the order of keys, for a store that does not.
+    /// True to keep the keys sorted, for a store that does not.
     pub is_ordered: bool,
-    /// It runs within a call of the store, and must not panic.
+    /// Called from within the store, so it must not panic.
     pub listener: Option<RemovalListener>,
 }
 
@@ -47,7 +48,7 @@ pub(crate) struct Views {
     pub(crate) expiring: Option<BTreeMap<Token, Box<[u8]>>>,
     pub(crate) listener: Option<RemovalListener>,
     pub(crate) changed: Option<Rc<ChangedKeys>>,
-    /// Where the sweeps go on.
+    /// The positions at which the sweeps resume.
     swept_key: Vec<u8>,
     swept_token: Option<Token>,
 }
@@ -107,7 +108,8 @@ impl Views {
         }
     }
 
-    /// Visits up to `budget` keys of a range in order, and removes those for which `is_kept` is false. Returns the next.
+    /// Visits up to `budget` keys of a range in order, and removes those for which `is_kept`
+    /// returns false. Returns the next key.
     pub(crate) fn walk(
         &mut self,
         range: &KeyRange,
@@ -126,7 +128,8 @@ impl Views {
         next
     }
 
-    /// Removes some keys that the store does not have, while more than a ninth of a set are such.
+    /// Removes some keys that are no longer in the store, while more than a ninth of a set is
+    /// stale.
     pub(crate) fn sweep(&mut self, stats: &Stats, is_stored: impl Fn(&[u8]) -> bool) {
         let is_stale = |len: usize, count: u64| len as u64 > count + count / 8;
         if self.order.as_ref().is_some_and(|order| is_stale(order.len(), stats.key_count)) {

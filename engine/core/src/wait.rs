@@ -1,46 +1,47 @@
-//! The two things that a call on a shard can wait for: the disk before it runs, and the log before it is answered.
+//! The two conditions that a call on a shard can wait for: the disk before it runs, and the
+//! write-ahead log before its reply is sent.
 
 use gridkv_storage::{LogPosition, Ticket};
 use smallvec::SmallVec;
 
-/// A ticket that a call has to wait for before it is run again.
+/// A ticket that a call must wait for before it is retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Wait {
-    /// The shard whose store has issued it, by its number in the node.
+    /// The index of the shard whose store issued the ticket.
     pub(crate) shard: u16,
     pub(crate) ticket: Ticket,
 }
 
-/// All tickets that a call has to wait for before it is run again; empty for none.
+/// All tickets that a call must wait for before it is retried.
 pub(crate) type Waits = SmallVec<[Wait; 1]>;
 
-/// A position that must be durable before an answer may leave.
+/// A log position that must be durable before a reply may be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DurablePoint {
-    /// The shard, by its number in the node.
+    /// The index of the shard in the node.
     pub(crate) shard: u16,
     pub(crate) position: LogPosition,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-/// Whether an answer may leave.
+/// The state of a held reply.
 pub enum HoldState {
-    /// Not yet.
+    /// The position is not durable yet.
     Waiting,
-    /// The position is on disk.
+    /// The position is durable.
     Durable,
-    /// The log has failed: the position will never be durable.
+    /// The log has failed, so the position will never be durable.
     Lost,
 }
 
-/// The result of work that has run at once.
+/// The result of work that completed immediately.
 #[derive(Debug)]
 pub struct Done<T> {
-    /// The value that the work has returned.
+    /// The value that the work returned.
     pub result: T,
-    /// No client may hear of the result before this is durable.
+    /// The position that must be durable before any client may see the result.
     pub hold: Option<DurablePoint>,
 }
 
-/// The holds of one answer.
+/// The holds of one reply.
 pub type DurablePoints = SmallVec<[DurablePoint; 1]>;

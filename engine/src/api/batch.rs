@@ -1,4 +1,4 @@
-//! Several calls of the embedded API in one.
+//! Batches: multiple operations of the embedded API in one call.
 
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ use crate::runtime::state::CoreState;
 enum Operation {
     Get,
     Set(Vec<u8>),
-    /// Boxed, as it is rare and large.
+    /// Boxed because it is large and rarely used.
     SetWith(Box<(Vec<u8>, SetOptions)>),
     Delete,
     Increment(i64),
@@ -35,26 +35,26 @@ enum Operation {
 pub enum BatchResult {
     /// The value read by [`Batch::get`].
     Value(Option<Vec<u8>>),
-    /// [`Batch::set`] has set the value.
+    /// [`Batch::set`] succeeded.
     Done,
     /// The outcome of [`Batch::set_with`].
     Set(SetOutcome),
-    /// Whether the key had a value before [`Batch::delete`].
+    /// True if the key existed before [`Batch::delete`].
     Deleted(bool),
-    /// The sum after [`Batch::increment`].
+    /// The new value after [`Batch::increment`].
     Sum(i64),
 }
 
 impl BatchResult {
-    /// The value that a read has found.
+    /// Returns the value of a read.
     ///
     /// # Panics
     ///
-    /// When the result is not that of a read.
+    /// Panics if the result is not from a read.
     pub(crate) fn into_value(self) -> Option<Vec<u8>> {
         match self {
             Self::Value(value) => value,
-            other => panic!("a read has no {other:?}"),
+            other => panic!("expected the result of a read, got {other:?}"),
         }
     }
 }
@@ -72,9 +72,11 @@ impl Item {
     }
 }
 
-/// Operations that run together: one message per core, and the records of each core's keys are
-/// fetched into the processor's cache together. Each operation is atomic, but the batch is not.
-/// Operations on one key run in the order in which they were added.
+/// A group of operations that is sent as one message per core. Each core prefetches the records of
+/// its keys into the CPU cache together.
+///
+/// Each operation is atomic, but the batch is not. Operations on the same key run in the order in
+/// which they were added.
 pub struct Batch {
     handle: Handle,
     cores: Vec<Vec<Item>>,
@@ -88,18 +90,18 @@ impl std::fmt::Debug for Batch {
 }
 
 impl Handle {
-    /// Several calls in one: one message per core instead of one per key.
+    /// Creates an empty batch, which costs one message per core instead of one per key.
     #[must_use]
     pub fn batch(&self) -> Batch {
         Batch::new(self.clone())
     }
 
-    /// The values of `keys`, in order, with one message per core instead of one per key.
+    /// Returns the values of `keys` in order, using one message per core instead of one per key.
     ///
     /// # Errors
     ///
-    /// As [`Handle::get`], for the first key that cannot be read. [`Handle::batch`] has a result for
-    /// each key.
+    /// Same as [`Handle::get`], for the first key that cannot be read. Use [`Handle::batch`] to get
+    /// a result for each key.
     pub async fn get_many<K: AsRef<[u8]>>(
         &self,
         keys: impl IntoIterator<Item = K>,
@@ -145,19 +147,19 @@ impl Batch {
         self.add(key.into(), Operation::Delete)
     }
 
-    /// Adds to the decimal integer under a key.
+    /// Adds `delta` to the decimal integer stored at a key.
     #[must_use]
     pub fn increment(self, key: impl Into<Vec<u8>>, delta: i64) -> Self {
         self.add(key.into(), Operation::Increment(delta))
     }
 
-    /// The number of operations that were added.
+    /// Returns the number of operations in the batch.
     #[must_use]
     pub fn len(&self) -> usize {
         self.count
     }
 
-    /// Whether no operation was added.
+    /// Returns true if the batch has no operations.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.count == 0
@@ -168,7 +170,8 @@ impl Batch {
         let mut results: Vec<Result<BatchResult, Error>> = vec![Err(Error::Closed); self.count];
         let mut answers = Vec::new();
         for (core, mut items) in self.cores.into_iter().enumerate() {
-            // A read must neither overtake a write nor an earlier read of its key, which is still to run on the core.
+            // A shared read must not overtake a write, or an earlier read of its key that has yet
+            // to run on the core.
             if self.handle.may_share() && items.iter().all(|item| item.access() == Access::Read) {
                 let mut missed = BTreeSet::new();
                 items.retain(|item| {
@@ -233,7 +236,7 @@ fn fail(results: &mut [Result<BatchResult, Error>], indexes: &[usize], error: &E
 
 type ItemResult = Result<BatchResult, Error>;
 
-/// The results of one core's items, while some are outstanding.
+/// Collects the results of one core's items while some are outstanding.
 #[derive(Default)]
 struct Collector {
     results: Vec<Option<ItemResult>>,
@@ -242,13 +245,13 @@ struct Collector {
 }
 
 impl Collector {
-    /// Stores one result. The last one completes the answer, which is sent.
+    /// Stores one result, and sends the reply if it was the last.
     fn take(&mut self, slot: usize, result: ItemResult) {
         assert!(self.results[slot].is_none(), "an item has one result");
         self.results[slot] = Some(result);
         self.left -= 1;
         if self.left == 0 {
-            let answer = self.answer.take().expect("a batch is answered once");
+            let answer = self.answer.take().expect("a batch is replied to once");
             send(answer, std::mem::take(&mut self.results));
         }
     }
@@ -260,11 +263,11 @@ fn send(answer: oneshot::Sender<Vec<ItemResult>>, results: Vec<Option<ItemResult
     let _ = answer.send(results);
 }
 
-/// Locked by one core's thread only: a batch has one for each core.
+/// Locked only by the thread of one core: a batch has one collector per core.
 type Shared = Arc<Mutex<Collector>>;
 
 fn lock(shared: &Shared) -> MutexGuard<'_, Collector> {
-    // A panic ends the core, the only thread that would lock it again.
+    // Poisoning is harmless: a panic stops the core, and no other thread takes this lock.
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -344,7 +347,7 @@ impl Job for Late {
     }
 }
 
-/// Runs the items of one core. Items that have to wait become jobs of their own.
+/// Runs the items of one core. Each item that has to wait becomes a separate job.
 fn run_items(
     state: &mut CoreState,
     items: Vec<Item>,
@@ -369,14 +372,14 @@ fn run_items(
     match shared.into_inner() {
         None => send(answer, results),
         Some(shared) => {
-            // No waiting item can have finished meanwhile.
+            // No deferred item can have completed yet.
             let left = results.iter().filter(|result| result.is_none()).count();
             *lock(&shared) = Collector { results, left, answer: Some(answer) };
         }
     }
 }
 
-/// Runs one item; `None` when its result comes later.
+/// Runs one item. Returns `None` if its result is deferred.
 fn start_item(
     state: &mut CoreState,
     item: Item,

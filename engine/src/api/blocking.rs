@@ -19,17 +19,17 @@ use crate::api::value::ValueGuard;
 use crate::backup::snapshot::{SnapshotError, SnapshotInfo};
 use crate::runtime::spin;
 
-/// A [`Handle`] whose calls block the calling thread. Not for use on a core, where they fail with
+/// A [`Handle`] whose calls block the calling thread. On an engine core they fail with
 /// [`Error::OnCore`].
 #[derive(Clone, Debug)]
 pub struct Blocking {
     handle: Handle,
-    /// The longest time that a call may take.
+    /// The timeout of each call.
     limit: Option<Duration>,
 }
 
 impl Handle {
-    /// The same calls for threads without an executor.
+    /// Returns the blocking API, for threads without an executor.
     #[must_use]
     pub fn blocking(&self) -> Blocking {
         Blocking { handle: self.clone(), limit: None }
@@ -37,8 +37,8 @@ impl Handle {
 }
 
 impl Blocking {
-    /// The same calls with a time limit, after which they fail with [`Error::TimedOut`]. Iterators that a call
-    /// returns have no limit. For futures, use the timeout of their runtime:
+    /// Returns a handle whose calls fail with [`Error::TimedOut`] after `limit`. The timeout does
+    /// not apply to iterators that a call returns. For futures, use the timeout of your runtime:
     /// `tokio::time::timeout(limit, store.get(key))`.
     ///
     /// ```
@@ -56,12 +56,13 @@ impl Blocking {
         Self { limit: Some(limit), ..self.clone() }
     }
 
-    /// Blocks until a call of this engine has ended, such as [`Handle::publish`], or one of a
-    /// [`HashHandle`](crate::HashHandle), a [`Keyspace`](crate::Keyspace) or a [`Typed`](crate::Typed).
+    /// Blocks until an async call of this engine completes, such as [`Handle::publish`] or a method
+    /// of [`HashHandle`](crate::HashHandle), [`Keyspace`](crate::Keyspace) or
+    /// [`Typed`](crate::Typed).
     ///
     /// # Errors
     ///
-    /// Those of the call, and as [`Blocking::set`].
+    /// Returns the errors of `call`, and those of [`Blocking::set`].
     pub fn wait<T, E: From<Error>>(
         &self,
         call: impl Future<Output = Result<T, E>>,
@@ -69,7 +70,7 @@ impl Blocking {
         self.wait_or(Outcome::Unknown, call)
     }
 
-    /// Waits for a call that only reads.
+    /// Blocks until a read-only call completes.
     ///
     /// # Errors
     ///
@@ -88,7 +89,7 @@ impl Blocking {
         }
         let mut call = pin!(call);
         spin::blocked(|| {
-            // Most reads need no waker.
+            // Most reads complete on the first poll and need no waker.
             if let Poll::Ready(result) = call.as_mut().poll(&mut Context::from_waker(Waker::noop()))
             {
                 return result;
@@ -116,7 +117,7 @@ impl Blocking {
         self.read(self.handle.get_ref(key))
     }
 
-    /// Blocking form of [`Handle::get_or_try_insert_with`]. A time limit does not interrupt `load`.
+    /// Blocking form of [`Handle::get_or_try_insert_with`]. The timeout does not interrupt `load`.
     ///
     /// # Errors
     ///
@@ -245,26 +246,26 @@ impl Blocking {
         self.wait(self.handle.append(key, suffix))
     }
 
-    /// An iterator over all keys: see [`Handle::keys`].
+    /// Returns an iterator over all keys. See [`Handle::keys`].
     ///
     /// # Errors
     ///
-    /// [`Error::OnCore`]; each item has its own error, as with [`Keys::next`](crate::Keys::next).
+    /// [`Error::OnCore`]. Each item can also fail, as with [`Keys::next`](crate::Keys::next).
     pub fn keys(&self) -> Result<BlockingKeys, Error> {
         self.wait(async { Ok(BlockingKeys(self.handle.keys())) })
     }
 
-    /// An iterator over changes, which waits for each and ends when the engine has ended: see
+    /// Returns an iterator that blocks for each change and ends when the engine shuts down. See
     /// [`Handle::changes`].
     ///
     /// # Errors
     ///
-    /// [`Error::OnCore`], and as [`Handle::changes`].
+    /// [`Error::OnCore`], and the errors of [`Handle::changes`].
     pub fn changes(&self) -> Result<BlockingChanges, Error> {
         self.wait(async { self.handle.changes() }).map(BlockingChanges)
     }
 
-    /// An iterator over changes from a cursor on: see [`Handle::changes_since`].
+    /// Returns an iterator over the changes after `cursor`. See [`Handle::changes_since`].
     ///
     /// # Errors
     ///
@@ -464,12 +465,12 @@ impl Blocking {
     }
 }
 
-/// Runs a future on this thread for at most `limit`; `None` when it was not ready by then.
+/// Runs a future on this thread for at most `limit`. Returns `None` on timeout.
 pub(crate) fn block_within<T>(limit: Duration, future: impl Future<Output = T>) -> Option<T> {
     let (parker, unparker) = parking::pair();
     let waker = Waker::from(unparker);
     let mut context = Context::from_waker(&waker);
-    // A limit that the clock cannot represent counts as none.
+    // A timeout that overflows the clock is treated as no timeout.
     let deadline = Instant::now().checked_add(limit);
     let mut future = pin!(future);
     loop {
@@ -478,7 +479,7 @@ pub(crate) fn block_within<T>(limit: Duration, future: impl Future<Output = T>) 
         }
         match deadline {
             None => parker.park(),
-            // Whether woken or not, an answer that has come is taken.
+            // Poll again even if the wait timed out, so that a result that has arrived is not lost.
             Some(deadline) if Instant::now() < deadline => {
                 parker.park_deadline(deadline);
             }

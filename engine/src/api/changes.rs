@@ -1,7 +1,8 @@
-//! The change feed: every change that this node applies, in order, shard by shard.
+//! The change stream: every change that this node applies, in order within each shard.
 //!
-//! Each shard keeps its latest changes in a ring without locks ([`gridkv_storage::changes`]), from which any number of
-//! followers read on their own threads. A core with new changes notifies the followers once a turn.
+//! Each shard keeps its recent changes in a lock-free ring buffer ([`gridkv_storage::changes`]),
+//! which any number of consumers read on their own threads. A core with new changes notifies the
+//! consumers once per event loop iteration.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,14 +26,14 @@ use rkyv::util::AlignedVec;
 use crate::api::handle::Handle;
 use crate::runtime::node::Node;
 
-/// State shared by followers and cores.
+/// State shared between the cores and the consumers of the change stream.
 pub(crate) struct Followed {
     readers: Vec<OnceLock<ChangeReader>>,
     /// Notified when there are new changes.
     event: Event,
-    /// Set when there will be no more changes.
+    /// Set when the stream has ended.
     is_over: AtomicBool,
-    /// Whether each core is to be woken when there are new changes.
+    /// For each core, true if it must be woken when there are new changes.
     cores: Vec<AtomicBool>,
 }
 
@@ -48,46 +49,46 @@ impl Followed {
         }
     }
 
-    /// Opens the change log of a shard, which gets an equal part of the `bytes` of the node.
+    /// Opens the change log of a shard, which gets an equal share of the node's `bytes`.
     pub(crate) fn open(&self, shard: u16, bytes: usize) -> ChangeLog {
         let (log, reader) = change_log(bytes / self.readers.len());
         assert!(self.readers[usize::from(shard)].set(reader).is_ok(), "a shard is opened once");
         log
     }
 
-    /// Tells followers that there are new changes.
+    /// Notifies consumers of new changes.
     pub(crate) fn announce(&self) {
         self.event.notify(usize::MAX);
     }
 
-    /// The cores that have clients which follow changes, and that may sleep.
+    /// Returns the cores that serve change stream clients and may need to be woken.
     pub(crate) fn cores(&self) -> impl Iterator<Item = usize> {
         let cores = self.cores.iter().enumerate();
         cores.filter(|(_, follows)| follows.load(Ordering::Relaxed)).map(|(core, _)| core)
     }
 
-    /// Ends the feed: no core writes any more.
+    /// Ends the stream. Called once no core writes any more.
     pub(crate) fn end(&self) {
         self.is_over.store(true, Ordering::Release);
         self.announce();
     }
 
     fn reader(&self, shard: usize) -> &ChangeReader {
-        self.readers[shard].get().expect("an engine is open when its shards are")
+        self.readers[shard].get().expect("all shards are open once the engine is")
     }
 }
 
-/// One item that a follower reads.
+/// One item of the change stream, borrowed from the read buffer.
 pub(crate) enum FollowedItem<'a> {
-    /// A key has a new value, or was deleted.
+    /// A key was set or deleted.
     Changed(Mutation<'a>),
-    /// All keys of this shard are gone.
+    /// All keys of this shard were removed.
     Cleared(u16),
-    /// More was written in this shard than the log keeps: some changes were missed.
+    /// The change log of this shard wrapped around, and changes were missed.
     Lagged(u16),
 }
 
-/// A change that this node has applied: see [`Handle::changes`].
+/// A change that this node has applied. See [`Handle::changes`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Change {
@@ -95,48 +96,49 @@ pub enum Change {
     Set {
         /// The key.
         key: Vec<u8>,
-        /// Its value.
+        /// The new value.
         value: Vec<u8>,
-        /// The version that wrote it.
+        /// The version of the write.
         version: Version,
-        /// When the key expires. No change is reported at that time.
+        /// The expiry time of the key. The expiry itself is not reported as a change.
         expires_at: Option<WallTime>,
     },
-    /// A hash was made or changed.
+    /// A hash was created or modified.
     Hash {
         /// The key.
         key: Vec<u8>,
-        /// All its fields after the change.
+        /// All fields of the hash after the change.
         fields: FieldMap,
-        /// When some of them expire. No change is reported at that time.
+        /// The expiry times of the fields that have one. An expiry is not reported as a change.
         field_expiries: BTreeMap<Vec<u8>, WallTime>,
-        /// The version that wrote it.
+        /// The version of the write.
         version: Version,
-        /// When the key expires.
+        /// The expiry time of the key.
         expires_at: Option<WallTime>,
     },
     /// A key was deleted.
     Deleted {
         /// The key.
         key: Vec<u8>,
-        /// The version that deleted it.
+        /// The version of the deletion.
         version: Version,
     },
-    /// All keys of a shard are gone.
+    /// All keys of a shard were removed.
     Cleared {
         /// The shard: see [`Handle::shard_of`].
         shard: u16,
     },
-    /// More was written in a shard than the log keeps (`change_log`) before it was read here. Values known for its
-    /// keys may be out of date: read them again after this.
+    /// The consumer fell behind, and changes of a shard were overwritten before it read them (see
+    /// the `change_log` option). Values cached for the keys of this shard may be stale and should
+    /// be read again.
     Lagged {
         /// The shard: see [`Handle::shard_of`].
         shard: u16,
     },
 }
 
-/// A position in the changes of an engine ([`Changes::cursor`]). It can be kept as text, and is valid for as long as
-/// the engine runs.
+/// A position in the change stream ([`Changes::cursor`]). It can be stored as text and is valid
+/// until the engine restarts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeCursor {
     run_id: String,
@@ -150,9 +152,9 @@ impl fmt::Display for ChangeCursor {
     }
 }
 
-/// The text is not that of a [`ChangeCursor`].
+/// The error returned when text cannot be parsed as a [`ChangeCursor`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a place among changes")]
+#[error("invalid change cursor")]
 pub struct ChangeCursorError;
 
 impl FromStr for ChangeCursor {
@@ -170,13 +172,15 @@ impl FromStr for ChangeCursor {
 }
 
 impl Handle {
-    /// The changes that this node applies from now on: writes of clients and of this process, and copies from other
-    /// nodes. Changes of one key come in order, those of different shards in any order. A change that a crash could
-    /// take back is not shown before it is on disk, which may be a moment after its write was answered. Expiry and
-    /// eviction of a key are not reported.
+    /// Returns a stream of the changes that this node applies from now on: writes from clients,
+    /// from this process, and replicated from other nodes.
     ///
-    /// The latest changes are kept in memory, up to `change_log` bytes ([`Builder::change_log`]); the cores never wait
-    /// for a slow follower.
+    /// Changes to one key arrive in order. Changes in different shards are unordered. A change that
+    /// a crash could undo is not reported until it is on disk, which may be shortly after the write
+    /// was acknowledged. Expiry and eviction are not reported.
+    ///
+    /// Up to `change_log` bytes of recent changes are kept in memory ([`Builder::change_log`]). The
+    /// cores never wait for a slow consumer.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -197,15 +201,15 @@ impl Handle {
     ///
     /// # Errors
     ///
-    /// [`Error::ChangeLogOff`] when the engine keeps no changes.
+    /// [`Error::ChangeLogOff`] if the change log is disabled.
     ///
     /// [`Builder::change_log`]: crate::Builder::change_log
     pub fn changes(&self) -> Result<Changes, Error> {
         Changes::of(self.node())
     }
 
-    /// Like [`Handle::changes`], from the position of `cursor`. If the cursor is from another run of the engine,
-    /// all shards begin with [`Change::Lagged`].
+    /// Like [`Handle::changes`], but resumes at `cursor`. If the cursor is from another run of the
+    /// engine, every shard starts with [`Change::Lagged`].
     ///
     /// # Errors
     ///
@@ -213,7 +217,7 @@ impl Handle {
     pub fn changes_since(&self, cursor: &ChangeCursor) -> Result<Changes, Error> {
         let mut changes = self.changes()?;
         if cursor.run_id == self.node().run_id && cursor.next.len() == changes.next.len() {
-            // A position that was never given out must not lie behind the end.
+            // Clamp positions that were never issued to the valid range.
             let known = cursor.next.iter().map(|next| Sequence((*next).max(Sequence::FIRST.0)));
             changes.next = known.zip(&changes.next).map(|(known, end)| known.min(*end)).collect();
         } else {
@@ -223,15 +227,16 @@ impl Handle {
     }
 }
 
-/// A follower of changes: see [`Handle::changes`]. Also a [`Stream`]. It ends when the engine has ended.
+/// A consumer of the change stream. See [`Handle::changes`]. It implements [`Stream`] and ends when
+/// the engine shuts down.
 pub struct Changes {
     node: Arc<Node>,
     next: Vec<Sequence>,
     /// Shards for which [`Change::Lagged`] is still to be reported.
     lagged: Vec<u16>,
-    /// The core whose clients it serves, if any.
+    /// The core whose clients this consumer serves, if any.
     core: Option<usize>,
-    /// The shard to look at next.
+    /// The next shard to read, round-robin.
     turn: usize,
     prefix: Vec<u8>,
     buffer: AlignedVec,
@@ -245,7 +250,7 @@ impl fmt::Debug for Changes {
 }
 
 impl Changes {
-    /// Follows a node's changes from now on.
+    /// Creates a consumer that starts at the current end of the stream.
     fn of(node: &Arc<Node>) -> Result<Self, Error> {
         let followed = node.followed.as_ref().ok_or(Error::ChangeLogOff)?;
         let shards = 0..followed.readers.len();
@@ -254,7 +259,7 @@ impl Changes {
     }
 
     fn followed(&self) -> &Followed {
-        self.node.followed.as_ref().expect("the node keeps its changes")
+        self.node.followed.as_ref().expect("the change log is enabled")
     }
 
     fn new(node: Arc<Node>, next: Vec<Sequence>) -> Self {
@@ -262,27 +267,28 @@ impl Changes {
         Self { node, next, lagged, core: None, turn: 0, prefix, buffer, listener: None }
     }
 
-    /// Reports only changes of keys that begin with `prefix`, and those of whole shards.
+    /// Reports only changes to keys that start with `prefix`, and events that concern a whole
+    /// shard.
     #[must_use]
     pub fn prefix(mut self, prefix: impl Into<Vec<u8>>) -> Self {
         self.prefix = prefix.into();
         self
     }
 
-    /// The position after the last change that was returned, for [`Handle::changes_since`].
+    /// Returns the position after the last returned change, for [`Handle::changes_since`].
     #[must_use]
     pub fn cursor(&self) -> ChangeCursor {
         let next = self.next.iter().map(|next| next.0).collect();
         ChangeCursor { run_id: self.node.run_id.clone(), next }
     }
 
-    /// Waits for the next change; `None` when the engine has ended. If the future is dropped early, no change is
-    /// lost.
+    /// Waits for the next change. Returns `None` once the engine has shut down. Cancel-safe:
+    /// dropping the future loses no change.
     pub async fn next(&mut self) -> Option<Change> {
         std::future::poll_fn(|context| self.poll_change(context)).await
     }
 
-    /// The next change, if there is one already.
+    /// Returns the next change if one is available, without waiting.
     pub fn try_next(&mut self) -> Option<Change> {
         self.find(|found| match found {
             FollowedItem::Changed(Mutation {
@@ -316,16 +322,16 @@ impl Changes {
         })
     }
 
-    /// Like [`Changes::try_next`], without copying: `see` takes what it needs.
+    /// Like [`Changes::try_next`], but passes the borrowed item to `see` instead of copying it.
     pub(crate) fn find<T>(&mut self, see: impl FnOnce(FollowedItem<'_>) -> T) -> Option<T> {
         if let Some(shard) = self.lagged.pop() {
             return Some(see(FollowedItem::Lagged(shard)));
         }
-        let followed = self.node.followed.as_ref().expect("the node keeps its changes");
+        let followed = self.node.followed.as_ref().expect("the change log is enabled");
         let shard_count = self.next.len();
         for _ in 0..shard_count {
             let shard = self.turn;
-            let index = u16::try_from(shard).expect("shards are counted with 16 bits");
+            let index = u16::try_from(shard).expect("shard indexes fit in 16 bits");
             let reader = followed.reader(shard);
             loop {
                 let at = self.next[shard];
@@ -352,8 +358,9 @@ impl Changes {
     fn poll_change(&mut self, context: &mut Context<'_>) -> Poll<Option<Change>> {
         loop {
             let node = Arc::clone(&self.node);
-            let followed = node.followed.as_ref().expect("the node keeps its changes");
-            // Read before the changes, so that none before the end is missed.
+            let followed = node.followed.as_ref().expect("the change log is enabled");
+            // Load the flag before reading, so that no change before the end of the stream is
+            // missed.
             let is_over = followed.is_over.load(Ordering::Acquire);
             if let Some(change) = self.try_next() {
                 return Poll::Ready(Some(change));
@@ -362,7 +369,7 @@ impl Changes {
                 return Poll::Ready(None);
             }
             match &mut self.listener {
-                // Changes before it listened are looked for once more.
+                // Check again after registering, because a change may have arrived in between.
                 None => self.listener = Some(followed.event.listen()),
                 Some(listener) => {
                     ready!(Pin::new(listener).poll(context));
@@ -375,7 +382,8 @@ impl Changes {
 
 #[cfg(feature = "node")]
 impl Changes {
-    /// Like [`Handle::changes`], for the clients of a core, which is woken when there are changes.
+    /// Like [`Handle::changes`], for the clients of a core. The core is woken when there are new
+    /// changes.
     pub(crate) fn on_core(node: &Arc<Node>, core: usize) -> Result<Self, Error> {
         let mut changes = Self::of(node)?;
         changes.core = Some(core);
@@ -383,7 +391,7 @@ impl Changes {
         Ok(changes)
     }
 
-    /// Whether there is a change to see.
+    /// Returns true if an unread change is available.
     pub(crate) fn has_more(&self) -> bool {
         let mut ends = self.followed().readers.iter().flat_map(OnceLock::get).zip(&self.next);
         !self.lagged.is_empty() || ends.any(|(reader, next)| reader.next() > *next)
@@ -406,24 +414,24 @@ impl Stream for Changes {
     }
 }
 
-/// [`Changes`] for a thread without an executor: an iterator that waits for each change.
+/// A blocking iterator over [`Changes`], for threads without an executor.
 #[derive(Debug)]
 pub struct BlockingChanges(pub(crate) Changes);
 
 impl BlockingChanges {
-    /// Reports only changes of keys that begin with `prefix`: see [`Changes::prefix`].
+    /// Reports only changes to keys that start with `prefix`. See [`Changes::prefix`].
     #[must_use]
     pub fn prefix(self, prefix: impl Into<Vec<u8>>) -> Self {
         Self(self.0.prefix(prefix))
     }
 
-    /// The position after the last change: see [`Changes::cursor`].
+    /// Returns the position after the last returned change. See [`Changes::cursor`].
     #[must_use]
     pub fn cursor(&self) -> ChangeCursor {
         self.0.cursor()
     }
 
-    /// The next change, if there is one already: see [`Changes::try_next`].
+    /// Returns the next change if one is available. See [`Changes::try_next`].
     pub fn try_next(&mut self) -> Option<Change> {
         self.0.try_next()
     }
@@ -441,7 +449,7 @@ impl Iterator for BlockingChanges {
 mod tests {
     use super::*;
 
-    /// The text of a place is read again and no other.
+    /// A cursor round-trips through text, and malformed text is rejected.
     #[test]
     fn position_round_trips_as_text() {
         let cursor = ChangeCursor { run_id: "ab12".to_owned(), next: vec![1, 77] };

@@ -1,4 +1,5 @@
-//! Runs the service's closures on a core, so that they can neither end it nor make it wait for itself.
+//! Runs application closures on a core, guarding against panics and against blocking calls that
+//! would deadlock the core.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -9,20 +10,20 @@ use gridkv_core::error::{Error, Outcome};
 use gridkv_core::shard::{Current, Shard, Update};
 use gridkv_storage::RemovalCause;
 
-/// The service's listener for values that expire or are evicted.
+/// The application's listener for expired and evicted keys.
 pub(crate) type OnRemoval = Arc<dyn Fn(&[u8], RemovalCause) + Send + Sync>;
 
 thread_local! {
     static IS_RUNNING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether this thread is within such a closure.
+/// Returns true if this thread is inside an application closure.
 #[inline]
 pub(crate) fn is_running() -> bool {
     IS_RUNNING.get()
 }
 
-/// Runs a closure. A panic is returned as an error with this outcome.
+/// Runs a closure and converts a panic into an error with the given outcome.
 pub(crate) fn catch<T>(outcome: Outcome, work: impl FnOnce() -> T) -> Result<T, Error> {
     let was_running = IS_RUNNING.replace(true);
     let result = catch_unwind(AssertUnwindSafe(work));
@@ -36,7 +37,7 @@ pub(crate) fn panicked(panic: &dyn Any, outcome: Outcome) -> Error {
     Error::Panicked { message: message.into(), outcome }
 }
 
-/// Runs a closure whose writes take effect one by one.
+/// Runs a closure whose writes take effect individually, not atomically.
 pub(crate) fn run<T>(shard: &mut Shard, work: impl FnOnce(&mut Shard) -> T) -> Result<T, Error> {
     catch(Outcome::Unknown, || work(shard)).inspect_err(|_| shard.abandon())
 }
@@ -52,7 +53,7 @@ pub(crate) fn update<T>(
     })?
 }
 
-/// Turns the closure of `update` into one for `update_with`.
+/// Adapts a closure for `update` to `update_with`.
 pub(crate) fn keeping_expiry<T>(
     mut change: impl FnMut(Option<&[u8]>) -> (Option<Vec<u8>>, T),
 ) -> impl FnMut(Current<'_>) -> (Update, T) {
@@ -62,7 +63,7 @@ pub(crate) fn keeping_expiry<T>(
     }
 }
 
-/// Runs a transaction on the keys with the hash tag of `key`.
+/// Runs a transaction on the keys that share the hash tag of `key`.
 pub(crate) fn transaction<T, E: From<Error>>(
     shard: &mut Shard,
     key: &[u8],

@@ -9,7 +9,7 @@ use crate::error::{OpenError, ShutdownError};
 use crate::runtime::plugin::Guard;
 use crate::runtime::startup::Threads;
 
-/// An open store with its cores' threads. One process may open any number of them.
+/// An open store and the threads of its cores. A process can open any number of engines.
 ///
 /// Dropping it shuts it down, like [`Engine::shutdown`].
 pub struct Engine {
@@ -30,7 +30,7 @@ impl Drop for Engine {
 }
 
 impl Engine {
-    /// Ends the admin port before the cores, so that it asks none that has ended.
+    /// Stops the admin port before the cores, so that it never calls a stopped core.
     fn stop_admin(&mut self) {
         let admin = self.admin.take();
         if !self.threads.node.process.is_current() {
@@ -44,19 +44,20 @@ impl Engine {
         Ok(())
     }
 
-    /// A handle to the store, for any thread and any executor.
+    /// Returns a handle to the store, usable from any thread and any executor.
     #[must_use]
     pub fn handle(&self) -> Handle {
         Handle::new(&self.threads.node)
     }
 
-    /// The number of cores.
+    /// Returns the number of cores.
     #[must_use]
     pub fn core_count(&self) -> usize {
         self.threads.node.layout.core_count
     }
 
-    /// How the cores reach sockets and disks: [`RuntimeKind::Portable`] if any of them does without io_uring.
+    /// Returns the I/O interface in use: [`RuntimeKind::Portable`] if any core runs without
+    /// io_uring.
     #[must_use]
     pub fn runtime(&self) -> RuntimeKind {
         let is_portable = self.threads.node.is_portable.load(Ordering::Relaxed);
@@ -69,21 +70,21 @@ impl Engine {
         &self.threads.node.places.cpus
     }
 
-    /// Stops accepting clients and calls, sends clients their outstanding replies (for at most five
-    /// seconds), and ends the cores' threads.
+    /// Stops accepting clients and calls, sends outstanding replies for up to five seconds, and
+    /// stops the cores' threads.
     ///
     /// # Errors
     ///
-    /// [`ShutdownError`] names the cores that have panicked or hang. A core hangs if it does not leave
-    /// its loop within five more seconds, or does not close its stores within a minute; its thread is
-    /// left behind.
+    /// [`ShutdownError`] lists the cores that panicked or hung. A core counts as hung if it does
+    /// not leave its event loop within five more seconds, or does not close its stores within a
+    /// minute. Its thread is left running.
     pub fn shutdown(mut self) -> Result<(), ShutdownError> {
         self.stop_admin();
         self.threads.stop()
     }
 
-    /// Like [`Engine::shutdown`], without blocking the executor: a separate thread waits for the cores, even when
-    /// the future is dropped.
+    /// Like [`Engine::shutdown`], but does not block the executor. A separate thread waits for the
+    /// cores, even if the future is dropped.
     ///
     /// # Errors
     ///
@@ -91,7 +92,7 @@ impl Engine {
     ///
     /// # Panics
     ///
-    /// When the thread that shuts the engine down has panicked.
+    /// Panics if the shutdown thread panics.
     pub async fn shutdown_async(self) -> Result<(), ShutdownError> {
         let (sender, done) = oneshot::async_channel();
         let stop = move || {
@@ -99,6 +100,6 @@ impl Engine {
             let _ = sender.send(self.shutdown());
         };
         std::thread::spawn(stop);
-        done.await.expect("the thread tells when it is done")
+        done.await.expect("the shutdown thread sends its result")
     }
 }

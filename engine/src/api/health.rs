@@ -1,4 +1,4 @@
-//! The health of an engine, for the service around it and for supervisors.
+//! Engine health, for the embedding application and for supervisors.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,33 +16,34 @@ use crate::runtime::executor::pause;
 use crate::runtime::state::CoreState;
 use crate::telemetry::metrics::{Totals, prometheus};
 
-/// Interval between two checks whether the engine is ready.
+/// Polling interval of `wait_ready`.
 const LOOK: Duration = Duration::from_millis(20);
 
-/// The health of an engine: see [`Handle::health`].
+/// The health of an engine. See [`Handle::health`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Health {
-    /// Cores that have stopped after a panic, by number: their keys are not served.
+    /// The indexes of the cores that have stopped after a panic. Their keys are unavailable.
     pub stopped_cores: Vec<usize>,
-    /// The reasons why not all requests at `quorum` are served, one per entry; empty if all are. A full disk or memory is no
-    /// reason: reads and deletions are still served.
+    /// The reasons why some requests at `quorum` cannot be served; empty if all can. A full disk or
+    /// memory is not among them, because reads and deletions are still served.
     pub unready: Vec<String>,
-    /// Problems while all requests are served: members that do not answer, missing copies, a full disk. Only looked
-    /// for if [`Health::unready`] is empty.
+    /// Problems that do not prevent serving requests, such as unreachable members,
+    /// under-replication or a full disk. Checked only if [`Health::unready`] is empty.
     pub degraded: Vec<String>,
-    /// Why this node's stores refuse writes while reads and deletions are served: the disk or the memory is full. `None`
-    /// if they take writes. In a cluster, writes still succeed if enough other replicas have room.
+    /// The reason why this node rejects writes while serving reads and deletions: its disk or
+    /// memory is full. `None` if it accepts writes. In a cluster, writes still succeed if enough
+    /// other replicas have space.
     pub writes_refused: Option<String>,
-    /// Whether clients should use other nodes for now, though requests are served here: the engine is about to
-    /// stop (see [`Handle::drain`]), or the other members have just begun to hear of it.
+    /// True if clients should prefer other nodes although this one serves requests: it is draining
+    /// (see [`Handle::drain`]), or the other members are still learning that it is up.
     pub turns_away: bool,
 }
 
-/// The health of an engine, in one word.
+/// A one-word summary of an engine's health.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HealthVerdict {
-    /// All is well.
+    /// The engine is healthy.
     Ok,
     /// All requests are served, but something needs attention.
     Degraded,
@@ -51,7 +52,7 @@ pub enum HealthVerdict {
 }
 
 impl HealthVerdict {
-    /// `ok`, `degraded` or `down`.
+    /// Returns `ok`, `degraded` or `down`.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -63,7 +64,8 @@ impl HealthVerdict {
 }
 
 impl fmt::Display for Health {
-    /// One line, such as `DEGRADED: c dead for 12s; every key has 2 of 3 copies; one more loss stops writes`.
+    /// Formats one line, such as `DEGRADED: c dead for 12s; every key has 2 of 3 replicas; one more
+    /// loss stops writes`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.verdict().name().to_uppercase())?;
         let reasons = self.reasons();
@@ -72,7 +74,7 @@ impl fmt::Display for Health {
 }
 
 impl Health {
-    /// The health in one word.
+    /// Returns the one-word summary.
     #[must_use]
     pub const fn verdict(&self) -> HealthVerdict {
         match (self.unready.is_empty(), self.degraded.is_empty()) {
@@ -82,51 +84,52 @@ impl Health {
         }
     }
 
-    /// The reasons for the verdict; empty if all is well.
+    /// Returns the reasons for the verdict, which are empty for a healthy engine.
     #[must_use]
     pub fn reasons(&self) -> &[String] {
         if self.unready.is_empty() { &self.degraded } else { &self.unready }
     }
 
-    /// Whether clients should use this node: all requests at `quorum` are served, and will be.
+    /// Returns true if clients should use this node: it serves all requests at `quorum` and is not
+    /// turning clients away.
     #[must_use]
     pub const fn is_ready(&self) -> bool {
         self.unready.is_empty() && !self.turns_away
     }
 
-    /// Whether clients that write should use this node: it is ready, and refuses no writes.
+    /// Returns true if clients that write should use this node: it is ready and accepts writes.
     #[must_use]
     pub const fn takes_writes(&self) -> bool {
         self.is_ready() && self.writes_refused.is_none()
     }
 }
 
-/// A member of the cluster, as this node sees it.
+/// This node's view of a cluster member.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct ClusterMember {
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// The address at which other nodes reach it.
+    /// The member's cluster address.
     pub address: String,
-    /// The address at which clients reach it, if it has announced one.
+    /// The member's client address, if it advertises one.
     pub clients: Option<String>,
-    /// Its zone; empty for none.
+    /// The member's zone; empty for none.
     pub zone: String,
     /// `alive`, `suspect`, `dead`, `left` or `joining`.
     pub state: &'static str,
-    /// The part of all keys that it keeps a copy of, 0 to 1.
+    /// The fraction of all keys that the member replicates, from 0 to 1.
     pub share: f64,
-    /// Whether it is this node.
+    /// True if the member is this node.
     pub is_self: bool,
 }
 
 impl Handle {
-    /// The health of the engine, as `/healthz` and `/readyz` report it.
+    /// Returns the health of the engine, as reported by `/healthz` and `/readyz`.
     ///
     /// # Errors
     ///
-    /// [`Error::Closed`], and [`Error::CoreStopped`] when a core stops meanwhile.
+    /// [`Error::Closed`], or [`Error::CoreStopped`] if a core stops during the call.
     pub async fn health(&self) -> Result<Health, Error> {
         if self.node().closed.load(Ordering::Acquire) {
             return Err(Error::Closed);
@@ -154,14 +157,14 @@ impl Handle {
         if let Some(cluster) = self.node().cluster {
             match cluster.join_problem(self).await {
                 Ok(Some(why)) => lines.push(why),
-                // The node is in a cluster, but its cores have yet to hear of it.
+                // The node is a member, but its cores do not have the cluster state yet.
                 Ok(None) if knows_none => lines.push("the node is starting".to_owned()),
                 _ => {}
             }
         }
         if !failed.is_empty() {
             lines.push(format!(
-                "the logs of these shards have failed, they take no writes: {failed:?}; see the node's \
+                "these shards reject writes because their WAL has failed: {failed:?}; see the node's \
                  log, then restart it"
             ));
         }
@@ -169,14 +172,14 @@ impl Handle {
             lines.extend(cluster.problems(self, false).await?);
         }
         if !lines.is_empty() {
-            // It may be the reason why the node does not catch up.
+            // A full disk or memory may be why the node cannot catch up.
             lines.extend(full.clone());
         }
         health.unready = lines;
         let is_draining = self.node().draining.load(Ordering::Acquire);
         health.turns_away = is_draining || is_new;
         if is_draining {
-            health.degraded.push("draining: clients are to ask other nodes".to_owned());
+            health.degraded.push("draining: clients should use other nodes".to_owned());
         }
         if health.unready.is_empty() {
             if let Some(cluster) = self.node().cluster {
@@ -190,13 +193,13 @@ impl Handle {
         Ok(health)
     }
 
-    /// Prepares the engine for its end, or takes that back. [`Handle::health`] and `/readyz` then tell clients to use
-    /// other nodes, and another node proposes the changes that this one would. Requests that still come are served as
-    /// before.
+    /// Starts or stops draining, which prepares the engine for shutdown. While it drains,
+    /// [`Handle::health`] and `/readyz` direct clients to other nodes, and other nodes take over
+    /// proposing its read-modify-write commands. Requests that still arrive are served as before.
     ///
     /// # Errors
     ///
-    /// [`Error::Closed`], and [`Error::CoreStopped`] when a core stops meanwhile.
+    /// [`Error::Closed`], or [`Error::CoreStopped`] if a core stops during the call.
     pub async fn drain(&self, is_draining: bool) -> Result<(), Error> {
         self.node().draining.store(is_draining, Ordering::Release);
         let tell = move |state: &mut CoreState| {
@@ -207,17 +210,17 @@ impl Handle {
                 .for_each(|replication| replication.set_draining(is_draining));
         };
         self.on_all_cores(tell).await?;
-        tracing::info!(is_draining, "clients are told whether to ask other nodes");
+        tracing::info!(is_draining, "drain state changed");
         Ok(())
     }
 
-    /// Waits until the engine serves all requests at `quorum`. In a cluster, the node and enough others must be
-    /// members.
+    /// Waits until the engine can serve all requests at `quorum`. In a cluster, this node and
+    /// enough others must be members.
     ///
     /// # Errors
     ///
-    /// [`Error::CoreStopped`] if a core has stopped, as the engine then never gets ready, and as
-    /// [`Handle::health`].
+    /// [`Error::CoreStopped`] if a core has stopped, because the engine then never becomes ready,
+    /// and the errors of [`Handle::health`].
     pub async fn wait_ready(&self) -> Result<(), Error> {
         loop {
             let health = self.health().await?;
@@ -227,16 +230,15 @@ impl Handle {
             if health.is_ready() {
                 return Ok(());
             }
-            // A core has a timer, whichever executor drives this future.
+            // Use a core's timer, so that this works with any executor.
             self.spawn_on([], |_| pause(LOOK)).await?.await?;
         }
     }
 
-    /// Waits until a core has stopped, after a panic or because the engine was shut down. Returns the core's
-    /// number.
+    /// Waits until a core stops, because of a panic or shutdown. Returns the index of the core.
     pub async fn core_stopped(&self) -> usize {
         loop {
-            // Listens first, so that a core which stops in between is not missed.
+            // Register before checking, so that a core that stops in between is not missed.
             let stops = self.node().core_stops.listen();
             if let Some(core) = self.stopped_cores().first() {
                 return *core;
@@ -245,7 +247,7 @@ impl Handle {
         }
     }
 
-    /// The members of the cluster, including this node; empty without a cluster.
+    /// Returns the members of the cluster, including this node. Empty for a standalone node.
     ///
     /// # Errors
     ///
@@ -257,7 +259,7 @@ impl Handle {
         }
     }
 
-    /// All metrics in the text format of Prometheus, as `/metrics` serves them.
+    /// Returns all metrics in the Prometheus text format, as served at `/metrics`.
     ///
     /// # Errors
     ///
@@ -266,7 +268,7 @@ impl Handle {
         self.metrics_of(false).await
     }
 
-    /// Like [`Handle::metrics`], with series for each core if `has_cores`.
+    /// Like [`Handle::metrics`], with per-core series if `has_cores` is true.
     pub(crate) async fn metrics_of(&self, has_cores: bool) -> Result<String, Error> {
         let totals = Totals::collect(self).await?;
         let mut text = prometheus(self, &totals, has_cores);
@@ -274,7 +276,7 @@ impl Handle {
         Ok(text)
     }
 
-    /// [`Health::stopped_cores`], without asking a core.
+    /// Returns [`Health::stopped_cores`] without contacting any core.
     #[must_use]
     pub fn stopped_cores(&self) -> Vec<usize> {
         let ports = self.node().ports.iter().enumerate();
@@ -282,15 +284,15 @@ impl Handle {
     }
 }
 
-/// What one core knows of the health.
+/// The health of one core.
 struct CoreHealth {
-    /// Shards whose logs have failed.
+    /// Shards whose WAL has failed.
     failed: Vec<u16>,
     unready: Vec<Unready>,
     full: Option<&'static str>,
-    /// Whether the other members have just begun to hear of this node.
+    /// True if the other members are still learning that this node is up.
     is_new: bool,
-    /// Requests that have waited for the disk for long.
+    /// Describes requests that have waited unusually long for the disk.
     stuck: Option<String>,
 }
 
@@ -302,9 +304,8 @@ fn look(state: &mut CoreState) -> CoreHealth {
     let failed = shards.iter().filter(|shard| shard.has_failed()).map(Shard::index);
     let stuck = stuck.into_iter().max_by_key(|it| it.waited).map(|Stuck { name, waited }| {
         let waited = humantime::format_duration(Duration::from_secs(waited.as_secs()));
-        let others =
-            if count > 1 { format!(", as {} others do", count - 1) } else { String::new() };
-        format!("core {id}: {name} waits for the disk for {waited}{others}")
+        let others = if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
+        format!("core {id}: {name} has been waiting on the disk for {waited}{others}")
     });
     CoreHealth {
         failed: failed.collect(),
@@ -315,19 +316,19 @@ fn look(state: &mut CoreState) -> CoreHealth {
     }
 }
 
-/// The reasons why requests at `quorum` would not be served, one per line.
+/// Returns one line for each reason why requests at `quorum` cannot be served.
 fn unready_lines(reasons: impl Iterator<Item = Unready>) -> Vec<String> {
     let (mut lines, mut slots) = (BTreeSet::new(), 0_u32);
     let mut behind = (0, 0);
     for reason in reasons {
         let line = match reason {
-            // The core that represents the node gives the reason.
+            // The control core reports this reason in more detail.
             Unready::NoMember => continue,
-            Unready::Frozen => "the topology is being changed: no writes are taken",
+            Unready::Frozen => "a topology change is in progress; writes are paused",
             Unready::Doubtful => {
-                "the others are asked whether this node has all that it had acknowledged"
+                "verifying with the other replicas that no acknowledged writes were lost"
             }
-            Unready::Empty => "this node has lost its data: it serves no keys",
+            Unready::Empty => "this node has lost its data and serves no keys",
             Unready::Behind(lacking, count) => {
                 behind = (behind.0 + lacking, behind.1 + count);
                 continue;
@@ -348,8 +349,8 @@ fn unready_lines(reasons: impl Iterator<Item = Unready>) -> Vec<String> {
     if behind.1 > 0 {
         let (lacking, count) = behind;
         lines.push(format!(
-            "this node may lack what it has acknowledged before: {lacking} of {count} parts of its copies \
-             are still to be compared with the others'"
+            "this node may have lost acknowledged writes: {lacking} of {count} key ranges \
+             have yet to be recovered from the other replicas"
         ));
     }
     if slots > 0 {

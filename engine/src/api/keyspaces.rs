@@ -1,18 +1,20 @@
-//! Keyspaces: named sets of keys that are listed, and dropped at once.
+//! Keyspaces: named sets of keys that can be listed and dropped atomically.
 //!
 //! ```text
-//!   gridkv:keyspaces            the catalog: a line with the number of drops that are not swept, then "ID NAME" for each
-//!   gridkv:keyspace:ID:KEY      a key of a keyspace; ID is 16 hexadecimal digits, drawn at random
+//!   gridkv:keyspaces            the catalog: a line with the number of unswept drops, then one "ID NAME" line each
+//!   gridkv:keyspace:ID:KEY      a key in a keyspace; ID is 16 random hexadecimal digits
 //! ```
 //!
-//! Both are ordinary keys, so they are as durable as others, and have the same copies in a cluster. A drop is one change
-//! of the catalog. A task then deletes all keys whose id is not in it.
+//! Both are ordinary keys, with the same durability and replication as any other. A drop is a
+//! single update of the catalog. A background sweep then deletes all keys whose ID is not in the
+//! catalog.
 //!
 //! # Invariants
 //!
-//! - An id is in the catalog before a key has it, and never returns after it has left. So a key is garbage if a
-//!   catalog that was read after it lacks its id.
-//! - A write that races with a drop may leave such a key behind. Nobody sees it, and the next sweep deletes it.
+//! - An ID is in the catalog before any key uses it, and is never reused after removal. A key is
+//!   therefore garbage if its ID is missing from a catalog that was read after the key.
+//! - A write that races with a drop may leave a garbage key behind. It is invisible, and the next
+//!   sweep deletes it.
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -30,29 +32,29 @@ const CATALOG_KEY: &str = "gridkv:keyspaces";
 const KEY_PREFIX: &str = "gridkv:keyspace:";
 const ID_DIGITS: usize = 16;
 
-/// Each call reads the catalog, so it has to stay small.
+/// Every call reads the catalog, so it must stay small.
 const KEYSPACE_COUNT_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 64;
 
-/// Keys that a sweep deletes together.
+/// Number of keys that a sweep deletes per batch.
 const SWEEP_BATCH: usize = 256;
 
-/// What a node remembers of its keyspaces.
+/// A node's in-memory state for keyspaces.
 #[derive(Default)]
 pub(crate) struct Keyspaces {
-    /// The catalog as this process has last written it. It stands in for one that was evicted, which only happens outside of
-    /// clusters.
+    /// The catalog as last written by this process. It replaces a catalog that was evicted, which
+    /// can happen only on a standalone node.
     written: Arc<Mutex<Option<String>>>,
-    /// Sweeps that were asked for and have not ended.
+    /// Number of sweeps requested and not yet completed.
     sweep_count: AtomicUsize,
-    /// Whether the sweep of an earlier process was taken up.
+    /// True once the catalog has been checked for a sweep that an earlier process left unfinished.
     has_resumed: AtomicBool,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Catalog {
     unswept_count: u64,
-    /// A line for each keyspace.
+    /// One line per keyspace.
     lines: String,
 }
 
@@ -67,7 +69,7 @@ impl Catalog {
         parts.and_then(parse).ok_or_else(|| refusal(&format!("`{CATALOG_KEY}` was overwritten")))
     }
 
-    /// Ids with their names.
+    /// Iterates over the ID and name of each keyspace.
     fn entries(&self) -> impl Iterator<Item = (&str, &str)> {
         self.lines.lines().map(|line| (&line[..ID_DIGITS], &line[ID_DIGITS + 1..]))
     }
@@ -77,14 +79,15 @@ impl Catalog {
         Some([KEY_PREFIX, id, ":"].concat().into_bytes())
     }
 
-    /// Adds a keyspace unless it is there, and returns its prefix.
+    /// Adds a keyspace if it does not exist, and returns its prefix.
     fn add(&mut self, name: &str, id: u64) -> Result<Vec<u8>, Error> {
         if self.prefix_of(name).is_none() && self.entries().count() < KEYSPACE_COUNT_MAX {
-            // Writing into a string does not fail.
+            // Writing to a `String` cannot fail.
             let _ = writeln!(self.lines, "{id:0ID_DIGITS$x} {name}");
         }
-        self.prefix_of(name)
-            .ok_or_else(|| refusal(&format!("there are {KEYSPACE_COUNT_MAX} already")))
+        self.prefix_of(name).ok_or_else(|| {
+            refusal(&format!("the limit of {KEYSPACE_COUNT_MAX} keyspaces is reached"))
+        })
     }
 
     fn remove(&mut self, name: &str) -> bool {
@@ -98,7 +101,7 @@ impl Catalog {
         was_there
     }
 
-    /// True for a key of a keyspace that was dropped.
+    /// Returns true if the key belongs to a dropped keyspace.
     fn is_garbage(&self, key: &[u8]) -> bool {
         let id = key.get(KEY_PREFIX.len()..).and_then(|rest| rest.get(..ID_DIGITS));
         id.is_some_and(|id| self.entries().all(|(its, _)| its.as_bytes() != id))
@@ -110,8 +113,9 @@ fn refusal(reason: &str) -> Error {
 }
 
 impl Handle {
-    /// The keyspace of this name: 1 to 64 bytes without control characters. Its first write creates it. A store has at
-    /// most 256, in keys that begin with `gridkv:keyspace`.
+    /// Returns a handle to the keyspace with this name, which must be 1 to 64 bytes without control
+    /// characters. The keyspace is created by its first write. A store has at most 256 keyspaces,
+    /// kept in keys that start with `gridkv:keyspace`.
     ///
     /// ```
     /// # futures_lite::future::block_on(async {
@@ -128,33 +132,37 @@ impl Handle {
     ///
     /// # Errors
     ///
-    /// [`Error::Keyspace`] for another name.
+    /// [`Error::Keyspace`] if the name is invalid.
     pub fn keyspace(&self, name: &str) -> Result<Keyspace, Error> {
         if !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.contains(char::is_control) {
             let rule =
-                format!("a name has 1 to {NAME_BYTES_MAX} bytes, without control characters");
+                format!("a name must be 1 to {NAME_BYTES_MAX} bytes without control characters");
             return Err(refusal(&rule));
         }
         Ok(Keyspace { handle: self.clone(), name: name.into() })
     }
 
-    /// The names of all keyspaces, oldest first.
+    /// Returns the names of all keyspaces, oldest first.
     ///
     /// # Errors
     ///
-    /// Those of [`Handle::get`], and [`Error::Keyspace`] when a client has overwritten the catalog.
+    /// The errors of [`Handle::get`], and [`Error::Keyspace`] if a client has overwritten the
+    /// catalog.
     pub async fn keyspaces(&self) -> Result<Vec<String>, Error> {
         Ok(self.catalog().await?.entries().map(|(_, name)| name.to_owned()).collect())
     }
 
-    /// Removes a keyspace with all of its keys, in one step whatever their number. Returns whether it was there.
+    /// Atomically drops a keyspace and all its keys, regardless of their number. Returns true if it
+    /// existed.
     ///
-    /// A task on a core then frees the keys; it walks over all keys of all keyspaces, and without an
-    /// [ordered index](crate::Builder::ordered_index) over all keys. After a restart it goes on when a keyspace is used.
+    /// A background task then deletes the keys. It scans the keys of all keyspaces, or all keys of
+    /// the store if there is no [ordered index](crate::Builder::ordered_index). After a restart, it
+    /// resumes when a keyspace is first used.
     ///
     /// # Errors
     ///
-    /// Those of [`Handle::update`]. The drop is a write of the catalog, so a full disk refuses it: delete some keys first.
+    /// The errors of [`Handle::update`]. A drop writes the catalog, so it fails on a full disk;
+    /// delete some keys first.
     pub async fn drop_keyspace(&self, name: &str) -> Result<bool, Error> {
         let name = name.to_owned();
         let was_there = self.change_catalog(move |catalog| Ok(catalog.remove(&name))).await?;
@@ -181,7 +189,7 @@ impl Handle {
         stored.map_or_else(|| last_written(&self.node().keyspaces.written), Ok)
     }
 
-    /// Changes the catalog in one step, and durably: writes of other shards depend on it.
+    /// Updates the catalog atomically and durably, because writes on other shards depend on it.
     async fn change_catalog<T: Send + 'static>(
         &self,
         mut change: impl FnMut(&mut Catalog) -> Result<T, Error> + Send + 'static,
@@ -204,9 +212,9 @@ impl Handle {
         self.sync().await.map(|()| result)
     }
 
-    /// Starts a sweep, or lets the one that runs begin again.
+    /// Starts a sweep, or makes the running sweep run again.
     async fn start_sweep(&self) {
-        // Unlike that of a task, this handle fails when the engine stops.
+        // Unlike a task's handle, this one fails at shutdown, which stops the sweep.
         let handle = Self::new(self.node()).at_level(Level::Linearizable);
         let sweeps = move |_| async move {
             let count = &handle.node().keyspaces.sweep_count;
@@ -215,17 +223,18 @@ impl Handle {
                 match handle.sweep().await {
                     Ok(()) | Err(Error::Closed) => {}
                     Err(error) => {
-                        tracing::warn!(%error, "keys of dropped keyspaces stay until the next drop or start");
+                        tracing::warn!(%error, "keyspace sweep failed; it is retried at the next drop or restart");
                     }
                 }
                 asked = count.fetch_sub(asked, Ordering::AcqRel) - asked;
             }
         };
-        // It fails only when the engine stops, and the catalog says that a sweep is due.
+        // This fails only at shutdown, and the catalog still records that a sweep is due.
         let _ = self.spawn_on(CATALOG_KEY, sweeps).await;
     }
 
-    /// Its type is named, since a sweep reads the catalog, which may start one.
+    /// Deletes the keys of dropped keyspaces. The future is boxed because it is recursive: reading
+    /// the catalog may start a sweep.
     fn sweep(&self) -> std::pin::Pin<Box<dyn Future<Output = Result<(), Error>> + '_>> {
         Box::pin(async {
             let (due_count, mut keys) =
@@ -245,12 +254,12 @@ impl Handle {
                 if seen.is_empty() {
                     continue;
                 }
-                // The drop must not be undone by a crash once keys are gone.
+                // Make the drop durable before deleting keys, so that a crash cannot undo it.
                 self.sync().await?;
                 let batch = seen.into_iter().fold(self.batch(), |batch, key| batch.delete(key));
                 batch.run().await.into_iter().try_for_each(|result| result.map(drop))?;
             }
-            // A crash must not bring keys back that the catalog has forgotten.
+            // Make the deletions durable before the catalog records the sweep as done.
             self.sync().await?;
             let note = move |catalog: &mut Catalog| {
                 catalog.unswept_count = catalog.unswept_count.saturating_sub(due_count);
@@ -266,10 +275,11 @@ fn last_written(written: &Mutex<Option<String>>) -> Result<Catalog, Error> {
     written.as_ref().map_or_else(|| Ok(Catalog::default()), |text| Catalog::parse(text.as_bytes()))
 }
 
-/// A named set of keys: see [`Handle::keyspace`]. After a drop it is empty, and can be used again.
+/// A named set of keys. See [`Handle::keyspace`]. After a drop it is empty and can be used again.
 ///
-/// Each call first reads the catalog of keyspaces: in the calling thread on one node, from the replicas in a cluster. Calls
-/// fail as those of a [`Handle`], and with [`Error::Keyspace`].
+/// Each call first reads the keyspace catalog: on the calling thread on a standalone node, and from
+/// the replicas in a cluster. Calls return the same errors as those of a [`Handle`], and
+/// [`Error::Keyspace`].
 #[derive(Clone, Debug)]
 pub struct Keyspace {
     handle: Handle,
@@ -277,22 +287,24 @@ pub struct Keyspace {
 }
 
 impl Keyspace {
-    /// The name that [`Handle::keyspace`] was given.
+    /// Returns the name that was passed to [`Handle::keyspace`].
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The bytes with which its keys begin in the store, until it is dropped: for [`Handle::typed`], batches and
-    /// transactions. It creates the keyspace.
+    /// Returns the prefix of this keyspace's keys in the store, for use with [`Handle::typed`],
+    /// batches and transactions. It is valid until the keyspace is dropped. Creates the keyspace if
+    /// necessary.
     pub async fn prefix(&self) -> Result<Vec<u8>, Error> {
-        // A write under an id that was dropped before it began would be lost.
+        // Read linearizably: a write under an ID that was dropped before the write started would be
+        // lost.
         let stored = self.handle.with_consistency(Level::Linearizable).stored_catalog().await?;
         if let Some(prefix) = stored.and_then(|catalog| catalog.prefix_of(&self.name)) {
             return Ok(prefix);
         }
         let (name, id) = (Arc::clone(&self.name), u128::from_le_bytes(random_secret()) as u64);
-        // The kernel may have no randomness yet.
+        // `random_secret` may be predictable early during boot.
         let id = id ^ fastrand::u64(..);
         self.handle.change_catalog(move |catalog| catalog.add(&name, id)).await
     }
@@ -301,25 +313,27 @@ impl Keyspace {
         Ok([&self.prefix().await?[..], key].concat())
     }
 
-    /// `None` while the keyspace does not exist.
+    /// Returns the full key, or `None` if the keyspace does not exist.
     async fn key_to_read(&self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
         let prefix = self.handle.catalog().await?.prefix_of(&self.name);
         Ok(prefix.map(|prefix| [&prefix[..], key].concat()))
     }
 
-    /// The value of a key; `None` also while the keyspace does not exist. A read does not create it.
+    /// Returns the value of a key, or `None` if the key or the keyspace does not exist. Does not
+    /// create the keyspace.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         let Some(key) = self.key_to_read(key.as_ref()).await? else { return Ok(None) };
         self.handle.get(key).await
     }
 
-    /// Sets a key to a value that does not expire. A write beside a drop may be dropped with the keyspace.
+    /// Sets a key to a value that does not expire. A write concurrent with a drop may be dropped
+    /// with the keyspace.
     pub async fn set(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<(), Error> {
         self.handle.set(self.key_to_write(key.as_ref()).await?, value).await
     }
 
-    /// Sets a key under a condition: see [`Handle::set_with`]. It creates the keyspace even if the condition fails. With a
-    /// durability of its own it first waits for [`Handle::sync`].
+    /// Sets a key conditionally. See [`Handle::set_with`]. Creates the keyspace even if the
+    /// condition fails. If `options` overrides the durability, it first waits for [`Handle::sync`].
     pub async fn set_with(
         &self,
         key: impl AsRef<[u8]>,
@@ -328,25 +342,28 @@ impl Keyspace {
     ) -> Result<SetOutcome, Error> {
         let key = self.key_to_write(key.as_ref()).await?;
         if options.durability.is_some() {
-            // Another call may have just created the keyspace, less durably than this write is to be.
+            // Another call may have just created the keyspace with weaker durability than this
+            // write requires.
             self.handle.sync().await?;
         }
         self.handle.set_with(key, value, options).await
     }
 
-    /// Deletes a key, and returns whether it had a value. It does not create the keyspace.
+    /// Deletes a key. Returns true if it existed. Does not create the keyspace.
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
         let catalog = self.handle.with_consistency(Level::Linearizable).catalog().await?;
         let Some(prefix) = catalog.prefix_of(&self.name) else { return Ok(false) };
         self.handle.delete([&prefix[..], key.as_ref()].concat()).await
     }
 
-    /// Adds `delta` to the integer under a key, and returns the sum. After a drop it counts from 0 again.
+    /// Adds `delta` to the integer at a key and returns the new value. After a drop, it starts from
+    /// 0 again.
     pub async fn increment(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
         self.handle.increment(self.key_to_write(key.as_ref()).await?, delta).await
     }
 
-    /// Changes a value in one step: see [`Handle::update_with`]. It creates the keyspace even if nothing is written.
+    /// Updates a value atomically. See [`Handle::update_with`]. Creates the keyspace even if
+    /// nothing is written.
     pub async fn update_with<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -355,19 +372,21 @@ impl Keyspace {
         self.handle.update_with(self.key_to_write(key.as_ref()).await?, change).await
     }
 
-    /// A walk over its keys that begin with `prefix`, with their values: see [`Keys::entries`](crate::Keys::entries).
+    /// Scans the keys that start with `prefix`, with their values. See
+    /// [`Keys::entries`](crate::Keys::entries).
     pub async fn entries(&self, prefix: impl AsRef<[u8]>) -> Result<KeyspaceEntries, Error> {
         let prefix = self.key_to_read(prefix.as_ref()).await?;
         Ok(KeyspaceEntries(prefix.map(|prefix| self.handle.keys().prefix(prefix).entries())))
     }
 }
 
-/// A walk over a [`Keyspace`].
+/// A scan over a [`Keyspace`].
 #[derive(Debug)]
 pub struct KeyspaceEntries(Option<Entries>);
 
 impl KeyspaceEntries {
-    /// The next key, without the keyspace's prefix, and its value. A walk that began before a drop may still show old keys.
+    /// Returns the next key, without the keyspace prefix, and its value. A scan that started before
+    /// a drop may still return dropped keys.
     pub async fn next(&mut self) -> Result<Option<(Vec<u8>, Vec<u8>)>, Error> {
         let Some(entries) = &mut self.0 else { return Ok(None) };
         let prefix_len = KEY_PREFIX.len() + ID_DIGITS + 1;
@@ -384,7 +403,7 @@ mod tests {
         let mut catalog = Catalog::default();
         (0..256).for_each(|id| drop(catalog.add(&id.to_string(), id).unwrap()));
         assert_eq!(catalog.add("7", 999).unwrap(), b"gridkv:keyspace:0000000000000007:");
-        assert_eq!(catalog.add("new", 999), Err(refusal("there are 256 already")));
+        assert_eq!(catalog.add("new", 999), Err(refusal("the limit of 256 keyspaces is reached")));
         assert!(catalog.remove("7") && catalog.add("new", 999).is_ok());
         assert!(catalog.is_garbage(b"gridkv:keyspace:0000000000000007:key"));
         assert!(!catalog.is_garbage(b"gridkv:keyspace:0000000000000008:key"));

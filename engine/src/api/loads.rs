@@ -1,4 +1,5 @@
-//! The keys whose values some caller is loading, so that others wait instead of loading them too.
+//! Tracks the keys being loaded, so that concurrent callers wait for one load instead of repeating
+//! it (single flight).
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -9,14 +10,15 @@ use event_listener::Event;
 #[derive(Default)]
 pub(crate) struct Loads(Mutex<BTreeMap<Vec<u8>, Event>>);
 
-/// The right to load a key, until it is dropped.
+/// The exclusive right to load a key, released on drop.
 pub(crate) struct Permit<'a> {
     loads: &'a Loads,
     key: &'a [u8],
 }
 
 impl Loads {
-    /// Returns the permit for a key. If another caller has it, waits until that one has ended, and returns `None`.
+    /// Acquires the permit for a key. If another caller holds it, waits until it is released and
+    /// returns `None`.
     pub(crate) async fn begin_or_wait<'a>(&'a self, key: &'a [u8]) -> Option<Permit<'a>> {
         let ended = match self.lock().entry(key.to_vec()) {
             Entry::Occupied(load) => load.get().listen(),

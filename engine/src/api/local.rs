@@ -1,7 +1,8 @@
-//! The service's own tasks on the cores, beside the data. They use the keys of their core without a hop.
+//! Application tasks that run on the cores and access their core's keys without a cross-thread hop.
 //!
-//! While tasks run, the loop of the core stands still, and lends them its shards: see
-//! [`Tasks`](crate::runtime::tasks::Tasks). Their writes go to disk in the loop's next turn.
+//! While tasks run, the core's event loop is suspended and lends them its shards (see
+//! [`Tasks`](crate::runtime::tasks::Tasks)). Their writes are submitted to disk in the next event
+//! loop iteration.
 
 use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
@@ -21,20 +22,20 @@ use crate::api::handle::Handle;
 use crate::runtime::executor;
 use crate::runtime::tasks::{ShardAccess, Stopping};
 
-/// The task that the embedding service runs on each core.
+/// The task that the embedding application runs on each core.
 pub(crate) type Service = Arc<dyn Fn(Local) -> Pin<Box<dyn Future<Output = ()>>> + Send + Sync>;
 
 /// A handle to the store for a task that runs on one of its cores ([`Handle::spawn_on`],
-/// [`Builder::service`](crate::Builder::service)). Not `Send`: it stays on its core.
+/// [`Builder::service`](crate::Builder::service)). It is not `Send`.
 ///
-/// Calls for keys of this core take no hop: a read from memory is as fast as the table. For all other keys, and for
-/// all keys in a cluster, where they have copies on other nodes, the calls are those of a [`Handle`].
+/// Calls for this core's keys need no cross-thread hop, so a read from memory costs one table
+/// lookup. Calls for other keys, and for all keys in a cluster, behave like those of a [`Handle`].
 ///
-/// While tasks wait for each other, for timers or for sockets, the core serves clients and other cores. While a
-/// task runs the core serves nothing else: a task that takes longer than some hundred microseconds must yield in
-/// between ([`Local::yield_now`]). Sockets and channels that work under any executor work here, such as those of `smol`.
-/// With the feature `glommio` a core that gets io_uring and locked memory is an executor of `glommio-ng` 0.12, whose
-/// files and sockets a service may then use, too.
+/// While tasks wait for each other, timers or sockets, the core serves clients and other cores.
+/// While a task runs, the core serves nothing else, so a task that runs for more than a few hundred
+/// microseconds must yield ([`Local::yield_now`]). Executor-independent sockets and channels, such
+/// as those of `smol`, work here. With the `glommio` feature, a core that has io_uring and locked
+/// memory is a `glommio-ng` 0.12 executor, so tasks can also use its files and sockets.
 #[derive(Clone)]
 pub struct Local {
     handle: Handle,
@@ -52,43 +53,44 @@ impl Local {
         Self { handle, shard_access: Rc::new(shard_access) }
     }
 
-    /// The number of the core.
+    /// Returns the index of this core.
     #[must_use]
     pub fn core(&self) -> usize {
         self.shard_access.core()
     }
 
-    /// Whether `key` belongs to this core.
+    /// Returns true if this core owns `key`.
     #[must_use]
     pub fn owns(&self, key: impl AsRef<[u8]>) -> bool {
         self.is_own(self.handle.token_of(key.as_ref()))
     }
 
-    /// A handle to the same store, for calls about other cores or many keys.
+    /// Returns a handle to the same store, for calls that involve other cores or many keys.
     #[must_use]
     pub const fn handle(&self) -> &Handle {
         &self.handle
     }
 
-    /// A future that ends when the engine is about to stop. The engine then waits some seconds for
-    /// tasks that still run.
+    /// Returns a future that completes when the engine starts to shut down. The engine then waits a
+    /// few seconds for running tasks.
     #[must_use]
     pub fn stopping(&self) -> Stopping {
         self.shard_access.stopping()
     }
 
-    /// Starts another task on this core: see [`Handle::spawn_on`].
+    /// Spawns another task on this core. See [`Handle::spawn_on`].
     ///
     /// # Panics
     ///
-    /// On the thread of a [`LocalCore`](crate::LocalCore), outside of its tasks and of its `block_on`.
+    /// Panics if called on the thread of a [`LocalCore`](crate::LocalCore) outside its tasks and
+    /// its `block_on`.
     pub fn spawn<T: 'static>(&self, task: impl Future<Output = T> + 'static) -> JoinHandle<T> {
         let (sender, answer) = oneshot::async_channel();
         self.shard_access.spawn(report(task, sender));
         JoinHandle { answer }
     }
 
-    /// Waits for this long, while the core does other work.
+    /// Sleeps for `time` while the core does other work.
     ///
     /// # Panics
     ///
@@ -97,7 +99,7 @@ impl Local {
         executor::pause(time).await;
     }
 
-    /// Lets the core serve others.
+    /// Yields, so that the core can serve other work.
     ///
     /// # Panics
     ///
@@ -106,19 +108,22 @@ impl Local {
         executor::yield_now().await;
     }
 
-    /// Runs `work` at once with the shard of `key`: any number of operations, in one step. It returns before the
-    /// writes are on disk: [`Local::sync`] waits for that. The core blocks while it reads a value that is only on
-    /// disk. It waits for nobody, so it may come between the reads and the writes of a client's `MULTI` over several
-    /// cores: [`Local::transaction`] does not.
+    /// Runs `work` synchronously with the shard of `key`, with no other work in between its
+    /// operations.
+    ///
+    /// It returns before the writes are on disk; use [`Local::sync`] to wait for that. The core
+    /// blocks while it reads a value that is only on disk. It ignores key locks, so it may run
+    /// between the reads and the writes of a client's cross-core `MULTI`. [`Local::transaction`]
+    /// does not.
     ///
     /// # Errors
     ///
-    /// [`Error::WrongShard`] for a key of another core, [`Error::Replicated`] in a cluster; [`Error::Closed`] once
-    /// the core has stopped.
+    /// [`Error::WrongShard`] for a key of another core, [`Error::Replicated`] in a cluster, and
+    /// [`Error::Closed`] once the core has stopped.
     ///
     /// # Panics
     ///
-    /// When `work` calls `with` again.
+    /// Panics if `work` calls `with` again.
     pub fn with<T>(
         &self,
         key: impl AsRef<[u8]>,
@@ -132,11 +137,12 @@ impl Local {
             return Err(Error::WrongShard);
         }
         let done = self.run(token, |shard| shard.reading_now(work))?;
-        Ok(done.expect("a call that reads at once waits for nothing").result)
+        Ok(done.expect("a call with blocking reads never has to wait").result)
     }
 
-    /// Writes several keys of a shard at once, like [`Handle::transaction`]. It takes no hop if the keys belong to this
-    /// core and the values that `work` reads are in memory. Otherwise `work` is run again through the core's mailbox.
+    /// Writes multiple keys of a shard atomically, like [`Handle::transaction`]. It needs no hop if
+    /// this core owns the keys and the values that `work` reads are in memory. Otherwise `work` is
+    /// rerun through the core's mailbox.
     ///
     /// # Errors
     ///
@@ -154,7 +160,7 @@ impl Local {
         }
     }
 
-    /// Changes the value of a key in one step: see [`Handle::update`].
+    /// Updates the value of a key atomically. See [`Handle::update`].
     ///
     /// # Errors
     ///
@@ -167,7 +173,7 @@ impl Local {
         self.update_with(key, closure::keeping_expiry(change)).await
     }
 
-    /// Changes the value and the expiry of a key in one step: see [`Handle::update_with`].
+    /// Updates the value and expiry of a key atomically. See [`Handle::update_with`].
     ///
     /// # Errors
     ///
@@ -185,7 +191,7 @@ impl Local {
     ///
     /// # Errors
     ///
-    /// [`Error::NotDurable`] where a log has failed, and as [`Handle::get`].
+    /// [`Error::NotDurable`] if a write-ahead log has failed, and the errors of [`Handle::get`].
     pub async fn sync(&self) -> Result<(), Error> {
         let hold_all = |shards: &mut gridkv_core::shards::Shards| {
             shards.iter_mut().for_each(Shard::hold_all);
@@ -193,7 +199,7 @@ impl Local {
         self.handle.on_shards(self.core(), hold_all).await
     }
 
-    /// The value of `key`: see [`Handle::get`].
+    /// Returns the value of `key`. See [`Handle::get`].
     ///
     /// # Errors
     ///
@@ -203,7 +209,7 @@ impl Local {
         self.apply(Access::Read, key.as_ref(), get).await
     }
 
-    /// The value of `key` with its version: see [`Handle::get_versioned`].
+    /// Returns the value of `key` with its version. See [`Handle::get_versioned`].
     ///
     /// # Errors
     ///
@@ -227,7 +233,7 @@ impl Local {
         self.handle.set(key, value).await
     }
 
-    /// Sets `key` to a value under a condition, with an expiry: see [`Handle::set_with`].
+    /// Sets `key` conditionally, with an expiry. See [`Handle::set_with`].
     ///
     /// # Errors
     ///
@@ -299,7 +305,7 @@ impl Local {
         self.handle.append(key, suffix).await
     }
 
-    /// Whether `key` has a value: see [`Handle::exists`].
+    /// Returns true if `key` exists. See [`Handle::exists`].
     ///
     /// # Errors
     ///
@@ -309,7 +315,7 @@ impl Local {
         self.apply(Access::Read, key.as_ref(), exists).await
     }
 
-    /// Adds `delta` to the integer under `key`: see [`Handle::increment`].
+    /// Adds `delta` to the integer at `key`. See [`Handle::increment`].
     ///
     /// # Errors
     ///
@@ -333,7 +339,7 @@ impl Local {
         self.handle.node().layout.core_of(token) == self.core()
     }
 
-    /// Runs `work` here if possible, otherwise through the handle.
+    /// Runs `work` on this core if possible, and otherwise through the handle.
     async fn apply<T: Send + 'static>(
         &self,
         access: Access,
@@ -346,9 +352,9 @@ impl Local {
         }
     }
 
-    /// Runs `work` with the shard of a key, and waits until the result may be told. Returns `None` where
-    /// `work` has to wait for its turn or a disk, or the key does not belong to this core alone: nothing has changed
-    /// then.
+    /// Runs `work` with the shard of a key and waits until the result is durable enough to return.
+    /// Returns `None`, with nothing changed, if `work` must wait for other requests or the disk, or
+    /// if the key is replicated or owned by another core.
     async fn try_own<T>(
         &self,
         access: Access,
@@ -381,12 +387,12 @@ impl Local {
 
     async fn wait_for(&self, hold: DurablePoint) -> Result<(), Error> {
         let held = self.handle.on_shards(self.core(), move |shards| shards.hold(hold)).await;
-        // The work is done, whatever keeps the call from waiting for its log.
+        // The work has been applied, so a failure to wait for the WAL means an unknown outcome.
         held.map_err(|error| if error == Error::OnCore { Error::Interrupted } else { error })
     }
 }
 
-/// Runs a task, and sends its result or its panic to a [`JoinHandle`].
+/// Runs a task and sends its result or panic to a [`JoinHandle`].
 pub(crate) async fn report<T>(
     task: impl Future<Output = T>,
     sender: oneshot::Sender<Result<T, Error>>,
@@ -396,8 +402,8 @@ pub(crate) async fn report<T>(
     let _ = sender.send(result.map_err(|panic| closure::panicked(&*panic, Outcome::Unknown)));
 }
 
-/// The result of a task on a core ([`Handle::spawn_on`]), as a future. The task goes on if this is
-/// dropped.
+/// A future for the result of a task on a core ([`Handle::spawn_on`]). Dropping it detaches the
+/// task.
 #[derive(Debug)]
 pub struct JoinHandle<T> {
     pub(crate) answer: oneshot::AsyncReceiver<Result<T, Error>>,

@@ -1,4 +1,5 @@
-//! A core on a thread of the embedding service, which then reads the store like a table of its own.
+//! A core that runs on an application thread, which can then access the store like a local hash
+//! table.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
@@ -11,12 +12,15 @@ use crate::api::local::Local;
 use crate::error::ShutdownError;
 use crate::runtime::host::Hosted;
 
-/// An engine whose last core runs on the thread that opened it ([`Builder::open_local`]). Not `Send`.
+/// An engine whose last core runs on the thread that opened it ([`Builder::open_local`]). It is not
+/// `Send`.
 ///
-/// Its keys are used directly: [`LocalCore::local`] is a [`Local`], for which a read from memory costs as much as a
-/// lookup in the table. To serve other threads and clients, and to reach disks and other nodes, the core needs time:
-/// [`LocalCore::poll`] gives it one turn and returns when it wants the next. [`LocalCore::as_fd`] is a descriptor for
-/// the thread's own `poll` or `epoll`. Or [`LocalCore::block_on`] runs a future with the core beside it.
+/// That core's keys are accessed directly through the [`Local`] returned by [`LocalCore::local`],
+/// where a read from memory costs one table lookup. The thread must drive the core so that it can
+/// serve other threads and clients and perform disk and network I/O. [`LocalCore::poll`] runs one
+/// event loop iteration and returns the time until the next is due, and [`LocalCore::as_fd`]
+/// provides a descriptor for the thread's own `poll` or `epoll`. Alternatively,
+/// [`LocalCore::block_on`] drives the core while it runs a future.
 ///
 /// The other cores have their own threads. An engine with one core starts none.
 ///
@@ -27,8 +31,8 @@ use crate::runtime::host::Hosted;
 /// local.with("visits", |shard| shard.increment(b"visits", 1))??;
 /// let count = local.with("visits", |shard| shard.get(b"visits").map(|it| it.map(<[u8]>::to_vec)))??;
 /// assert_eq!(count.as_deref(), Some(&b"1"[..]));
-/// core.poll()?;                                        // whoever else uses the store is served
-/// core.block_on(local.set("name", "Ada"))?;            // returns when it is as durable as the node's writes are
+/// core.poll()?;                                        // serves other users of the store
+/// core.block_on(local.set("name", "Ada"))?;            // returns once the write is durable
 /// # drop(local);
 /// core.shutdown()?;
 /// # Ok(())
@@ -37,7 +41,7 @@ use crate::runtime::host::Hosted;
 ///
 /// [`Builder::open_local`]: crate::Builder::open_local
 pub struct LocalCore {
-    /// `None` once it is shut down.
+    /// `None` after shutdown.
     engine: Option<Engine>,
     local: Option<Local>,
     hosted: Hosted,
@@ -55,7 +59,7 @@ impl LocalCore {
         Self { engine: Some(engine), local: Some(local), hosted }
     }
 
-    /// The engine, for its addresses and for handles for other threads.
+    /// Returns the engine, which provides its addresses and handles for other threads.
     #[must_use]
     pub fn engine(&self) -> &Engine {
         self.engine.as_ref().expect("the engine lives until drop")
@@ -65,33 +69,34 @@ impl LocalCore {
         self.engine.as_mut().expect("the engine lives until drop")
     }
 
-    /// This core's keys, without a hop. Calls that have to wait for a disk or another core need
-    /// [`LocalCore::block_on`]; [`Local::with`] never does.
+    /// Returns direct access to this core's keys. Calls that may wait for the disk or another core
+    /// must run in [`LocalCore::block_on`]; [`Local::with`] never waits.
     #[must_use]
     pub fn local(&self) -> &Local {
         self.local.as_ref().expect("the shard access lives until drop")
     }
 
-    /// Gives the core one turn, which serves clients, other cores, disks and tasks of the service. Returns how long
-    /// the core can wait for its next turn, unless its descriptor becomes readable before: zero when there is more to
-    /// do at once.
+    /// Runs one event loop iteration, which serves clients, other cores, disk I/O and application
+    /// tasks. Returns how long the caller may wait before the next call, unless the descriptor
+    /// becomes readable first. Zero means that more work is ready.
     ///
     /// # Errors
     ///
-    /// [`Error::CoreStopped`] when the core has stopped after a panic.
+    /// [`Error::CoreStopped`] if the core has stopped after a panic.
     pub fn poll(&mut self) -> Result<Duration, Error> {
         let core = self.hosted.id();
         self.hosted.turn().ok_or(Error::CoreStopped { core })
     }
 
-    /// Runs a future to its end with the core beside it, like an executor's `block_on`. The core may have more to do
-    /// when it returns: call [`LocalCore::poll`] before you wait for the descriptor.
+    /// Runs a future to completion while driving the core, like an executor's `block_on`. The core
+    /// may still have work when this returns, so call [`LocalCore::poll`] before waiting on the
+    /// descriptor.
     pub fn block_on<T>(&mut self, future: impl Future<Output = T>) -> T {
         self.hosted.run_beside(future)
     }
 
-    /// Like [`Engine::shutdown`]. Clones of [`LocalCore::local`] count as running tasks: it waits some seconds until
-    /// they are dropped.
+    /// Like [`Engine::shutdown`]. Clones of [`LocalCore::local`] count as running tasks, so it
+    /// waits a few seconds for them to be dropped.
     ///
     /// # Errors
     ///
@@ -112,7 +117,7 @@ impl LocalCore {
 }
 
 impl AsFd for LocalCore {
-    /// Readable while the core has something to do, until [`LocalCore::poll`] has done it.
+    /// Returns a descriptor that is readable while the core has work for [`LocalCore::poll`].
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.hosted.alarm()
     }
@@ -120,7 +125,7 @@ impl AsFd for LocalCore {
 
 impl Drop for LocalCore {
     fn drop(&mut self) {
-        // Errors were logged.
+        // Errors have already been logged.
         let _ = self.stop();
     }
 }

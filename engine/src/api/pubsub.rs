@@ -1,4 +1,4 @@
-//! Messages in the embedded API. They share their channels with Redis clients, on all nodes.
+//! Pub/sub in the embedded API. Channels are shared with Redis clients on all nodes.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -22,16 +22,16 @@ use crate::api::handle::Handle;
 use crate::runtime::mailbox::{self, Port};
 use crate::runtime::state::CoreState;
 
-/// Steps for comparing a channel with the pattern of a subscription; after them it does not match.
+/// Maximum number of steps for matching a channel against a pattern. A match that needs more fails.
 const MATCH_STEPS_MAX: u64 = 1_000_000;
 
-/// A published message. Its channel is the one it was sent on, not the pattern that has matched.
+/// A published message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Message {
-    /// Its channel.
+    /// The channel it was published on, not the pattern that matched.
     pub channel: Vec<u8>,
-    /// Its bytes.
+    /// The message body.
     pub payload: Vec<u8>,
 }
 
@@ -92,11 +92,12 @@ const fn check_name(name: &[u8]) -> Result<(), Error> {
 }
 
 impl Handle {
-    /// Sends a message to the subscribers of a channel, in this process, over sockets and on other nodes. Returns the
-    /// number of those on this node. Waits while a core has many messages left to send.
+    /// Publishes a message to the subscribers of a channel: in this process, on client connections
+    /// and on other nodes. Returns the number of subscribers on this node. Applies backpressure
+    /// while the core has many unsent messages.
     ///
-    /// A message arrives at most once: it is not stored, and one for a node that cannot be reached is dropped. Messages
-    /// of one caller on one channel keep their order.
+    /// Delivery is at most once: messages are not stored, and those for an unreachable node are
+    /// dropped. Messages from one caller on one channel stay in order.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -115,8 +116,9 @@ impl Handle {
     ///
     /// # Errors
     ///
-    /// [`Error::KeyTooLarge`] and [`Error::ValueTooLarge`] where channel and message are longer than a key and a value
-    /// may be; [`Error::Closed`], [`Error::CoreStopped`], [`Error::Interrupted`].
+    /// [`Error::KeyTooLarge`] if the channel exceeds the key size limit, [`Error::ValueTooLarge`]
+    /// if the payload exceeds the value size limit, [`Error::Closed`], [`Error::CoreStopped`] and
+    /// [`Error::Interrupted`].
     pub async fn publish(
         &self,
         channel: impl AsRef<[u8]>,
@@ -152,8 +154,8 @@ impl Handle {
         self.wait_for(answer).await.map_err(|_| Error::Interrupted)
     }
 
-    /// The messages that are published on a channel after this call: see [`Handle::publish`]. In a cluster it returns
-    /// when the other nodes that can be reached know of it.
+    /// Subscribes to the messages published on a channel after this call. See [`Handle::publish`].
+    /// In a cluster, it returns once all reachable nodes know of the subscription.
     ///
     /// # Errors
     ///
@@ -193,9 +195,11 @@ impl Handle {
     }
 }
 
-/// The messages of a channel or a pattern, until it is dropped: see [`Handle::subscribe`]. Also a [`Stream`].
+/// A subscription to a channel or pattern, cancelled on drop. See [`Handle::subscribe`]. It
+/// implements [`Stream`].
 ///
-/// It ends when the engine has ended, or when it [is cut off](Subscription::is_cut_off).
+/// The stream ends when the engine shuts down or the subscription [is cut
+/// off](Subscription::is_cut_off).
 pub struct Subscription {
     handle: Handle,
     inbox: Arc<Inbox>,
@@ -209,24 +213,26 @@ impl fmt::Debug for Subscription {
 }
 
 impl Subscription {
-    /// Waits for the next message; `None` at the end. If the future is dropped early, no message is lost.
+    /// Waits for the next message. Returns `None` when the stream has ended. Cancel-safe: dropping
+    /// the future loses no message.
     pub async fn next(&mut self) -> Option<Message> {
         std::future::poll_fn(|context| self.poll_message(context)).await
     }
 
-    /// The next message, if there is one already.
+    /// Returns the next message if one is available, without waiting.
     pub fn try_next(&mut self) -> Option<Message> {
         let mut queue = self.inbox.queue();
         queue.messages.pop_front().inspect(|message| queue.bytes -= message.bytes())
     }
 
-    /// Blocks this thread until the next message; `None` after `limit`, or at the end. Not for use on a core.
+    /// Blocks until the next message. Returns `None` after `limit` or when the stream has ended.
+    /// Must not be called on a core.
     pub fn next_within(&mut self, limit: Duration) -> Option<Message> {
         block_within(limit, self.next()).flatten()
     }
 
-    /// True when more than `output_limit` bytes were left unread. The messages before that can still be taken; later
-    /// ones need a new subscription.
+    /// Returns true if more than `output_limit` bytes were left unread. Earlier messages can still
+    /// be read; later ones require a new subscription.
     #[must_use]
     pub fn is_cut_off(&self) -> bool {
         self.inbox.queue().is_cut_off
@@ -234,7 +240,7 @@ impl Subscription {
 
     fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Option<Message>> {
         loop {
-            // Read before the messages, so that none before the end is missed.
+            // Check before reading, so that no message before the end of the stream is missed.
             let is_over =
                 self.handle.node().ports.iter().all(Port::is_stopped) || self.is_cut_off();
             self.inbox.queue().waker = Some(context.waker().clone());
@@ -243,7 +249,7 @@ impl Subscription {
                 return Poll::Ready(message);
             }
             match &mut self.stops {
-                // An end before it listened is looked for once more.
+                // Check again after registering, because the engine may have stopped in between.
                 None => self.stops = Some(self.handle.node().core_stops.listen()),
                 Some(stops) => {
                     ready!(Pin::new(stops).poll(context));

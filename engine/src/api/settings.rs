@@ -1,4 +1,4 @@
-//! Options that change while the node runs, by `CONFIG SET` or by reading the configuration again.
+//! Options that can be changed at run time, with `CONFIG SET` or by reloading the configuration.
 
 use std::sync::PoisonError;
 
@@ -30,13 +30,13 @@ const CHANGEABLE: [&str; 16] = [
     "trusted_keys",
 ];
 
-/// Options with the texts of their new values.
+/// Option names with their new values as text.
 pub(crate) type NewValues = Vec<(&'static str, String)>;
 
-/// The reason why no option was changed.
+/// The error returned when no option was changed.
 #[derive(Debug)]
 pub(crate) enum Unchanged {
-    /// The option at this place cannot have that value.
+    /// The value of the option at this index was rejected.
     Refused(usize, String),
     Failed(Error),
 }
@@ -48,7 +48,7 @@ impl From<Error> for Unchanged {
 }
 
 impl Handle {
-    /// Changes options on all cores: all or none.
+    /// Changes options on all cores. Either all changes are applied or none.
     pub(crate) async fn change(&self, changes: NewValues) -> Result<(), Unchanged> {
         let mut trial = self.on_core(0, |state: &mut CoreState| state.settings.clone()).await?;
         for (at, (name, value)) in changes.iter().enumerate() {
@@ -69,29 +69,30 @@ impl Handle {
     }
 }
 
-/// The result of reading a configuration again.
+/// The result of reloading a configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReloadReport {
-    /// Options that have their new values already.
+    /// Options whose new values are now in effect.
     pub changed: Vec<&'static str>,
-    /// Options that take their new values at the next start.
+    /// Options whose new values take effect at the next start.
     pub needs_restart: Vec<&'static str>,
 }
 
 impl Engine {
-    /// Applies the options of `config` that differ and can be changed while the engine runs, and reads the users' file
-    /// again, and that of the cluster's secret. TLS certificates are read again on their own.
+    /// Applies the options in `config` that have changed and can be set at run time. Also reloads
+    /// the ACL file and the cluster secret file. TLS certificates are reloaded automatically.
     ///
     /// # Errors
     ///
-    /// One line that names the option with an invalid value and the reason, in which case no option was changed; or the
-    /// problem with the users' file, in which case the users stay as they were.
+    /// Returns a one-line message. If it names an option with an invalid value, no option was
+    /// changed. If it describes a problem with the ACL file, the users are unchanged.
     pub fn reload(&self, config: &Config) -> Result<ReloadReport, String> {
         let handle = self.handle();
         let present = block_on(handle.on_core(0, |state: &mut CoreState| state.settings.clone()));
         let present = present.map_err(|error| error.to_string())?;
-        // As at the start: a cache evicts though its file does not say so.
+        // Apply the same defaults as at startup: a cache evicts even if its configuration does not
+        // set `eviction`.
         let mut config = config.clone();
         config.set_retention(present.retention).map_err(|error| error.to_string())?;
         let mut reloaded = ReloadReport::default();
@@ -112,7 +113,7 @@ impl Engine {
             Unchanged::Refused(at, why) => format!("{}: {why}", reloaded.changed[at]),
             Unchanged::Failed(error) => error.to_string(),
         })?;
-        // Its path is the same, and the secrets in it may be others.
+        // The path is unchanged, but the file may contain different secrets.
         let secret = &config.cluster.secret;
         if secret.starts_with("file:") && *secret == present.cluster.secret {
             let same = vec![("cluster_secret", secret.clone())];
@@ -127,7 +128,7 @@ impl Engine {
         Ok(reloaded)
     }
 
-    /// The filter that decides which messages are logged ([`Config::log`]). Clients can change it with
+    /// Returns the current log filter ([`Config::log`]). Clients can change it with
     /// `CONFIG SET loglevel`.
     #[must_use]
     pub fn log_filter(&self) -> String {
@@ -135,12 +136,14 @@ impl Engine {
     }
 }
 
-/// The reason why a running node cannot take these settings.
+/// Returns the reason why a running node cannot switch to these settings, if there is one.
 fn refusal(started_with: &Config, wanted: &Config) -> Option<String> {
     if wanted.eviction != Eviction::Refuse && started_with.cluster.address.is_some() {
-        return Some("replicas would bring evicted keys back: it needs a node alone".to_owned());
+        return Some(
+            "eviction requires a standalone node: replicas would restore evicted keys".to_owned(),
+        );
     }
-    // Stores write to disk as often as the first settings said, or more often when asked to.
+    // A store syncs at the interval that it was opened with, and more often only on request.
     let is_possible = match (started_with.durability, wanted.durability) {
         (Durability::Commit, _) | (_, Durability::Commit | Durability::None) => true,
         (Durability::Interval(often), Durability::Interval(seldom)) => often <= seldom,
@@ -149,7 +152,7 @@ fn refusal(started_with: &Config, wanted: &Config) -> Option<String> {
     let started_with = started_with.text("durability").unwrap_or_default();
     (!is_possible).then(|| {
         format!(
-            "the node was started with durability = {started_with}: start it with what is wanted"
+            "the node was started with durability = {started_with}: restart it to use this value"
         )
     })
 }
@@ -157,7 +160,7 @@ fn refusal(started_with: &Config, wanted: &Config) -> Option<String> {
 fn apply(state: &mut CoreState, changes: &NewValues) {
     let settings = &mut state.settings;
     for (name, value) in changes {
-        settings.set(name, value).expect("the value was tried before");
+        settings.set(name, value).expect("the value was already validated");
     }
     let (limit, eviction, durability) =
         (settings.max_memory, settings.eviction, settings.durability);
@@ -179,7 +182,7 @@ fn apply(state: &mut CoreState, changes: &NewValues) {
 mod tests {
     use super::*;
 
-    /// A configuration that is read again changes what can be changed.
+    /// Reloading applies the run-time options and reports the others.
     #[test]
     fn reload_applies_the_changeable_options() {
         let engine = Engine::builder().cores(1).storage("memory").open().unwrap();

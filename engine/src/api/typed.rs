@@ -1,4 +1,4 @@
-//! Keys and values of the service's own types.
+//! Typed access: keys and values of the application's own types.
 
 use std::marker::PhantomData;
 
@@ -9,23 +9,23 @@ use crate::api::handle::Handle;
 use crate::api::scan::Entries;
 use crate::api::value::ValueGuard;
 
-/// The reason why something could not be encoded or decoded.
+/// The error returned when a key or value cannot be encoded or decoded.
 pub type CodecError = Box<dyn std::error::Error + Send + Sync>;
 
-/// A type that is stored as bytes. The example `typed` has one with serde and one with rkyv.
+/// A type that can be stored as bytes. The `typed` example implements it with serde and with rkyv.
 pub trait Codec: Sized {
-    /// Appends the bytes. Equal keys must have equal bytes.
+    /// Appends the encoding of `self` to `out`. Equal keys must have equal encodings.
     ///
     /// # Errors
     ///
-    /// When it has no encoding; nothing is written then.
+    /// Returns an error if the value cannot be encoded. Nothing is stored in that case.
     fn encode(&self, out: &mut Vec<u8>) -> Result<(), CodecError>;
 
-    /// Reads what [`Codec::encode`] has appended. The bytes are aligned to 8.
+    /// Decodes bytes produced by [`Codec::encode`]. The slice is aligned to 8 bytes.
     ///
     /// # Errors
     ///
-    /// When they are not of this type.
+    /// Returns an error if the bytes are not a valid encoding of this type.
     fn decode(bytes: &[u8]) -> Result<Self, CodecError>;
 }
 
@@ -53,7 +53,8 @@ impl Codec for String {
 
 macro_rules! integers {
     ($($integer:ty)*) => {$(
-        /// Big-endian, counted from the smallest number, so that the bytes are in the order of the numbers.
+        /// Encoded big-endian as the offset from the minimum value, so that byte order matches
+        /// numeric order.
         impl Codec for $integer {
             fn encode(&self, out: &mut Vec<u8>) -> Result<(), CodecError> {
                 out.extend((self ^ Self::MIN).to_be_bytes());
@@ -69,9 +70,9 @@ macro_rules! integers {
 
 integers!(u16 u32 u64 u128 i16 i32 i64 i128);
 
-/// The keys with one prefix, as a map from `K` to `V`: see [`Handle::typed`].
+/// A view of the keys with one prefix as a map from `K` to `V`; see [`Handle::typed`].
 ///
-/// Its calls fail as those of a [`Handle`], and with [`Error::Codec`].
+/// Its methods return the same errors as those of a [`Handle`], and also [`Error::Codec`].
 #[derive(Debug)]
 pub struct Typed<K, V> {
     handle: Handle,
@@ -86,7 +87,8 @@ impl<K, V> Clone for Typed<K, V> {
 }
 
 impl Handle {
-    /// The keys that begin with `prefix`, with their types. No map's prefix should begin with that of another.
+    /// Returns a typed view of the keys that start with `prefix`. The prefix of one map should not
+    /// start with the prefix of another.
     #[must_use]
     pub fn typed<K, V>(&self, prefix: impl Into<Vec<u8>>) -> Typed<K, V> {
         Typed { handle: self.clone(), prefix: prefix.into(), types: PhantomData }
@@ -94,22 +96,23 @@ impl Handle {
 }
 
 impl<K: Codec, V: Codec> Typed<K, V> {
-    /// The bytes of a key, for the other calls of a [`Handle`].
+    /// Returns the encoded key including the prefix, for use with the other methods of a
+    /// [`Handle`].
     pub fn key(&self, key: &K) -> Result<Vec<u8>, Error> {
         encode(&self.prefix, key)
     }
 
-    /// As [`Handle::get`].
+    /// Returns the decoded value of a key; see [`Handle::get`].
     pub async fn get(&self, key: &K) -> Result<Option<V>, Error> {
         self.handle.get_ref(self.key(key)?).await?.as_deref().map(decode).transpose()
     }
 
-    /// As [`Handle::set`].
+    /// Sets the value of a key; see [`Handle::set`].
     pub async fn set(&self, key: &K, value: &V) -> Result<(), Error> {
         self.handle.set(self.key(key)?, encode(&[], value)?).await
     }
 
-    /// As [`Handle::set_with`].
+    /// Sets the value of a key with options; see [`Handle::set_with`].
     pub async fn set_with(
         &self,
         key: &K,
@@ -119,12 +122,13 @@ impl<K: Codec, V: Codec> Typed<K, V> {
         self.handle.set_with(self.key(key)?, encode(&[], value)?, options).await
     }
 
-    /// As [`Handle::delete`].
+    /// Deletes a key; see [`Handle::delete`].
     pub async fn delete(&self, key: &K) -> Result<bool, Error> {
         self.handle.delete(self.key(key)?).await
     }
 
-    /// As [`Handle::update`]; the value that `change` leaves gets this expiry. One that cannot be decoded stays as it is.
+    /// Updates the value of a key; see [`Handle::update`]. The value that `change` leaves in place
+    /// is stored with `expiry`. A stored value that cannot be decoded is left unchanged.
     pub async fn update<T: Send + 'static>(
         &self,
         key: &K,
@@ -143,7 +147,8 @@ impl<K: Codec, V: Codec> Typed<K, V> {
             .await?
     }
 
-    /// A walk over all keys and values: see [`Keys::entries`](crate::Keys::entries).
+    /// Returns a scan over all keys and values of the map; see
+    /// [`Keys::entries`](crate::Keys::entries).
     #[must_use]
     pub fn entries(&self) -> TypedEntries<K, V> {
         TypedEntries {
@@ -154,7 +159,7 @@ impl<K: Codec, V: Codec> Typed<K, V> {
     }
 }
 
-/// A walk over a [`Typed`].
+/// A scan over the entries of a [`Typed`] map.
 #[derive(Debug)]
 pub struct TypedEntries<K, V> {
     entries: Entries,
@@ -163,7 +168,8 @@ pub struct TypedEntries<K, V> {
 }
 
 impl<K: Codec, V: Codec> TypedEntries<K, V> {
-    /// As [`Entries::next`]. After [`Error::Codec`] the walk goes on with the next key.
+    /// Returns the next decoded entry; see [`Entries::next`]. After [`Error::Codec`], the scan
+    /// continues with the next key.
     pub async fn next(&mut self) -> Result<Option<(K, V)>, Error> {
         let Some((key, value)) = self.entries.next().await? else { return Ok(None) };
         let key = decode(&ValueGuard::from(&key[self.prefix_len..]))?;

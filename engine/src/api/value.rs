@@ -1,4 +1,4 @@
-//! Values in aligned memory that a thread uses again.
+//! Values in aligned buffers that each thread reuses.
 
 use std::cell::Cell;
 use std::ops::Deref;
@@ -6,15 +6,15 @@ use std::ops::Deref;
 use gridkv_storage::read_index::Hit;
 use rkyv::util::AlignedVec;
 
-/// A larger buffer is freed.
+/// Buffers larger than this are freed instead of reused.
 const SPARE_BYTES_MAX: usize = 256 << 10;
 
 thread_local! {
     static SPARE: Cell<Option<AlignedVec>> = const { Cell::new(None) };
 }
 
-/// A value that is aligned to 16 bytes: see [`Handle::get_ref`](crate::Handle::get_ref). It is a copy, so keeping it holds
-/// up no writer.
+/// A value aligned to 16 bytes; see [`Handle::get_ref`](crate::Handle::get_ref). The guard owns a
+/// copy of the value, so holding it does not block writers.
 pub struct ValueGuard {
     buffer: AlignedVec,
     len: usize,
@@ -31,7 +31,7 @@ impl ValueGuard {
         Self { buffer, len }
     }
 
-    /// As [`Hit::value`].
+    /// Copies the value of a hit into a guard, like [`Hit::value`].
     #[inline]
     pub(crate) fn of_hit(hit: &Hit<'_>) -> Option<Option<Self>> {
         let Some(len) = hit.value_len() else { return Some(None) };
@@ -74,7 +74,7 @@ impl Drop for ValueGuard {
     #[inline]
     fn drop(&mut self) {
         if self.buffer.capacity() <= SPARE_BYTES_MAX {
-            // It fails while the thread ends.
+            // This fails while the thread is exiting.
             let _ = SPARE.try_with(|spare| spare.set(Some(std::mem::take(&mut self.buffer))));
         }
     }

@@ -5,27 +5,30 @@
 //!   thread      cut           waits            links, SNAPSHOT, rename
 //! ```
 //!
-//! A separate thread leads; the cores run short steps for it, and go on serving between them.
+//! A dedicated thread coordinates the snapshot. The cores run short steps on its behalf and keep
+//! serving in between.
 //!
-//! 1. The shards keep all files of their logs from here on.
-//! 2. The cut is the end of a millisecond that no clock of the node has passed, and no clock of
-//!    another node whose writes are here. Each clock of this node is moved past it: later writes are
-//!    newer than the cut, and are not in the snapshot.
-//! 3. Each shard rolls its log, so that all older writes are in files that are not written to any
-//!    more, and waits until they are durable.
-//! 4. The files get a second name in the snapshot's directory.
+//! 1. The shards pin their write-ahead log (WAL) files, so that none is deleted.
+//! 2. The thread chooses the cut: the end of a millisecond that no clock of this node has passed,
+//!    nor the clock of any other node whose writes are stored here. Every clock of this node is
+//!    advanced past the cut, so later writes are newer than the cut and are excluded from the
+//!    snapshot.
+//! 3. Each shard rolls its WAL, so that all older writes are in immutable files, and waits until
+//!    those are durable.
+//! 4. The files are hard-linked into the snapshot's directory.
 //!
 //! # Contents of a snapshot
 //!
-//! Every write whose version is at most the cut, and no other. A write that was acknowledged before
-//! the snapshot was requested is in it; a write that began after the snapshot was taken is not. The
-//! thread waits for the wall clock before it moves the clocks. So if one write was made after
-//! another was acknowledged, the snapshot never holds only the later one.
+//! A snapshot contains exactly the writes whose version is at most the cut. It includes every write
+//! that was acknowledged before the snapshot was requested, and no write that started after the
+//! snapshot was taken. The thread waits for the wall clock to pass the cut before it advances the
+//! clocks. Therefore, if one write was issued after another was acknowledged, the snapshot never
+//! contains only the later one.
 //!
 //! # Invariants
 //!
-//! - One snapshot at a time.
-//! - Files that are pinned get unpinned, however the snapshot ends.
+//! - At most one snapshot is in progress at a time.
+//! - Pinned files are always unpinned, whether or not the snapshot succeeds.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -53,91 +56,95 @@ use crate::runtime::node::Node;
 use crate::runtime::plugin::Cluster;
 use crate::runtime::state::CoreState;
 
-/// Longest wait for the wall clock: it passes the cut within a millisecond, unless it was set back.
+/// Maximum wait for the wall clock, which passes the cut within a millisecond unless it was set
+/// back.
 const WALL_LIMIT: Duration = Duration::from_millis(20);
 
-/// Longest wait for a cut that lies ahead.
+/// Maximum wait for a cut that is in the future.
 const CUT_LIMIT: Duration = Duration::from_secs(10);
 
-/// Longest delay before a scheduled snapshot that could not be begun is tried again.
+/// Maximum delay before retrying a scheduled snapshot that could not be started.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// A finished snapshot.
+/// A completed snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SnapshotInfo {
-    /// Its name.
+    /// The name of the snapshot.
     pub name: String,
-    /// Its directory.
+    /// The directory that contains the snapshot.
     pub path: PathBuf,
-    /// The highest timestamp of a write that is in it.
+    /// The upper bound (inclusive) on the timestamps of the writes in the snapshot.
     pub cut: Timestamp,
-    /// When it was requested.
+    /// The time at which the snapshot was requested.
     pub created_at: WallTime,
-    /// Number of log files in it.
+    /// The number of WAL files in the snapshot.
     pub file_count: usize,
-    /// Size of these files, whose space is shared with the node's own files for as long as the node
-    /// keeps them.
+    /// The total size of these files. They share disk space with the node's own files for as long
+    /// as the node keeps those.
     pub bytes: u64,
-    /// How long it took.
+    /// The time that the snapshot took.
     pub took: Duration,
 }
 
-/// A snapshot was not taken. Nothing of it is left.
+/// An error that prevented a snapshot. No partial snapshot is left behind.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SnapshotError {
-    /// The store keeps no files that links could preserve.
+    /// The storage backend has no files that can be preserved with hard links.
     #[error(
-        "snapshots need a store on disk with a log, such as `file`: this node's `storage` is {storage}"
+        "snapshots require on-disk storage with a log, such as `file`: this node's `storage` is {storage}"
     )]
     NotOnDisk {
-        /// The backend.
+        /// The configured storage backend.
         storage: String,
     },
-    /// Another snapshot is being taken.
-    #[error("a snapshot is being taken already: try again when it is done")]
+    /// Another snapshot is in progress.
+    #[error("a snapshot is already in progress: try again when it is done")]
     UnderWay,
-    /// The name is not allowed.
+    /// The name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// A shard could not take part.
+    /// A shard failed to perform its step.
     #[error(transparent)]
     Shard(#[from] Error),
-    /// The snapshot is to match those of other nodes, but this node already has newer writes.
-    #[error("this node's clock is too far ahead of the others'")]
+    /// The snapshot is part of a cluster-wide snapshot, but this node already has writes newer than
+    /// the cut.
+    #[error("this node's clock is too far ahead of the other nodes' clocks")]
     Ahead,
-    /// The snapshot is to match those of other nodes, but this node's copies are out of date.
+    /// The snapshot is part of a cluster-wide snapshot, but this node's replicas are out of date.
     #[error("this node is still catching up with the others: try again when it is ready")]
     Behind,
-    /// The snapshot is to match those of other nodes, but slots have moved to or from this node meanwhile.
-    #[error("slots have moved while the snapshot was taken: try again when the move is over")]
+    /// The snapshot is part of a cluster-wide snapshot, but slots moved to or from this node while
+    /// it was taken.
+    #[error("slots moved while the snapshot was taken: try again after rebalancing")]
     Moved,
     /// The snapshot's files could not be created.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    /// No thread could be started.
+    /// The snapshot thread could not be started.
     #[error("cannot start a thread: {0}")]
     Thread(std::io::Error),
 }
 
 pub(crate) struct Snapshots {
-    /// Weak, as a handle may outlive its engine, and must not keep the directory locked.
+    /// Weak, because a handle may outlive its engine and must not keep the directory locked.
     data: Weak<Data>,
     state: Mutex<SnapshotState>,
     uploader: Option<Uploader>,
 }
 
-/// Figures about the snapshots of this run.
+/// Snapshot metrics since the node started.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SnapshotFigures {
-    /// When the current snapshot was begun, if there is one.
+    /// The start time of the snapshot in progress, if any.
     pub(crate) begun_at: Option<Instant>,
-    /// When the last successful snapshot was requested; before the first, when the node started.
+    /// The time at which the last successful snapshot was requested, or the node's start time if
+    /// there has been none.
     pub(crate) saved_at: WallTime,
-    /// Whether the last snapshot succeeded.
+    /// True if the last snapshot succeeded.
     pub(crate) is_well: bool,
-    /// How long the last one took.
+    /// The duration of the last snapshot.
     pub(crate) took: Option<Duration>,
     pub(crate) count: u64,
     /// Records written by all shards up to the last successful snapshot.
@@ -146,17 +153,18 @@ pub(crate) struct SnapshotFigures {
 
 struct SnapshotState {
     figures: SnapshotFigures,
-    /// The name of this node's latest part of a snapshot of all members; once it has ended, with its directory or the
-    /// reason for its failure.
+    /// The name of the latest cluster-wide snapshot that this node took part in and, once this
+    /// node's part has completed, its directory or error message.
     part: Option<(String, Option<Result<String, String>>)>,
     thread: Option<JoinHandle<()>>,
-    /// When the next scheduled snapshot is due.
+    /// The time at which the next scheduled snapshot is due.
     due_at: Option<Instant>,
-    /// Number of scheduled snapshots of the whole cluster that this node has begun its part of.
+    /// The number of scheduled cluster-wide snapshots for which this node has started its part.
     shared_count: u64,
-    /// Set when this node's part of such a snapshot has failed, as it does while slots move: it takes its own then.
+    /// Set when this node's part of a scheduled cluster-wide snapshot has failed, for example
+    /// during rebalancing. The node then takes a local snapshot instead.
     is_left_out: bool,
-    /// The thread that asks all members for the scheduled snapshot.
+    /// The thread that requests the scheduled snapshot from all members.
     asker: Option<JoinHandle<()>>,
 }
 
@@ -164,7 +172,8 @@ struct SnapshotState {
 type Outcome = oneshot::AsyncReceiver<Result<SnapshotInfo, SnapshotError>>;
 
 impl Snapshots {
-    /// The interval of scheduled snapshots is counted from the last of them.
+    /// Creates the snapshot state. The schedule continues from the most recent scheduled snapshot
+    /// on disk.
     pub(crate) fn new(
         data: Option<&Arc<Data>>,
         started_at: WallTime,
@@ -196,7 +205,7 @@ impl Snapshots {
         Ok(Self { data: data.map_or_else(Weak::new, Arc::downgrade), state, uploader })
     }
 
-    /// Begins a snapshot if one is due by schedule.
+    /// Starts a scheduled snapshot if one is due.
     pub(crate) fn keep_schedule(&self, node: &Arc<Node>) {
         let Some(every) = node.config.snapshot_every else { return };
         if std::mem::take(&mut self.state().is_left_out) {
@@ -215,16 +224,16 @@ impl Snapshots {
         self.take_alone(&handle, every);
     }
 
-    /// Begins a scheduled snapshot of this node only.
+    /// Starts a scheduled snapshot of this node only.
     fn take_alone(&self, handle: &Handle, every: Duration) {
         if let Err(error) = start(handle, Some(&scheduled_name()), None) {
-            tracing::warn!(%error, "a scheduled snapshot waits");
+            tracing::warn!(%error, "scheduled snapshot postponed");
             self.state().due_at = Some(Instant::now() + every.min(RETRY));
         }
     }
 
-    /// Begins a scheduled snapshot of all members, unless another member does: parts with different cuts cannot be
-    /// restored together.
+    /// Starts a scheduled cluster-wide snapshot, unless another member starts it. Only one member
+    /// may do so, because parts with different cuts cannot be restored together.
     fn ask_all(&self, cluster: &'static dyn Cluster, handle: Handle, every: Duration) {
         let mut state = self.state();
         if state.asker.as_ref().is_some_and(|it| !it.is_finished()) {
@@ -237,7 +246,7 @@ impl Snapshots {
                 node.quit.load(Ordering::Acquire) || snapshots.state().shared_count != shared_count
             };
             if let Err(why) = cluster.start_scheduled_snapshot(&handle, &scheduled_name, &is_over) {
-                tracing::warn!(why, "the scheduled snapshot is not one of all members");
+                tracing::warn!(why, "cannot take the scheduled snapshot on all members");
                 if !is_over() {
                     snapshots.take_alone(&handle, every);
                 }
@@ -246,37 +255,37 @@ impl Snapshots {
         match std::thread::Builder::new().name("gridkv-schedule".to_owned()).spawn(ask) {
             Ok(asker) => state.asker = Some(asker),
             Err(error) => {
-                tracing::warn!(%error, "a scheduled snapshot waits");
+                tracing::warn!(%error, "scheduled snapshot postponed");
                 state.due_at = Some(Instant::now() + every.min(RETRY));
             }
         }
     }
 
-    /// Figures about copies on other machines, if the node makes any.
+    /// Returns the upload metrics, if uploads are configured.
     pub(crate) fn uploads(&self) -> Option<UploadFigures> {
         self.uploader.as_ref().map(Uploader::figures)
     }
 
-    /// What is wrong with these copies.
+    /// Returns a description of the current upload problem, if any.
     pub(crate) fn upload_trouble(&self) -> Option<String> {
         self.uploads()?.trouble()
     }
 
-    /// Gives up the present upload; the next run repeats it.
+    /// Cancels the upload in progress. It is retried when the node next starts.
     pub(crate) fn finish_uploads(&self) {
         self.uploader.iter().for_each(Uploader::finish);
     }
 
-    /// Waits until no snapshot is being taken.
+    /// Waits until no snapshot is in progress.
     pub(crate) fn finish(&self) {
         let thread = self.state().thread.take();
         if let Some(thread) = thread {
-            // A panic there has been reported by that thread.
+            // If the thread panicked, it has already reported the panic.
             let _ = thread.join();
         }
     }
 
-    /// The state is consistent after each step, so a panic elsewhere does no harm.
+    /// Locks the state. Poisoning is ignored because the state is consistent after every update.
     fn state(&self) -> MutexGuard<'_, SnapshotState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -306,7 +315,7 @@ impl Snapshots {
 
 #[cfg(feature = "node")]
 impl Snapshots {
-    /// Free bytes on the disk of the data directory, if there is one.
+    /// Returns the free space on the data directory's file system, if there is a data directory.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
         let space = rustix::fs::statvfs(self.data.upgrade()?.directory().path()).ok()?;
         Some(space.f_bavail * space.f_frsize)
@@ -316,11 +325,12 @@ impl Snapshots {
         self.state().figures
     }
 
-    /// The result of this node's part of the snapshot of all members with that name; `None` while it is being taken.
+    /// Returns the result of this node's part of the named cluster-wide snapshot, or `None` while
+    /// it is in progress.
     pub(crate) fn outcome_of(&self, name: &str) -> Option<Result<String, String>> {
         match &self.state().part {
             Some((its, outcome)) if its == name => outcome.clone(),
-            _ => Some(Err("the node has restarted since, or begun another snapshot".to_owned())),
+            _ => Some(Err("the node has since restarted or started another snapshot".to_owned())),
         }
     }
 }
@@ -338,7 +348,7 @@ fn start_uploader(
     let quit = Arc::default();
     let store =
         target.open(config.uploads.timeout, Arc::clone(&quit)).map_err(|it| refused(&it))?;
-    tracing::info!(%target, "snapshots are sent");
+    tracing::info!(%target, "snapshot uploads enabled");
     let started = Uploader::start(store, quit, data.directory().snapshots(), config.uploads.keep);
     started.map(Some).map_err(|error| refused(&SnapshotError::Thread(error).to_string()))
 }
@@ -347,9 +357,9 @@ fn not_on_disk(handle: &Handle) -> SnapshotError {
     SnapshotError::NotOnDisk { storage: handle.node().config.storage.clone() }
 }
 
-/// Starts a snapshot; without a `name` it is named by the time.
+/// Starts a snapshot. Without a `name`, it is named after the current time.
 ///
-/// `cut` is given if the snapshot is to match those of other nodes: it lies ahead.
+/// `cut` is given for a part of a cluster-wide snapshot, and is then in the future.
 pub(crate) fn start(
     handle: &Handle,
     name: Option<&str>,
@@ -366,7 +376,7 @@ pub(crate) fn start(
     };
     let (sender, outcome) = oneshot::async_channel();
     let mut state = snapshots.state();
-    // A thread that has panicked has not reported its end.
+    // A thread that panicked has not cleared `begun_at`.
     let is_running = state.thread.as_ref().is_some_and(|it| !it.is_finished());
     if is_running && state.figures.begun_at.is_some() {
         return Err(SnapshotError::UnderWay);
@@ -398,13 +408,13 @@ fn scheduled_name() -> String {
     format!("{SCHEDULED}{}", name_of(wall_time()))
 }
 
-/// A name that sorts by time.
+/// Returns a name that sorts chronologically.
 fn name_of(time: WallTime) -> String {
     let time = std::time::UNIX_EPOCH + Duration::from_millis(time.as_millis());
     humantime::format_rfc3339_millis(time).to_string().replace(':', "-")
 }
 
-/// Leads a snapshot, on its own thread.
+/// Coordinates a snapshot on a dedicated thread.
 struct Leader {
     handle: Handle,
     data: Arc<Data>,
@@ -424,7 +434,7 @@ impl Leader {
                 name, path = %info.path.display(), files = info.file_count, bytes = info.bytes,
                 ?took, "snapshot taken"
             ),
-            Err(error) => tracing::error!(name, %error, "a snapshot has failed"),
+            Err(error) => tracing::error!(name, %error, "snapshot failed"),
         }
         if taken.is_ok() && name.starts_with(SCHEDULED) {
             self.remove_old();
@@ -442,22 +452,24 @@ impl Leader {
         taken.map(|(info, _)| SnapshotInfo { took, ..info })
     }
 
-    /// Removes the oldest scheduled snapshots beyond the number that is kept.
+    /// Removes the oldest scheduled snapshots beyond the retention count.
     fn remove_old(&self) {
         let mut known = self.data.directory().snapshots_of(SCHEDULED);
         let excess = known.len().saturating_sub(self.handle.node().config.snapshot_keep);
-        // Otherwise no upload would ever end that takes longer than snapshots are kept.
+        // Keep a snapshot that is being uploaded. Otherwise an upload slower than the retention
+        // period would never complete.
         let uploader = self.handle.node().snapshots.uploader.as_ref();
         let is_sent_now = |name: &SnapshotName| uploader.is_some_and(|it| it.is_sending(name));
         for (name, _) in known.drain(..excess).filter(|(name, _)| !is_sent_now(name)) {
             match self.data.directory().remove_snapshot(&name) {
-                Ok(()) => tracing::info!(name = name.as_str(), "an old snapshot was removed"),
-                Err(error) => tracing::warn!(%error, "an old snapshot stays"),
+                Ok(()) => tracing::info!(name = name.as_str(), "removed an old snapshot"),
+                Err(error) => tracing::warn!(%error, "cannot remove an old snapshot"),
             }
         }
     }
 
-    /// What this node has of its cluster's keys now; `None` without a cluster.
+    /// Returns the part of the cluster's data that this node currently holds, or `None` for a
+    /// standalone node.
     fn holdings(&self) -> Result<Option<Holdings>, SnapshotError> {
         if !self.handle.is_replicated() {
             return Ok(None);
@@ -478,14 +490,15 @@ impl Leader {
         }))
     }
 
-    /// The part of a cluster's keys that this node has had from the start of the snapshot until now.
+    /// Returns the part of the cluster's data that this node held both at the start of the snapshot
+    /// and now.
     fn part(
         &self,
         before: Option<Holdings>,
         cut: Timestamp,
     ) -> Result<Option<Part>, SnapshotError> {
         let Some((before, now)) = before.zip(self.holdings()?) else { return Ok(None) };
-        // A slot that has moved meanwhile may be in no member's snapshot.
+        // A slot that moved in the meantime might be missing from every member's snapshot.
         if before.slots != now.slots && self.cut.is_some() {
             return Err(SnapshotError::Moved);
         }
@@ -496,8 +509,8 @@ impl Leader {
                 _ => slots.push((slot.number(), slot.number())),
             }
         }
-        // A flush while the snapshot waited for its cut is in the pinned files, too. But a member of a new cluster
-        // reads only some of them.
+        // A flush that happened while the snapshot waited for its cut is also recorded in the
+        // pinned files, but a member of a new cluster reads only some of those files.
         let cleared = if now.cleared.timestamp <= cut { now.cleared } else { before.cleared };
         Ok(Some(Part { member: now.member, members: now.members, slots, cleared }))
     }
@@ -511,7 +524,7 @@ impl Leader {
         if latest > cut {
             return Err(SnapshotError::Ahead);
         }
-        // Clocks of other nodes may be behind by up to the allowed drift.
+        // The clocks of other nodes may lag by up to the allowed drift.
         let (past, limit) = match self.cut {
             Some(cut) => {
                 let drift_max = self.handle.node().config.cluster.clock_drift_max;
@@ -552,16 +565,17 @@ impl Leader {
     }
 }
 
-/// What a member has of its cluster's keys at one moment.
+/// The part of the cluster's data that a member holds at one point in time.
 struct Holdings {
     member: String,
     members: Vec<String>,
-    /// The slots of which it has whole copies.
+    /// The slots for which the member has complete replicas.
     slots: BTreeSet<Slot>,
     cleared: Version,
 }
 
-/// False while a core may lack acknowledged writes, or have keys whose deletion the others have forgotten.
+/// Returns false if the core may be missing acknowledged writes, or may hold keys whose tombstones
+/// the other replicas have already collected.
 fn is_whole(state: &mut CoreState) -> bool {
     let now = state.time();
     let core = &state.core;
@@ -570,14 +584,14 @@ fn is_whole(state: &mut CoreState) -> bool {
     core.replication.as_ref().is_none_or(|it| !it.unready(now, &core.shards).iter().any(lacks))
 }
 
-/// The cores whose shards keep their files.
+/// A guard that unpins the WAL files of these cores when dropped.
 struct Pins<'a> {
     handle: &'a Handle,
     cores: Vec<usize>,
 }
 
 impl Pins<'_> {
-    /// Pins all shards. Returns the highest timestamp that one of them knows.
+    /// Pins all shards. Returns the highest timestamp known to any of them.
     fn pin(&mut self) -> Result<Timestamp, Error> {
         let mut latest = Timestamp::ZERO;
         for core in 0..self.handle.node().layout.core_count {
@@ -595,7 +609,7 @@ impl Drop for Pins<'_> {
     fn drop(&mut self) {
         for core in self.cores.drain(..) {
             let unpin = |shards: &mut Shards| shards.iter_mut().for_each(Shard::unpin);
-            // Fails only when the core has ended, and its pins with it.
+            // This fails only if the core has stopped, which also releases its pins.
             let _ = block_on(self.handle.on_shards(core, unpin));
         }
     }
@@ -605,7 +619,7 @@ impl Drop for Pins<'_> {
 mod tests {
     use super::*;
 
-    /// A name made of the time is one and says when.
+    /// The default name is valid and shows the time.
     #[test]
     fn default_snapshot_name_tells_its_time() {
         let name = name_of(WallTime::from_millis(1_795_305_600_123));

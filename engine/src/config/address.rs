@@ -1,4 +1,4 @@
-//! Addresses at which clients connect.
+//! Listen addresses for clients.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -7,20 +7,20 @@ use std::sync::Arc;
 
 use super::text::{Parsed, address, expected};
 
-/// The prefix of a socket's path.
+/// The prefix of a Unix-domain socket path.
 const UNIX: &str = "unix:";
 
-/// An address at which clients connect, or of a client.
+/// An address that clients connect to, or the address of a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientAddress {
-    /// An address and a port.
+    /// An IP address and port.
     Tcp(SocketAddr),
-    /// A Unix-domain socket, by its path. Its clients have the same address.
+    /// The path of a Unix-domain socket. Its clients have the same address.
     Unix(Arc<Path>),
 }
 
 impl ClientAddress {
-    /// The address and port; `None` for a Unix-domain socket.
+    /// Returns the IP address and port, or `None` for a Unix-domain socket.
     #[must_use]
     pub fn tcp(&self) -> Option<SocketAddr> {
         match self {
@@ -29,7 +29,7 @@ impl ClientAddress {
         }
     }
 
-    /// The path of a Unix-domain socket.
+    /// Returns the path of a Unix-domain socket.
     #[must_use]
     pub fn path(&self) -> Option<&Path> {
         match self {
@@ -45,7 +45,7 @@ impl From<SocketAddr> for ClientAddress {
     }
 }
 
-/// As in the option `listen`.
+/// Uses the syntax of the `listen` option.
 impl fmt::Display for ClientAddress {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -55,7 +55,7 @@ impl fmt::Display for ClientAddress {
     }
 }
 
-/// Addresses with commas between them, or `off` for none.
+/// Parses a comma-separated list of addresses, or `off` for none.
 pub(super) fn addresses(text: &str) -> Parsed<Vec<ClientAddress>> {
     if text == "off" {
         return Ok(Vec::new());
@@ -65,16 +65,16 @@ pub(super) fn addresses(text: &str) -> Parsed<Vec<ClientAddress>> {
 
 fn one_address(text: &str) -> Parsed<ClientAddress> {
     match text.strip_prefix(UNIX) {
-        Some("") => expected("a path is needed, as in unix:/run/gridkv.sock"),
+        Some("") => expected("expected a path, as in unix:/run/gridkv.sock"),
         Some(path) => Ok(ClientAddress::Unix(Path::new(path).into())),
         None => address(text)?.map_or_else(
-            || expected("addresses or off are needed, not both"),
+            || expected("expected either addresses or off, not both"),
             |address| Ok(ClientAddress::Tcp(address)),
         ),
     }
 }
 
-/// The text of addresses. [`addresses`] reads the same from it.
+/// Formats addresses so that [`addresses`] can parse them back.
 pub(super) fn text_of(addresses: &[ClientAddress]) -> String {
     let texts: Vec<String> = addresses.iter().map(ClientAddress::to_string).collect();
     if texts.is_empty() { "off".to_owned() } else { texts.join(",") }

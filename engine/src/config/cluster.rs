@@ -1,4 +1,4 @@
-//! The options of a node about its cluster.
+//! The cluster options of a node.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,100 +10,102 @@ use super::text::{
     Parsed, address, duration, endpoint, expected, flag, number, one_of, or_word, size,
 };
 
-/// Whether nodes prove their identity.
+/// How nodes authenticate each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterSecurity {
-    /// They do, as in `Sign`, as soon as there is a secret, a password or a key to prove it with.
+    /// Like `Sign` if a secret, password or key is configured; otherwise like `Off`.
     Auto,
-    /// They do not: every host that can reach the cluster's addresses is trusted.
+    /// No authentication: every host that can reach the cluster addresses is trusted.
     Off,
-    /// They sign, and trust those that know a secret, or whose keys are listed or signed by the cluster's key.
+    /// Nodes sign their messages, and trust peers that know a shared secret or whose keys are
+    /// listed or signed by the cluster key.
     Sign,
-    /// They sign, and connect to each other through TLS. Messages about which members are alive are
-    /// only signed.
+    /// Like `Sign`, and connections between nodes use TLS. Gossip messages are signed but not
+    /// encrypted.
     Tls,
 }
 
-/// The options about the cluster, checked.
+/// The cluster options, validated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterConfig {
-    /// The address where this node listens for others, over TCP and UDP; `None` for a single node.
+    /// The TCP and UDP address on which this node listens for peers; `None` for a standalone node.
     pub address: Option<SocketAddr>,
-    /// The address at which other nodes reach this one, if it differs from `address`. A host name is
-    /// resolved when the node starts.
+    /// The address advertised to other nodes, if it differs from `address`. A host name is resolved
+    /// at startup.
     pub announce: Option<Endpoint>,
-    /// Members to ask for admission. Host names are resolved again for each attempt, and all of their
-    /// addresses are tried. Without any, a node whose directory was never in a cluster forms one,
-    /// unless it hears of a cluster of that name.
+    /// Seed nodes through which to join. Host names are resolved for each attempt, and all their
+    /// addresses are tried. Without seeds, a node whose directory has never been in a cluster
+    /// bootstraps one, unless it discovers an existing cluster of that name.
     pub join: Vec<Endpoint>,
-    /// Whether such a node forms a cluster without first listening for an existing one; with
-    /// `join`, whether it forms one when none of those nodes answers that it is in one.
+    /// Bootstraps a cluster without first listening for an existing one. With `join`, bootstraps
+    /// one if none of the seeds reports that it is in a cluster.
     pub bootstrap: bool,
-    /// The cluster's name: nodes of other clusters are refused.
+    /// The name of the cluster. Nodes of other clusters are rejected.
     pub name: String,
-    /// A readable name for this node; empty for a name made of its identity.
+    /// A human-readable name for this node; empty to derive one from its identity.
     pub node_name: String,
-    /// The node's zone. Replicas are kept in different zones if there are enough.
+    /// The node's failure zone. Replicas are placed in different zones if there are enough.
     pub zone: String,
-    /// Copies of each key; only the node that forms the cluster uses it.
+    /// The replication factor. Used only by the node that bootstraps the cluster.
     pub replica_count: u8,
-    /// Smallest number of copies with which a write is acknowledged; only the node that forms the
-    /// cluster uses it. `None` for more than half of them.
+    /// Minimum number of replicas that must acknowledge a write; `None` for a majority. Used only
+    /// by the node that bootstraps the cluster.
     pub copies_min: Option<u8>,
-    /// Whether MULTI over several keys is refused in a cluster, where it is not isolated.
+    /// Rejects multi-key MULTI transactions in a cluster, where they are not isolated.
     pub is_multi_strict: bool,
-    /// Replicas that a write at `quorum` waits for; `None` for more than half.
+    /// Number of replicas that a write at `quorum` waits for; `None` for a majority.
     pub write_quorum: Option<u8>,
-    /// Replicas that a read at `quorum` asks; `None` for more than half.
+    /// Number of replicas that a read at `quorum` queries; `None` for a majority.
     pub read_quorum: Option<u8>,
-    /// Number of the node's positions on the ring of tokens: its weight.
+    /// Number of the node's positions on the token ring, which is its weight.
     pub virtual_nodes: u16,
-    /// Longest time that an operation waits for replicas.
+    /// Maximum time that an operation waits for replicas.
     pub request_timeout: Duration,
-    /// Longest time that the clock of another node may be ahead of this node's.
+    /// Maximum time by which another node's clock may be ahead of this node's.
     pub clock_drift_max: Duration,
-    /// Whether the first replica of a key may answer linearizable reads from its own copy, under a lease.
+    /// Lets the first replica of a key serve linearizable reads locally under a lease.
     pub has_read_leases: bool,
-    /// Size in bytes, for each core, of the log of latest writes that brings a peer up to date
-    /// which was away.
+    /// Size per core, in bytes, of the buffer of recent writes from which a peer catches up after
+    /// an outage.
     pub sync_log_bytes: usize,
-    /// Interval between probes of members.
+    /// Interval between SWIM probes.
     pub probe_interval: Duration,
-    /// Time that a probe may take before other members are asked to try.
+    /// Timeout of a direct probe, after which other members probe indirectly.
     pub probe_timeout: Duration,
-    /// Interval at which the whole list of members is exchanged with another member.
+    /// Interval between exchanges of the full member list with another member.
     pub exchange_interval: Duration,
-    /// Interval at which all copies are compared.
+    /// Interval between full anti-entropy rounds.
     pub repair_interval: Duration,
-    /// Largest number of bytes of copies that each core fetches in a second; `None` for no limit.
+    /// Limit on the data that each core fetches from other replicas, in bytes per second; `None`
+    /// for no limit.
     pub move_rate: Option<u64>,
-    /// Operations on one in so many keys are traced; 0 for none.
+    /// Traces operations on one in this many keys; 0 to disable.
     pub trace_sample: u64,
-    /// Where traces are sent to, by OTLP over HTTP; empty for nowhere.
+    /// The OTLP/HTTP collector that receives traces; empty to disable.
     pub otlp: String,
-    /// Time after which members that do not answer are removed; `None` for never.
+    /// Time after which unreachable members are removed; `None` to disable.
     pub evict_after: Option<Duration>,
-    /// Time that a member may be away before an operator is asked to act.
+    /// Time a member may be absent before the status asks an operator to remove or replace it.
     pub absence_max: Duration,
     /// Time for which dead members are remembered.
     pub forget_after: Duration,
-    /// The member whose place this node takes when it joins; empty for none.
+    /// The member that this node replaces when it joins; empty for none.
     pub replaces: String,
-    /// Latest version of the protocol between nodes that this node speaks.
+    /// The highest peer protocol version that this node uses.
     pub protocol: u16,
     /// The transport between nodes, by name.
     pub transport: String,
-    /// Time limit for connecting to another node, and for finding out who it is.
+    /// Timeout for connecting to another node, and for the handshake.
     pub connect_timeout: Duration,
-    /// Time that data sent to another node may go without an acknowledgement before the connection is given up.
+    /// Time that data sent to another node may stay unacknowledged before the connection is closed.
     pub peer_timeout: Duration,
-    /// Time after which a silent connection to another node is tested.
+    /// Idle time after which a connection to another node is probed.
     pub keepalive: Duration,
-    /// Whether nodes prove their identity.
+    /// How nodes authenticate each other.
     pub security: ClusterSecurity,
-    /// The secret by which nodes know each other, or several while one replaces another, separated by blanks;
-    /// `file:PATH` for a file with them. Empty for the password of clients.
+    /// The shared secret that authenticates nodes. During rotation, several secrets separated by
+    /// whitespace. `file:PATH` reads them from a file. Empty to use the client password.
     pub secret: String,
     /// Public keys of trusted nodes, in hexadecimal.
     pub trusted_keys: Vec<String>,
@@ -154,7 +156,7 @@ impl ClusterConfig {
         }
     }
 
-    /// Sets one option from its text; `Err(None)` for an unknown name.
+    /// Sets one option from its text. Returns `Err(None)` for an unknown name.
     pub(super) fn set(&mut self, name: &str, text: &str) -> Parsed<()> {
         match name {
             "cluster" => self.address = cluster_address(text)?,
@@ -196,7 +198,7 @@ impl ClusterConfig {
                 let latest = |it: &str| number(it, VERSION_MIN, VERSION);
                 self.protocol = if text == "latest" { VERSION } else { latest(text)? };
             }
-            "transport" if text.is_empty() => return expected("a name is needed, such as tcp"),
+            "transport" if text.is_empty() => return expected("expected a name, such as tcp"),
             "transport" => self.transport = text.to_owned(),
             "connect_timeout" => self.connect_timeout = some_time(text)?,
             "peer_timeout" => self.peer_timeout = some_time(text)?,
@@ -222,7 +224,7 @@ impl ClusterConfig {
         Ok(())
     }
 
-    /// The text of an option's value.
+    /// Returns an option's value as text.
     pub(super) fn text(&self, name: &str) -> Option<String> {
         let time = |time: Duration| humantime::format_duration(time).to_string();
         let bytes =
@@ -285,23 +287,24 @@ impl ClusterConfig {
     }
 }
 
-/// The address of a collector of traces.
+/// Parses the URL of a trace collector.
 fn collector(text: &str) -> Parsed<String> {
     if !cfg!(feature = "otlp") {
-        return expected("off: this program was built without the feature otlp");
+        return expected("expected off, because gridkv was built without the otlp feature");
     }
     match text.strip_prefix("http://").and_then(|rest| rest.split('/').next()) {
         Some(host) if !host.is_empty() => Ok(text.to_owned()),
-        _ => expected("the address of a collector, such as http://127.0.0.1:4318"),
+        _ => expected("expected a collector URL, such as http://127.0.0.1:4318"),
     }
 }
 
-/// An address with a port other than 0, because other nodes are told it.
+/// Parses the cluster address. Port 0 is rejected, because the address is advertised to other
+/// nodes.
 fn cluster_address(text: &str) -> Parsed<Option<SocketAddr>> {
     let found = address(text)?;
     match found {
         Some(address) if address.port() == 0 => expected(
-            "the address at which other nodes reach this one is needed, such as 10.0.0.1:7380",
+            "expected the address at which other nodes reach this one, such as 10.0.0.1:7380",
         ),
         found => Ok(found),
     }
@@ -315,13 +318,13 @@ fn short(text: &str) -> Parsed<String> {
     if text.len() <= 64 && text.bytes().all(|byte| byte.is_ascii_graphic()) {
         Ok(text.to_owned())
     } else {
-        expected("at most 64 letters, digits and signs, without blanks, are needed")
+        expected("expected at most 64 printable ASCII characters, without spaces")
     }
 }
 
 pub(super) fn some_time(text: &str) -> Parsed<Duration> {
     match duration(text)? {
-        Duration::ZERO => expected("a time above zero is needed"),
+        Duration::ZERO => expected("expected a duration above zero"),
         time => Ok(time),
     }
 }
@@ -331,6 +334,6 @@ fn key(text: &str) -> Parsed<String> {
     if is_key {
         Ok(text.to_ascii_lowercase())
     } else {
-        expected("public keys of 64 hexadecimal digits are needed, as `gridkv keygen` prints them")
+        expected("expected public keys of 64 hexadecimal digits, as printed by `gridkv keygen`")
     }
 }

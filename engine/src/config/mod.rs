@@ -1,8 +1,8 @@
 //! The configuration of a node.
 //!
-//! A TOML file, `GRIDKV_*` variables and flags set the same options, flags last; each value is text
-//! that [`Config::set`] checks, so all three give the same errors. An option that does not exist is
-//! an error.
+//! A TOML file, `GRIDKV_*` environment variables and command-line flags set the same options; flags
+//! take precedence. Every value is text validated by [`Config::set`], so all three sources produce
+//! the same errors. An unknown option is an error.
 
 mod address;
 mod cluster;
@@ -34,33 +34,35 @@ pub use self::tls::{CertificateUser, ClientCertificates, TlsConfig};
 pub use self::uploads::UploadConfig;
 use crate::error::OpenError;
 
-/// What a core does while it has no work.
+/// The behaviour of an idle core.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Idle {
-    /// It sleeps, but first spins for some microseconds after it has answered a call of this process, so that a
-    /// thread that calls back to back is answered without waking any thread. Callers wait for their answers the
-    /// same way. This costs nothing while there are no calls, and little when spinning does not pay.
+    /// Sleeps, but first spins for a few microseconds after serving an in-process call, so that
+    /// back-to-back calls need no thread wakeup. Callers wait for their results in the same way.
+    /// This costs nothing without calls, and little when spinning does not pay off.
     Auto,
-    /// It sleeps; waking it takes some microseconds, on a virtual machine up to 50.
+    /// Sleeps. A wakeup takes a few microseconds, or up to 50 on a virtual machine.
     Park,
-    /// It sleeps, and while many clients send many requests, it waits up to this long for several of them. That saves
-    /// processor time, and may delay any work of the core by as much. Without io_uring, before Linux 6.12, on a thread of
-    /// the service, and while the core has tasks or waits for its disk, it is [`Idle::Park`].
+    /// Sleeps, and under heavy client load waits up to this long to batch requests. This saves CPU
+    /// time but may delay any work on the core by as much. Behaves like [`Idle::Park`] without
+    /// io_uring, before Linux 6.12, on an application thread, and while the core has tasks or disk
+    /// I/O in flight.
     Batch(Duration),
-    /// It looks for work for this long before it sleeps.
+    /// Polls for this long before sleeping.
     Spin(Duration),
-    /// It never sleeps: the fastest answers, for a whole processor.
+    /// Never sleeps. This gives the lowest latency at the cost of a whole CPU.
     Poll,
 }
 
-/// How the cores reach sockets and disks.
+/// The I/O interface that the cores use for sockets and disks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RuntimeKind {
-    /// One system call a turn. It needs Linux 6.1, some locked memory, and a seccomp profile that allows it.
+    /// One system call per event loop iteration. Requires Linux 6.1, some locked memory, and a
+    /// seccomp profile that allows io_uring.
     IoUring,
-    /// `epoll`, and threads for the disk.
+    /// `epoll`, with a thread pool for disk I/O.
     Portable,
 }
 
@@ -70,136 +72,135 @@ const RUNTIMES: [(&str, Option<RuntimeKind>); 3] = [
     ("portable", Some(RuntimeKind::Portable)),
 ];
 
-/// The processors that the cores run on.
+/// The CPUs that the cores run on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Cores {
-    /// All that the process may use, but no more than the quota of its control group.
+    /// All CPUs available to the process, limited by its cgroup quota.
     All,
-    /// This many of them.
+    /// This many CPUs.
     Count(usize),
-    /// These, by number.
+    /// These CPUs, by number.
     Cpus(Vec<usize>),
 }
 
-/// Form of the log.
+/// The format of log output.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Human,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
 const WEEK: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
-/// All options, checked. [`Config::default`] holds the program's defaults.
+/// All options, validated. [`Config::default`] has the defaults of the `gridkv` binary.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Config {
-    /// The addresses for Redis clients; none by default in an embedded engine.
+    /// The addresses for Redis clients. An embedded engine has none by default.
     pub listen: Vec<ClientAddress>,
     /// Permissions of Unix-domain sockets.
     pub socket_mode: u32,
-    /// The address at which clients of a cluster reach this node; `None` for the address at which a
-    /// client has reached it. A host name is passed on as it is.
+    /// The client address advertised in a cluster, or `None` for the address that the client
+    /// connected to. A host name is passed on unresolved.
     pub announce: Option<Endpoint>,
-    /// The address that serves metrics and health.
+    /// The address of the admin port, which serves metrics and health checks.
     pub admin: Option<SocketAddr>,
-    /// The processors that the cores run on.
+    /// The CPUs that the cores run on.
     pub cores: Cores,
     /// Number of shards; `None` for one per core.
     pub shards: Option<u16>,
     /// Storage backend, by name.
     pub storage: String,
-    /// The directory for the files of a storage backend on disk.
+    /// The data directory of an on-disk backend.
     pub data: PathBuf,
-    /// When a write counts as done, for a storage backend on disk.
+    /// When an on-disk backend acknowledges a write.
     pub durability: Durability,
-    /// Bound on the memory of the records that such a backend caches, in bytes for the whole node.
+    /// Size of an on-disk backend's record cache in bytes, for the whole node.
     pub cache: u64,
-    /// Size in bytes of a log file in a new directory: a power of two.
+    /// Size of a WAL segment in a new directory, in bytes. Must be a power of two.
     pub segment: u32,
-    /// How writes are made durable; `None` for the faster method on the disk at hand.
+    /// How writes are made durable; `None` to pick the faster method for the disk.
     pub sync: Option<SyncMethod>,
-    /// Time in which all files are read once in search of damage, before that begins anew; `None` for never.
+    /// Duration of one background pass that checks all files for damage; `None` to disable.
     pub scrub_interval: Option<Duration>,
-    /// Bound on the memory of records and index, in bytes; `None` for no bound.
+    /// Memory limit for records and index, in bytes; `None` for no limit.
     pub max_memory: Option<u64>,
-    /// What happens when `max_memory` is reached.
+    /// The eviction policy applied when `max_memory` is reached.
     pub eviction: Eviction,
-    /// Longest value, in bytes.
+    /// Maximum value size, in bytes.
     pub max_value: usize,
-    /// Memory for the latest changes, in bytes, for clients that follow them; `None` to keep none.
+    /// Size of the change stream's buffer of recent changes, in bytes; `None` to disable.
     pub change_log: Option<usize>,
-    /// Memory for copies of records that callers of the API read in their own threads, in bytes; `None` to ask a core for
-    /// each read. At most a quarter of `max_memory` is used, in addition to that.
+    /// Size of the cache from which API callers read on their own threads, in bytes; `None` to send
+    /// every read to a core. Capped at a quarter of `max_memory`, and not counted in it.
     pub shared_reads: Option<usize>,
-    /// Whether all keys are also kept in their order, in memory, so that a walk over a range costs what it finds.
+    /// Keeps an in-memory ordered index, so a range scan costs in proportion to its result.
     pub has_ordered_index: bool,
-    /// Whether each core stays on one processor.
+    /// Pins each core to one CPU.
     pub is_pinned: bool,
-    /// How the cores reach sockets and disks; `None` for io_uring where it is allowed.
+    /// The I/O interface; `None` to use io_uring where it is available.
     pub runtime: Option<RuntimeKind>,
-    /// What a core does while it has no work.
+    /// The behaviour of an idle core.
     pub idle: Idle,
-    /// Largest number of clients at a time.
+    /// Maximum number of concurrent clients.
     pub max_clients: usize,
-    /// Time after which a silent client is disconnected; zero for never.
+    /// Time after which an idle client is disconnected; zero to disable.
     pub client_timeout: Duration,
     /// Time after which a client that does not read its replies is disconnected.
     pub output_timeout: Duration,
-    /// Largest number of unread reply bytes for one client, which is disconnected beyond it.
+    /// Maximum bytes of unread replies for one client, beyond which it is disconnected.
     pub output_limit: usize,
-    /// Largest number of bytes of unfinished requests that a core holds for all of its clients.
+    /// Maximum bytes of incomplete requests that a core buffers for all its clients.
     pub input_limit: usize,
-    /// Largest number of bytes in a core of requests that wait for a disk, other cores or replicas,
-    /// and of replies that its clients have not read. While either exceeds it, no further request is
-    /// begun.
+    /// Per-core limit in bytes on requests waiting for the disk, other cores or replicas, and on
+    /// unread replies. While either exceeds it, the core starts no new requests.
     pub waiting_limit: usize,
     /// TLS for clients.
     pub tls: TlsConfig,
     /// Password that clients must send; empty for none.
     pub password: String,
-    /// File with lines `user NAME RULE ...`: further users, with their rights; `None` for no
-    /// further users.
+    /// File of `user NAME RULE ...` lines that define additional users and their permissions.
     pub acl_file: Option<PathBuf>,
-    /// Whether a node without a password serves only clients on its own machine.
+    /// Protected mode: a node without a password serves only local clients.
     pub is_protected: bool,
-    /// Whether the admin port asks for a user and password; `None` for as soon as clients need one.
+    /// Requires authentication on the admin port; `None` to do so if clients need a password.
     pub admin_auth: Option<bool>,
-    /// Whether the admin port uses TLS, with the certificate for clients.
+    /// Enables TLS on the admin port, with the same certificate as the client port.
     pub admin_tls: bool,
-    /// The file that options were read from, to which `CONFIG REWRITE` writes.
+    /// The configuration file, which `CONFIG REWRITE` updates.
     pub file: Option<PathBuf>,
-    /// Whether the command `DEBUG` is allowed.
+    /// Enables the `DEBUG` command.
     pub debug_commands: bool,
-    /// Commands slower than this go to the slow log; `None` for none.
+    /// Commands slower than this go to the slow log; `None` to disable.
     pub slowlog_threshold: Option<Duration>,
-    /// Interval between scheduled snapshots; `None` for none.
+    /// Interval between scheduled snapshots; `None` to disable.
     pub snapshot_every: Option<Duration>,
-    /// Number of scheduled snapshots that are kept.
+    /// Number of scheduled snapshots to retain.
     pub snapshot_keep: usize,
-    /// Copies of snapshots on other machines.
+    /// Uploads of snapshots to a remote store.
     pub uploads: UploadConfig,
-    /// Number of entries of the slow log per core, and of the logs of large requests and replies.
+    /// Entries per core in the slow log, and in the logs of large requests and replies.
     pub slowlog_len: usize,
-    /// Requests with more bytes are logged; `None` for none.
+    /// Requests larger than this many bytes are logged; `None` to disable.
     pub large_request: Option<usize>,
-    /// Requests whose replies have more bytes are logged; `None` for none.
+    /// Requests with replies larger than this many bytes are logged; `None` to disable.
     pub large_reply: Option<usize>,
-    /// Work of a core that takes longer than this without a break is recorded for `LATENCY`; `None` for
-    /// none.
+    /// Work that blocks a core for longer is recorded for `LATENCY`; `None` to disable.
     pub latency_threshold: Option<Duration>,
-    /// Whether a directory with fewer shards than cores gets more: no option, but set for the library.
+    /// Reshards a directory that has fewer shards than cores. Not an option: it is set for embedded
+    /// engines.
     pub is_resharded: bool,
-    /// How long the backend keeps its records: no option, but set from [`Config::storage`] when the node is opened.
+    /// How long the backend retains records. Not an option: it is derived from [`Config::storage`]
+    /// when the node opens.
     pub retention: Retention,
-    /// The cluster.
+    /// The cluster options.
     pub cluster: ClusterConfig,
-    /// The filter for log messages: a level, or `target=level` pairs with commas.
+    /// The log filter: a level, or comma-separated `target=level` pairs.
     pub log: String,
-    /// Form of the log.
+    /// The format of log output.
     pub log_format: LogFormat,
 }
 
@@ -264,11 +265,11 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Takes over how long the backend keeps its records.
+    /// Records the backend's retention and applies its defaults.
     ///
     /// # Errors
     ///
-    /// [`OpenError`] for a cache without a bound.
+    /// Returns an [`OpenError`] for a cache without a memory limit.
     pub(crate) fn set_retention(&mut self, retention: Retention) -> Result<(), OpenError> {
         self.retention = retention;
         if retention == Retention::Cache {
@@ -276,24 +277,24 @@ impl Config {
                 self.eviction = Eviction::Lfu;
             }
             if self.max_memory.is_none() {
-                let problem = "a cache needs a bound, such as 1GiB".to_owned();
+                let problem = "a cache requires a memory limit, such as 1GiB".to_owned();
                 return Err(OpenError::Option { option: "max_memory", problem });
             }
         }
         Ok(())
     }
 
-    /// Whether the backend keeps files in the node's data directory.
+    /// Returns true if the backend stores files in the data directory.
     pub(crate) fn is_on_disk(&self) -> bool {
         self.retention == Retention::Disk
     }
 }
 
-/// An option was not understood. Nothing was set.
+/// An invalid option. The configuration is unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
-    /// There is no option of that name.
+    /// No option has this name.
     #[error("unknown option `{name}` in {source_name}: the options are {known}")]
     Unknown {
         /// The name.
@@ -326,8 +327,8 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// The embedded engine's defaults: those of the program, but without listeners, with one core that is not
-    /// pinned, and with 64 MiB for shared reads.
+    /// Returns the defaults of an embedded engine: those of the `gridkv` binary, but with no
+    /// listeners, one unpinned core, and 64 MiB for shared reads.
     #[must_use]
     pub fn embedded() -> Self {
         Self {
@@ -350,7 +351,8 @@ impl Config {
         self.set_from(name, text, "Config::set")
     }
 
-    /// The error describes the allowed values; it is `None` for an unknown name.
+    /// Parses and sets one option. The error describes the allowed values, or is `None` for an
+    /// unknown name.
     pub(crate) fn parse(&mut self, name: &str, text: &str) -> Result<(), Option<String>> {
         let (text, buffer) = (text.trim(), |text: &str| size(text, 64 << 10, 16 << 30));
         match name {
@@ -372,7 +374,7 @@ impl Config {
             "cpus" => self.cores = Cores::Cpus(cpu_list(text)?),
             "shards" => self.shards = or_word(text, "cores", |text| number(text, 1, 4_096))?,
             "storage" => self.storage = text.to_owned(),
-            "data" if text.is_empty() => return expected("a directory is needed"),
+            "data" if text.is_empty() => return expected("expected a directory"),
             "data" => self.data = PathBuf::from(text),
             "durability" => self.durability = durability(text)?,
             "cache" => self.cache = size(text, 1 << 20, u64::MAX)?,
@@ -401,7 +403,7 @@ impl Config {
         Ok(())
     }
 
-    /// Sets an option about clients, or passes it on.
+    /// Sets a client-related option, or delegates to the next group.
     fn set_of_clients(&mut self, name: &str, text: &str) -> Result<(), Option<String>> {
         match name {
             "max_clients" => self.max_clients = number(text, 1, 10_000_000)?,
@@ -429,7 +431,7 @@ impl Config {
         Ok(())
     }
 
-    /// Sets an option about records for operators: logs of requests, and snapshots.
+    /// Sets a logging or snapshot option.
     fn set_noted(&mut self, name: &str, text: &str) -> Result<(), Option<String>> {
         let bytes = |text: &str| or_word(text, "off", |text| size(text, 0, u64::MAX));
         match name {
@@ -450,11 +452,11 @@ impl Config {
         Ok(())
     }
 
-    /// Sets options from a TOML document; `source_name` is named in errors.
+    /// Sets options from a TOML document. Errors name `source_name`.
     ///
     /// # Errors
     ///
-    /// [`ConfigError`]; options before the faulty one may have been set.
+    /// [`ConfigError`]; options before the invalid one may have been set.
     pub fn set_from_toml(&mut self, document: &str, source_name: &str) -> Result<(), ConfigError> {
         let table = document.parse::<toml::Table>().map_err(|error| ConfigError::File {
             source_name: source_name.to_owned(),
@@ -470,7 +472,7 @@ impl Config {
                     return Err(ConfigError::Invalid {
                         name,
                         value: value.to_string(),
-                        expected: "a string, a number or a boolean is needed".to_owned(),
+                        expected: "expected a string, a number or a boolean".to_owned(),
                         source_name: source_name.to_owned(),
                     });
                 }
@@ -480,17 +482,17 @@ impl Config {
         Ok(())
     }
 
-    /// Sets options from `GRIDKV_*` variables. Other variables are ignored, and so is
-    /// `GRIDKV_CONFIG`, which names the file.
+    /// Sets options from `GRIDKV_*` environment variables. Ignores other variables and
+    /// `GRIDKV_CONFIG`, which names the configuration file.
     ///
     /// # Errors
     ///
-    /// [`ConfigError`]; options before the faulty one may have been set.
+    /// [`ConfigError`]; options before the invalid one may have been set.
     pub fn set_from_environment(
         &mut self,
         variables: impl Iterator<Item = (String, String)>,
     ) -> Result<(), ConfigError> {
-        // In order of their names, so that the same environment gives the same error.
+        // Sort by name, so that the same environment always gives the same error.
         for (variable, text) in variables.collect::<BTreeMap<_, _>>() {
             let Some(name) = variable.strip_prefix("GRIDKV_") else { continue };
             if name != "CONFIG" {
@@ -527,7 +529,7 @@ impl Config {
         })
     }
 
-    /// The text of an option's value. [`Config::set`] with this text gives the same value.
+    /// Returns an option's value as text that [`Config::set`] parses back to the same value.
     #[must_use]
     pub fn text(&self, name: &str) -> Option<String> {
         let address = |address: Option<SocketAddr>| {
@@ -592,7 +594,7 @@ impl Config {
         })
     }
 
-    /// The text of an option about records for operators.
+    /// Returns the value of a logging or snapshot option as text.
     fn text_of_noted(&self, name: &str) -> Option<String> {
         let size =
             |size: Option<usize>| size.map_or_else(|| "off".to_owned(), |size| bytes(size as u64));
@@ -614,7 +616,7 @@ impl Config {
         })
     }
 
-    /// The text of an option that limits clients.
+    /// Returns the value of a client-related option as text.
     fn text_of_clients(&self, name: &str) -> Option<String> {
         Some(match name {
             "max_clients" => self.max_clients.to_string(),
@@ -643,20 +645,20 @@ fn bytes(bytes: u64) -> String {
     ByteSize::b(bytes).display().iec().to_string().replace(' ', "")
 }
 
-/// Whether the value of an option must not be shown.
+/// Returns true if an option's value must be redacted.
 pub(crate) fn is_secret(name: &str, text: &str) -> bool {
     OPTIONS.iter().any(|option| option.name == name && option.is_secret(text))
 }
 
 impl fmt::Display for Config {
-    /// The effective configuration as a TOML file, without passwords and secrets.
+    /// Formats the effective configuration as TOML, with passwords and secrets redacted.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for option in OPTIONS {
             let mut text = self.text(option.name).unwrap_or_default();
             if option.is_secret(&text) {
                 "***".clone_into(&mut text);
             }
-            // One of the two has no effect: leave it out, so that the listing can be read back.
+            // Omit whichever of the two has no effect, so that the output can be read back.
             let is_by_number = matches!(self.cores, Cores::Cpus(_));
             let silent = if is_by_number { "cores" } else { "cpus" };
             if option.name != silent {

@@ -2,15 +2,15 @@
 
 use crate::backup::remote::SnapshotTarget;
 
-/// One option, for help texts and listings.
+/// The description of one option, for help texts and listings.
 #[derive(Clone, Copy, Debug)]
 pub struct OptionInfo {
-    /// The option's name in the file. The flag has `-` for `_`; the variable is in capitals after
-    /// `GRIDKV_`.
+    /// The name in the configuration file. The flag uses `-` instead of `_`, and the environment
+    /// variable is the upper-case name prefixed with `GRIDKV_`.
     pub name: &'static str,
-    /// The form of a value.
+    /// The syntax of the value.
     pub value: &'static str,
-    /// Its default, as text.
+    /// The default value, as text.
     pub default: &'static str,
     /// A description, for help texts.
     pub help: &'static str,
@@ -26,7 +26,8 @@ const fn option(
 }
 
 impl OptionInfo {
-    /// Whether the value must not be shown. The path of a file with it may be.
+    /// Returns true if this value of the option must be redacted. The path of a secret file is not
+    /// redacted.
     #[must_use]
     pub fn is_secret(&self, text: &str) -> bool {
         match self.name {
@@ -37,7 +38,7 @@ impl OptionInfo {
         }
     }
 
-    /// The option's group in help texts: `Network`, `Storage`, ...
+    /// Returns the option's group in help texts, such as `Network` or `Storage`.
     #[must_use]
     pub fn group(&self) -> &'static str {
         match self.name {
@@ -46,7 +47,7 @@ impl OptionInfo {
             "tls_listen" | "tls_cert" | "tls_key" | "tls_ca" | "tls_clients" | "tls_user"
             | "password" | "acl_file" | "protected_mode" | "admin_tls" | "admin_auth"
             | "cluster_security" | "cluster_secret" | "trusted_keys" | "cluster_key" => "Security",
-            "cores" | "cpus" | "shards" | "pinned" | "idle" | "runtime" => "Processors",
+            "cores" | "cpus" | "shards" | "pinned" | "idle" | "runtime" => "CPU",
             "storage"
             | "data"
             | "durability"
@@ -62,7 +63,7 @@ impl OptionInfo {
             | "ordered_index" => "Memory",
             "log" | "log_format" | "debug_commands" | "slowlog_threshold" | "slowlog_len"
             | "large_request" | "large_reply" | "latency_threshold" | "trace_sample" | "otlp" => {
-                "Log"
+                "Logging"
             }
             _ => "Cluster",
         }
@@ -75,96 +76,91 @@ pub const OPTIONS: &[OptionInfo] = &[
         "listen",
         "ADDR[,ADDR...]|off",
         "127.0.0.1:7379",
-        "where Redis clients connect: HOST:PORT, or unix:PATH for a socket on this machine",
+        "addresses for Redis clients: HOST:PORT, or unix:PATH for a Unix-domain socket",
     ),
-    option("socket_mode", "MODE", "770", "permissions of the sockets at unix:PATH, in octal"),
+    option("socket_mode", "MODE", "770", "permissions of Unix-domain sockets, in octal"),
     option(
         "announce",
         "HOST:PORT|auto",
         "auto",
-        "where clients of a cluster are told to connect (auto: where they have reached the node)",
+        "client address advertised in a cluster (auto: the address that the client connected to)",
     ),
     option(
         "admin",
         "ADDR|off",
         "127.0.0.1:7381",
-        "where the status page, /metrics, /healthz and /readyz are served",
+        "address that serves the status page, /metrics, /healthz and /readyz",
     ),
-    option("tls_listen", "ADDR|off", "off", "where clients connect through TLS"),
-    option(
-        "tls_cert",
-        "FILE",
-        "",
-        "the node's certificate chain (PEM); read again when it changes",
-    ),
-    option("tls_key", "FILE", "", "its private key (PEM)"),
+    option("tls_listen", "ADDR|off", "off", "address for TLS clients"),
+    option("tls_cert", "FILE", "", "the node's certificate chain (PEM); reloaded when it changes"),
+    option("tls_key", "FILE", "", "the private key of the certificate (PEM)"),
     option("tls_ca", "FILE", "", "certificate authorities for client certificates (PEM)"),
-    option("tls_clients", "off|optional|required", "off", "whether clients show certificates"),
+    option("tls_clients", "off|optional|required", "off", "client certificate authentication"),
     option(
         "tls_user",
         "off|cn|uri",
         "off",
-        "field of a client certificate that names the user, in place of AUTH",
+        "field of a client certificate that names the user, instead of AUTH",
     ),
     option(
         "cores",
         "N|all",
         "all",
-        "how many processors to use, one core each (all: within the CPU limit of a container)",
+        "number of cores, one per CPU (all: every CPU, up to the container's CPU limit)",
     ),
-    option("cpus", "LIST|any", "any", "which processors to use, such as 0,2-3 (instead of cores)"),
-    option("shards", "N|cores", "cores", "how many shards to divide the keys into"),
+    option("cpus", "LIST|any", "any", "CPUs to run on, such as 0,2-3 (instead of cores)"),
+    option("shards", "N|cores", "cores", "number of shards that partition the keys"),
     option(
         "storage",
         "NAME",
         "file",
-        "where records are kept: file (on disk), lsm (on disk, more keys than memory can index), memory (until the node stops), cache (until the room is needed)",
+        "storage backend: file (on disk), lsm (on disk, for more keys than memory can index), memory (lost at shutdown), cache (in memory, with eviction)",
     ),
     option(
         "data",
         "DIR",
         "./gridkv-data",
-        "where a storage backend on disk keeps its files; one node at a time",
+        "data directory of an on-disk backend; used by one node at a time",
     ),
     option(
         "durability",
         "commit|interval:TIME|none",
         "commit",
-        "commit: reply when the write is on disk; interval: reply at once, sync within TIME; none: reply at once, no promise",
+        "commit: reply once the write is on disk; interval: reply immediately, sync within TIME; none: reply immediately, no guarantee",
     ),
-    option("cache", "SIZE", "512MiB", "memory for records of a storage backend on disk"),
-    option("segment", "SIZE", "64MiB", "size of a new log's files, a power of two, 1MiB to 64MiB"),
-    option("sync", "auto|fdatasync|dsync", "auto", "how to make a write durable (auto: measured)"),
+    option("cache", "SIZE", "512MiB", "size of the record cache of an on-disk backend"),
+    option("segment", "SIZE", "64MiB", "size of WAL segments, a power of two, 1MiB to 64MiB"),
+    option("sync", "auto|fdatasync|dsync", "auto", "WAL sync method (auto: the faster one)"),
     option(
         "scrub_interval",
         "TIME|off",
         "7days",
         "how often all files are checked for damage, in the background",
     ),
-    option("snapshot_every", "TIME|off", "off", "how often an automatic snapshot is taken"),
-    option("snapshot_keep", "N", "7", "how many automatic snapshots are kept"),
+    option("snapshot_every", "TIME|off", "off", "interval between automatic snapshots"),
+    option("snapshot_keep", "N", "7", "number of automatic snapshots to retain"),
     option(
         "snapshot_to",
         "command:PROGRAM|s3://BUCKET/PREFIX|off",
         "off",
-        "where each snapshot is copied to, and checked (s3: in a program built with that feature)",
+        "where snapshots are uploaded and verified (s3 requires a build with that feature)",
     ),
-    option("snapshot_to_keep", "N", "7", "how many whole automatic snapshots are kept there"),
+    option("snapshot_to_keep", "N", "7", "number of complete automatic uploads to retain"),
     option(
         "snapshot_to_timeout",
         "TIME",
         "15m",
-        "how long writing or reading one file there may take",
+        "timeout for uploading or downloading one snapshot file",
     ),
-    option("max_memory", "SIZE|none", "none", "bound on the memory of records and index"),
+    option("max_memory", "SIZE|none", "none", "memory limit for records and index"),
     option(
         "eviction",
         "POLICY",
         "noeviction",
-        "at the bound: noeviction refuses writes; lfu, lru and random evict any key; volatile-lfu, volatile-lru, \
-         volatile-random and volatile-ttl only keys with an expiry",
+        "policy at the memory limit: noeviction rejects writes; lfu, lru and random evict any key; volatile-lfu, volatile-lru, \
+         volatile-random and volatile-ttl evict only keys with an expiry",
     ),
-    option("max_value", "SIZE", "16MiB", "longest value, at most 512MiB"),
+    option("max_value", "SIZE", "16MiB", "maximum value size, at most 512MiB"),
     option(
         "change_log",
         "SIZE|off",
@@ -175,88 +171,88 @@ pub const OPTIONS: &[OptionInfo] = &[
         "shared_reads",
         "SIZE|off",
         "off",
-        "copies of records that the embedded API reads without asking a core (64MiB in the library)",
+        "cache from which the embedded API reads without contacting a core (64MiB when embedded)",
     ),
     option(
         "ordered_index",
         "true|false",
         "false",
-        "whether keys are also kept sorted in memory, for ranges and prefixes of the embedded API (lsm needs none)",
+        "keep an in-memory ordered index for range and prefix scans of the embedded API (not needed with lsm)",
     ),
-    option("pinned", "true|false", "true", "whether each core keeps to one processor"),
+    option("pinned", "true|false", "true", "pin each core to one CPU"),
     option(
         "runtime",
         "auto|io_uring|portable",
         "auto",
-        "how sockets and disks are used (portable: epoll and threads; auto: that, where io_uring is refused)",
+        "I/O interface (portable: epoll and threads; auto: io_uring if available, otherwise portable)",
     ),
     option(
         "idle",
         "auto|park|batch:TIME|spin:TIME|poll",
         "auto",
-        "what a core does when it has nothing to do (auto: waits a moment for calls of its own process; batch: under load, for several requests)",
+        "behaviour of an idle core (auto: spins briefly after in-process calls; batch: under load, waits to batch requests)",
     ),
-    option("max_clients", "N", "10000", "most clients at a time"),
+    option("max_clients", "N", "10000", "maximum number of concurrent clients"),
     option(
         "client_timeout",
         "TIME",
         "0s",
-        "disconnect clients that are silent for so long (0s: never)",
+        "disconnect clients that are idle for this long (0s: never)",
     ),
     option(
         "output_timeout",
         "TIME",
         "60s",
-        "disconnect clients that leave answers unread for so long",
+        "disconnect clients that leave replies unread for this long",
     ),
-    option("output_limit", "SIZE", "256MiB", "most bytes of answers waiting for one client"),
-    option("input_limit", "SIZE", "256MiB", "most bytes of unfinished requests held by one core"),
+    option("output_limit", "SIZE", "256MiB", "maximum size of unread replies per client"),
+    option("input_limit", "SIZE", "256MiB", "maximum size of incomplete requests per core"),
     option(
         "waiting_limit",
         "SIZE",
         "256MiB",
-        "most bytes of begun requests, and of unread answers, that wait in one core",
+        "maximum size of in-flight requests, and of unread replies, per core",
     ),
-    option("password", "TEXT", "", "password that clients must give (empty: none)"),
+    option("password", "TEXT", "", "password that clients must send (empty: none)"),
     option(
         "acl_file",
         "FILE",
         "",
-        "users and what each may do: lines `user NAME RULE ...` (empty: none)",
+        "file of users and permissions, with lines `user NAME RULE ...` (empty: none)",
     ),
     option(
         "protected_mode",
         "yes|no",
         "yes",
-        "whether a node without a password serves clients of its own machine only",
+        "serve only local clients if the node has no password",
     ),
     option(
         "admin_tls",
         "true|false",
         "false",
-        "whether the admin address speaks TLS, with tls_cert and tls_key",
+        "use TLS on the admin port, with tls_cert and tls_key",
     ),
     option(
         "admin_auth",
         "auto|true|false",
         "auto",
-        "whether the admin port asks for a user and a password, but for /healthz and /readyz; auto: as soon as \
-         clients need a password",
+        "require authentication on the admin port, except for /healthz and /readyz (auto: if \
+         clients need a password)",
     ),
-    option("debug_commands", "true|false", "false", "whether DEBUG is answered"),
+    option("debug_commands", "true|false", "false", "enable the DEBUG command"),
     option(
         "slowlog_threshold",
         "TIME|off",
         "10ms",
-        "commands slower than this are noted in the slow log",
+        "commands slower than this are recorded in the slow log",
     ),
-    option("slowlog_len", "N", "128", "how many commands the slow log of a core holds"),
-    option("large_request", "SIZE|off", "1MiB", "larger requests are noted (COMMANDLOG)"),
+    option("slowlog_len", "N", "128", "number of slow log entries per core"),
+    option("large_request", "SIZE|off", "1MiB", "larger requests are logged (COMMANDLOG)"),
     option(
         "large_reply",
         "SIZE|off",
         "1MiB",
-        "requests with larger replies are noted (COMMANDLOG)",
+        "requests with larger replies are logged (COMMANDLOG)",
     ),
     option(
         "latency_threshold",
@@ -264,24 +260,24 @@ pub const OPTIONS: &[OptionInfo] = &[
         "10ms",
         "work that blocks a core for longer is recorded (LATENCY)",
     ),
-    option("cluster", "ADDR|off", "off", "where other nodes reach this one (TCP and UDP)"),
+    option("cluster", "ADDR|off", "off", "address for other nodes (TCP and UDP)"),
     option(
         "cluster_announce",
         "HOST:PORT|auto",
         "auto",
-        "where other nodes are told to reach this one, such as through NAT (auto: as in cluster)",
+        "address advertised to other nodes, for example behind NAT (auto: the cluster address)",
     ),
     option(
         "join",
         "HOST:PORT,...",
         "",
-        "members of the cluster to join (empty: form one, once); names are resolved each time",
+        "seed nodes to join through (empty: bootstrap a new cluster, once); names are resolved for each attempt",
     ),
     option(
         "bootstrap",
         "true|false",
         "false",
-        "form a cluster at once: otherwise a new node listens first whether one is alive",
+        "form a cluster immediately, without first listening for an existing one",
     ),
     option(
         "replace",
@@ -289,29 +285,29 @@ pub const OPTIONS: &[OptionInfo] = &[
         "",
         "a permanently lost member that this node replaces when it joins",
     ),
-    option("cluster_name", "NAME", "gridkv", "the cluster's name; nodes of another are refused"),
+    option("cluster_name", "NAME", "gridkv", "cluster name; nodes of other clusters are rejected"),
     option("node_id", "NAME", "", "this node's name (empty: derived from its identity)"),
     option("zone", "NAME", "", "this node's failure zone; replicas are spread over zones"),
-    option("replicas", "N", "3", "copies of each key; read only when the cluster is formed"),
+    option("replicas", "N", "3", "replication factor; used only when the cluster is formed"),
     option(
         "min_copies",
         "N|majority",
         "majority",
-        "fewest copies of an acknowledged write; read only when the cluster is formed",
+        "minimum number of replicas that must acknowledge a write; used only when the cluster is formed",
     ),
     option(
         "multi",
         "any|strict",
         "any",
-        "in a cluster, whether MULTI over several keys runs, though not isolated, or is refused",
+        "multi-key MULTI in a cluster (any: runs without isolation; strict: is rejected)",
     ),
     option("write_quorum", "N|majority", "majority", "replicas that a write at quorum waits for"),
-    option("read_quorum", "N|majority", "majority", "replicas that a read at quorum asks"),
+    option("read_quorum", "N|majority", "majority", "replicas that a read at quorum queries"),
     option(
         "virtual_nodes",
         "N",
         "128",
-        "places of this node on the ring of tokens: its weight; 1 on all nodes: one even range each",
+        "this node's positions on the token ring, which is its weight; 1 on all nodes gives each one equal range",
     ),
     option("request_timeout", "TIME", "1s", "how long an operation may wait for replicas"),
     option("max_clock_drift", "TIME", "500ms", "how far ahead another node's clock may be"),
@@ -319,7 +315,7 @@ pub const OPTIONS: &[OptionInfo] = &[
         "read_leases",
         "true|false",
         "false",
-        "a key's first replica answers repeated linearizable reads alone; writes wait for it, up to max_clock_drift",
+        "let a key's first replica serve repeated linearizable reads locally; writes wait for the lease, up to max_clock_drift",
     ),
     option(
         "sync_log",
@@ -331,17 +327,17 @@ pub const OPTIONS: &[OptionInfo] = &[
         "repair_interval",
         "TIME",
         "10min",
-        "how often all copies are compared with those of the other replicas",
+        "interval between anti-entropy rounds, which compare all data with the other replicas",
     ),
     option(
         "move_rate",
         "SIZE|off",
         "off",
-        "limit for fetching missing data from other nodes, in bytes a second for each core",
+        "limit for fetching missing data from other nodes, in bytes per second per core",
     ),
-    option("probe_interval", "TIME", "350ms", "how often a member is probed"),
-    option("probe_timeout", "TIME", "150ms", "how long before others are asked to probe it"),
-    option("exchange_interval", "TIME", "10s", "how often the list of members is exchanged"),
+    option("probe_interval", "TIME", "350ms", "interval between SWIM probes"),
+    option("probe_timeout", "TIME", "150ms", "probe timeout, before probing indirectly"),
+    option("exchange_interval", "TIME", "10s", "interval between member list exchanges"),
     option(
         "evict_after",
         "TIME|off",
@@ -352,14 +348,14 @@ pub const OPTIONS: &[OptionInfo] = &[
         "max_absence",
         "TIME",
         "24h",
-        "after so long `gridkv status` asks for a dead member to be removed or replaced",
+        "absence after which `gridkv status` recommends removing or replacing a dead member",
     ),
     option("forget_after", "TIME", "1h", "how long dead members are remembered"),
     option(
         "protocol",
         "N|latest",
         "latest",
-        "highest version of the protocol between nodes; hold it during an upgrade to allow a rollback",
+        "highest peer protocol version to use; pin it during an upgrade to allow a rollback",
     ),
     option(
         "transport",
@@ -377,13 +373,13 @@ pub const OPTIONS: &[OptionInfo] = &[
         "peer_timeout",
         "TIME",
         "3s",
-        "how long another node may leave data unacknowledged before the connection is given up",
+        "how long another node may leave data unacknowledged before the connection is closed",
     ),
     option(
         "keepalive",
         "TIME",
         "10s",
-        "how long a connection between nodes may be silent before it is tested",
+        "idle time after which a connection between nodes is probed",
     ),
     option(
         "cluster_security",
@@ -395,22 +391,22 @@ pub const OPTIONS: &[OptionInfo] = &[
         "cluster_secret",
         "TEXT|file:PATH",
         "",
-        "the secret by which nodes know each other, the same on all (empty: the password)",
+        "shared secret that authenticates nodes, the same on all (empty: the password)",
     ),
-    option("trusted_keys", "KEY,...", "", "public keys of the nodes that are trusted (sign, tls)"),
-    option("cluster_key", "KEY", "", "public key that has signed the nodes' keys (sign)"),
+    option("trusted_keys", "KEY,...", "", "public keys of the trusted nodes (sign, tls)"),
+    option("cluster_key", "KEY", "", "public key that signed the node certificates (sign)"),
     option(
         "trace_sample",
         "N|off",
         "off",
-        "in a cluster, operations on one in N keys are logged with their times on all nodes that take part",
+        "in a cluster, trace operations on one in N keys, logging their timings on every node involved",
     ),
     option(
         "otlp",
         "URL|off",
         "off",
-        "a collector to which traces are also sent, by OTLP over HTTP, such as http://127.0.0.1:4318",
+        "OTLP/HTTP collector that also receives the traces, such as http://127.0.0.1:4318",
     ),
-    option("log", "LEVEL", "info", "what is logged: error, warn, info, debug, trace"),
-    option("log_format", "human|json", "human", "form of the log"),
+    option("log", "LEVEL", "info", "log level: error, warn, info, debug, trace"),
+    option("log_format", "human|json", "human", "log output format"),
 ];

@@ -1,4 +1,4 @@
-//! Parsers of option values. Each returns the value, or a description of what is allowed.
+//! Parsers for option values. Each returns the value or a description of the allowed values.
 
 use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -30,17 +30,17 @@ pub(super) fn or_word<T>(
 pub(super) fn address(text: &str) -> Parsed<Option<SocketAddr>> {
     or_word(text, "off", |text| {
         let found = text.to_socket_addrs().ok().and_then(|mut found| found.next());
-        found.map_or_else(|| expected("an address such as 127.0.0.1:7379, or off, is needed"), Ok)
+        found.map_or_else(|| expected("expected an address such as 127.0.0.1:7379, or off"), Ok)
     })
 }
 
-/// Permissions of a file, in octal.
+/// Parses octal file permissions.
 pub(super) fn permissions(text: &str) -> Parsed<u32> {
     let mode = u32::from_str_radix(text, 8).ok().filter(|mode| *mode <= 0o777);
-    mode.map_or_else(|| expected("permissions such as 770 are needed"), Ok)
+    mode.map_or_else(|| expected("expected permissions such as 770"), Ok)
 }
 
-/// The address of another node; a host name is not resolved.
+/// Parses the address of another node without resolving its host name.
 pub(super) fn endpoint(text: &str) -> Parsed<Endpoint> {
     text.parse().or_else(|error: ParseError| expected(error.to_string()))
 }
@@ -52,7 +52,7 @@ pub(super) fn number<T: FromStr + PartialOrd + fmt::Display>(
 ) -> Parsed<T> {
     match text.parse::<T>() {
         Ok(number) if number >= least && number <= most => Ok(number),
-        _ => expected(format!("a whole number from {least} to {most} is needed")),
+        _ => expected(format!("expected a whole number from {least} to {most}")),
     }
 }
 
@@ -64,7 +64,7 @@ pub(super) fn size<T: TryFrom<u64>>(text: &str, least: u64, most: u64) -> Parsed
         .map_or_else(
             || {
                 let least = ByteSize::b(least).display().iec();
-                expected(format!("a size such as 64MiB or 4GiB, at least {least}, is needed"))
+                expected(format!("expected a size such as 64MiB or 4GiB, at least {least}"))
             },
             Ok,
         )
@@ -74,11 +74,11 @@ pub(super) fn duration(text: &str) -> Parsed<Duration> {
     match humantime::parse_duration(text) {
         Ok(duration) => Ok(duration),
         Err(_) if text == "0" => Ok(Duration::ZERO),
-        Err(_) => expected("a time such as 50us, 100ms, 5s or 2m is needed"),
+        Err(_) => expected("expected a duration such as 50us, 100ms, 5s or 2m"),
     }
 }
 
-/// True or false.
+/// Parses `true` or `false`.
 pub(super) fn flag(text: &str) -> Parsed<bool> {
     one_of(text, &[("true", true), ("false", false)])
 }
@@ -88,12 +88,12 @@ pub(super) fn one_of<T: Copy>(text: &str, words: &[(&str, T)]) -> Parsed<T> {
         Some((_, value)) => Ok(*value),
         None => {
             let words = words.iter().map(|(word, _)| *word).collect::<Vec<_>>().join(" or ");
-            expected(format!("{words} is needed"))
+            expected(format!("expected {words}"))
         }
     }
 }
 
-/// The policy of that name, with or without the `allkeys-` that Redis puts before some.
+/// Parses an eviction policy, with or without Redis's `allkeys-` prefix.
 pub(super) fn eviction(text: &str) -> Parsed<Eviction> {
     let short = Eviction::NAMED.map(|(name, policy)| (name.trim_start_matches("allkeys-"), policy));
     one_of(text, &Eviction::NAMED).or_else(|_| one_of(text, &short))
@@ -106,12 +106,12 @@ pub(super) fn idle(text: &str) -> Parsed<Idle> {
         None if text == "auto" => Ok(Idle::Auto),
         None if text == "park" => Ok(Idle::Park),
         None if text == "poll" => Ok(Idle::Poll),
-        _ => expected("auto, park, batch:TIME, spin:TIME (such as spin:50us) or poll is needed"),
+        _ => expected("expected auto, park, batch:TIME, spin:TIME (such as spin:50us) or poll"),
     }
 }
 
 pub(super) fn durability(text: &str) -> Parsed<Durability> {
-    let wanted = "commit, interval:TIME (such as interval:100ms) or none is needed";
+    let wanted = "expected commit, interval:TIME (such as interval:100ms) or none";
     match text.split_once(':') {
         Some(("interval", time)) => match duration(time)? {
             Duration::ZERO => expected(wanted),
@@ -123,14 +123,14 @@ pub(super) fn durability(text: &str) -> Parsed<Durability> {
     }
 }
 
-/// The smallest allowed size of a log file, in bytes.
+/// Minimum size of a WAL segment, in bytes.
 const SEGMENT_MIN: u32 = 1 << 20;
 
 pub(super) fn segment(text: &str) -> Parsed<u32> {
     let parsed = text.parse::<ByteSize>().ok().and_then(|size| u32::try_from(size.as_u64()).ok());
     parsed
         .filter(|bytes| *bytes >= SEGMENT_MIN && is_segment_size(*bytes as usize))
-        .map_or_else(|| expected("1MiB, 2MiB, 4MiB, 8MiB, 16MiB, 32MiB or 64MiB is needed"), Ok)
+        .map_or_else(|| expected("expected 1MiB, 2MiB, 4MiB, 8MiB, 16MiB, 32MiB or 64MiB"), Ok)
 }
 
 pub(super) fn cpu_list(text: &str) -> Parsed<Vec<usize>> {
@@ -139,17 +139,17 @@ pub(super) fn cpu_list(text: &str) -> Parsed<Vec<usize>> {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let (Ok(first), Ok(last)) = (first.trim().parse::<usize>(), last.trim().parse::<usize>())
         else {
-            return expected("a list of processor numbers such as 0,2-3 is needed");
+            return expected("expected a list of CPU numbers such as 0,2-3");
         };
         if first > last || last >= 65_536 {
-            return expected("processor numbers go up, and stay below 65536");
+            return expected("CPU ranges must be ascending and below 65536");
         }
         cpus.extend(first..=last);
     }
     let mut distinct = cpus.clone();
     distinct.sort_unstable();
     distinct.dedup();
-    if distinct.len() == cpus.len() { Ok(cpus) } else { expected("each processor once") }
+    if distinct.len() == cpus.len() { Ok(cpus) } else { expected("a CPU is listed twice") }
 }
 
 pub(super) fn join(items: impl Iterator<Item = impl fmt::Display>) -> String {

@@ -1,34 +1,34 @@
-//! The options about TLS for clients.
+//! The TLS options for client connections.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use super::text::{address, one_of};
 
-/// Whether clients present certificates.
+/// The policy for client certificates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClientCertificates {
     /// Clients are not asked for a certificate.
     #[default]
     Off,
-    /// A client with a certificate is let in only if [`TlsConfig::clients`] has signed it; a client without
-    /// one is let in, too.
+    /// Clients may connect without a certificate. A certificate that is presented must be signed by
+    /// an authority in [`TlsConfig::clients`].
     Optional,
-    /// A client without a certificate, or with one from another signer, is refused.
+    /// Clients without a certificate, or with one from another authority, are rejected.
     Required,
 }
 
-/// The kinds by their names as values of the option.
+/// The values of the `tls_clients` option.
 const KINDS: [(&str, ClientCertificates); 3] = [
     ("off", ClientCertificates::Off),
     ("optional", ClientCertificates::Optional),
     ("required", ClientCertificates::Required),
 ];
 
-/// The user that a certificate makes a client.
+/// How a client certificate maps to a user.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CertificateUser {
-    /// None: the client has to authenticate.
+    /// No mapping: the client must authenticate with `AUTH`.
     #[default]
     Off,
     /// The user whose name is the certificate's common name.
@@ -37,26 +37,26 @@ pub enum CertificateUser {
     Uri,
 }
 
-/// The choices by their names as values of the option.
+/// The values of the `tls_user` option.
 const USERS: [(&str, CertificateUser); 3] =
     [("off", CertificateUser::Off), ("cn", CertificateUser::Common), ("uri", CertificateUser::Uri)];
 
-/// The options about TLS for clients.
+/// The TLS options for client connections.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TlsConfig {
-    /// The address for clients that use TLS; `None` for no listener.
+    /// The address for TLS clients; `None` for no listener.
     pub address: Option<SocketAddr>,
-    /// The node's certificate, and the intermediate ones up to a certificate that clients know, in
-    /// PEM.
+    /// The node's certificate chain in PEM, including intermediates up to a root that clients
+    /// trust.
     pub certificate: PathBuf,
-    /// Its private key, in PEM.
+    /// The private key of the certificate, in PEM.
     pub key: PathBuf,
-    /// Certificates of the authorities that sign those of clients, in PEM.
+    /// The certificate authorities that sign client certificates, in PEM.
     pub clients: Option<PathBuf>,
-    /// Whether clients present certificates.
+    /// The policy for client certificates.
     pub client_certificates: ClientCertificates,
-    /// The user that a client with a certificate is, without `AUTH`.
+    /// How a client certificate maps to a user without `AUTH`.
     pub user: CertificateUser,
 }
 
@@ -75,7 +75,7 @@ impl TlsConfig {
         Ok(())
     }
 
-    /// The text of an option, like [`Config::text`](super::Config::text).
+    /// Returns an option's value as text, like [`Config::text`](super::Config::text).
     pub(super) fn text(&self, name: &str) -> Option<String> {
         let path = |path: &Path| path.display().to_string();
         Some(match name {

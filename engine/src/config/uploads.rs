@@ -1,4 +1,4 @@
-//! The options about copies of snapshots on other machines.
+//! The options for uploading snapshots to a remote store.
 
 use std::time::Duration;
 
@@ -6,21 +6,21 @@ use super::cluster::some_time;
 use super::text::{Parsed, number, or_word};
 use crate::backup::remote::SnapshotTarget;
 
-/// The options about copies of snapshots on other machines. None of them can be changed while a node runs: clients
-/// must not choose a program for it to run.
+/// The options for uploading snapshots to a remote store. They cannot be changed at run time,
+/// because clients must not be able to choose a program for the node to execute.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UploadConfig {
-    /// Where each snapshot is sent to; `None` for nowhere.
+    /// The upload target; `None` to disable uploads.
     pub target: Option<SnapshotTarget>,
-    /// Number of whole scheduled snapshots that are kept there.
+    /// Number of complete scheduled snapshots to retain at the target.
     pub keep: usize,
-    /// Time limit for each file that is written or read there.
+    /// Timeout for uploading or downloading one file.
     pub timeout: Duration,
 }
 
 impl UploadConfig {
-    /// Sets one option from its text; `Err(None)` for an unknown name.
+    /// Sets one option from its text. Returns `Err(None)` for an unknown name.
     pub(super) fn set(&mut self, name: &str, text: &str) -> Parsed<()> {
         match name {
             "snapshot_to" => self.target = or_word(text, "off", |it| it.parse().map_err(Some))?,
@@ -31,7 +31,7 @@ impl UploadConfig {
         Ok(())
     }
 
-    /// The text of an option, like [`Config::text`](super::Config::text).
+    /// Returns an option's value as text, like [`Config::text`](super::Config::text).
     pub(super) fn text(&self, name: &str) -> Option<String> {
         Some(match name {
             "snapshot_to" => {

@@ -1,12 +1,13 @@
-//! Peers that have connected: their way from the accept to the proof of who they are.
+//! Incoming peer connections, from accept to authentication.
 //!
 //! ```text
 //!   accept --> preamble: which shard? --> handshake, on the core of that shard --> an open link
 //!              control core               every core
 //! ```
 //!
-//! Anybody can connect, so both steps bound the [strangers](crate::runtime::sockets::strangers). Addresses of members have
-//! places of their own, so a member comes back while strangers fill all others.
+//! Anyone can connect, so both steps limit
+//! [unauthenticated connections](crate::runtime::sockets::strangers). Member addresses have reserved
+//! slots, so a member can reconnect while all other slots are occupied.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -28,33 +29,33 @@ use super::links::{Links, close, random};
 use super::peers::rules;
 use crate::runtime::sockets::strangers::{Origin, UnidentifiedPeers};
 
-/// Shortest interval between log messages about errors of strangers.
+/// Minimum interval between log messages about rejected connections.
 const TELL_EVERY: Duration = Duration::from_millis(500);
-/// Pause before a preamble of which a part has arrived is read again.
+/// Delay before a partially received preamble is read again.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
-/// A peer that has connected, but has not said yet which shard it wants.
+/// An accepted connection whose preamble, which names the target shard, has not arrived.
 struct Arrival {
     socket: Arc<OwnedFd>,
     address: SocketAddr,
 }
 
-/// The peers that have not said yet which shard they want.
+/// The connections that are waiting for their preamble.
 pub(crate) struct Arrivals {
-    strangers: UnidentifiedPeers<u32, Instant>,
+    unauthenticated: UnidentifiedPeers<u32, Instant>,
     waiting: BTreeMap<u32, Arrival>,
-    /// Peers of whose preamble a part has arrived, in the order of time. That part stays readable in the
-    /// socket, so the kernel would tell of it again and again: the socket is read anew at this time.
+    /// Connections with a partial preamble and the time to read each again, in time order. The
+    /// partial bytes stay in the socket, so waiting for readability would fire continuously.
     looks: VecDeque<(Instant, u32)>,
     may_tell_at: Instant,
-    /// Number of connections that were closed because of what they have sent.
+    /// Number of connections closed because of an invalid or incompatible preamble.
     pub(super) refused_count: u64,
 }
 
 impl Arrivals {
     pub(super) fn new(patience: Duration) -> Self {
         Self {
-            strangers: UnidentifiedPeers::new(rules(patience)),
+            unauthenticated: UnidentifiedPeers::new(rules(patience)),
             waiting: BTreeMap::new(),
             looks: VecDeque::new(),
             may_tell_at: Instant::ZERO,
@@ -64,30 +65,33 @@ impl Arrivals {
 
     pub(super) fn due_at(&self) -> Option<Instant> {
         let look_at = self.looks.front().map(|(at, _)| *at);
-        [self.strangers.due_at(), look_at].into_iter().flatten().min()
+        [self.unauthenticated.due_at(), look_at].into_iter().flatten().min()
     }
 
     pub(super) const fn turned_away_count(&self) -> u64 {
-        self.strangers.turned_away_count()
+        self.unauthenticated.turned_away_count()
     }
 
-    /// Closes the connections of strangers that have to go.
-    fn turn_out(&mut self, ring: &mut DataRing, now: Instant, strangers: Vec<u32>) {
-        for token in strangers {
+    /// Closes evicted connections.
+    fn turn_out(&mut self, ring: &mut DataRing, now: Instant, unauthenticated: Vec<u32>) {
+        for token in unauthenticated {
             self.waiting.remove(&token);
             ring.unwatch(token);
         }
-        tell_turned_away(&mut self.strangers, now);
+        tell_turned_away(&mut self.unauthenticated, now);
     }
 }
 
-/// Logs now and then how many strangers had to go.
-fn tell_turned_away<K: Copy + Ord>(strangers: &mut UnidentifiedPeers<K, Instant>, now: Instant) {
-    if let Some(count) = strangers.report(now) {
+/// Logs the number of evicted connections, rate-limited.
+fn tell_turned_away<K: Copy + Ord>(
+    unauthenticated: &mut UnidentifiedPeers<K, Instant>,
+    now: Instant,
+) {
+    if let Some(count) = unauthenticated.report(now) {
         tracing::warn!(
             count,
-            "connections to the port for nodes were closed that had not proven who they are: somebody \
-             fills it, or is too slow"
+            "closed unauthenticated connections on the cluster port; the port is being \
+             flooded, or peers are too slow"
         );
     }
 }
@@ -101,13 +105,13 @@ impl Control {
                 Ok(Some(accepted)) => accepted,
                 Ok(None) => break,
                 Err(error) => {
-                    tracing::warn!(%error, "a peer could not be accepted: out of descriptors?");
+                    tracing::warn!(%error, "cannot accept a peer connection; check the open file limit");
                     break;
                 }
             };
             let token = context.links.next_token();
             let origin = context.links.origin(address);
-            let gone = self.arrivals.strangers.admit(now, token, origin);
+            let gone = self.arrivals.unauthenticated.admit(now, token, origin);
             self.arrivals.turn_out(context.ring, now, gone);
             let socket = Arc::new(socket);
             context.ring.watch(Arc::clone(&socket), Interest::Readable, token);
@@ -116,10 +120,10 @@ impl Control {
         context.ring.watch(Arc::clone(streams.peer_waiting()), Interest::Readable, LISTENER);
     }
 
-    /// Handles the timers of the peers that have arrived.
+    /// Evicts expired connections and rereads partial preambles that are due.
     pub(super) fn look_at_arrivals(&mut self, context: &mut ControlContext<'_>) {
         let now = context.now.at;
-        let late = self.arrivals.strangers.expire(now);
+        let late = self.arrivals.unauthenticated.expire(now);
         self.arrivals.turn_out(context.ring, now, late);
         while let Some((_, token)) = self.arrivals.looks.front().copied().filter(|it| it.0 <= now) {
             self.arrivals.looks.pop_front();
@@ -127,24 +131,24 @@ impl Control {
         }
     }
 
-    /// Handles data from a peer that has connected.
+    /// Reads the preamble of an accepted connection.
     pub(super) fn on_arrival(&mut self, context: &mut ControlContext<'_>, token: u32) {
         let Some(arrival) = self.arrivals.waiting.remove(&token) else { return };
         let preamble = match read_preamble(&arrival.socket) {
             First::Preamble(preamble) => preamble,
             First::Incomplete => {
-                self.arrivals.strangers.on_heard(token);
+                self.arrivals.unauthenticated.on_heard(token);
                 self.arrivals.looks.push_back((context.now.at + LOOK_AGAIN, token));
                 self.arrivals.waiting.insert(token, arrival);
                 return;
             }
             First::Nobody => {
-                self.arrivals.strangers.remove(token);
+                self.arrivals.unauthenticated.remove(token);
                 self.arrivals.refused_count += 1;
                 return;
             }
         };
-        self.arrivals.strangers.remove(token);
+        self.arrivals.unauthenticated.remove(token);
         let is_encrypted = context.links.is_encrypted();
         if let Some(why) = preamble.difference(is_encrypted) {
             let answer = Preamble::new(preamble.target, is_encrypted).encode();
@@ -153,7 +157,7 @@ impl Control {
             self.arrivals.refused_count += 1;
             if context.now.at >= self.arrivals.may_tell_at {
                 self.arrivals.may_tell_at = context.now.at + TELL_EVERY;
-                tracing::warn!(address = %arrival.address, why, "a peer is refused");
+                tracing::warn!(address = %arrival.address, why, "rejected a peer connection");
             }
             return;
         }
@@ -179,7 +183,7 @@ impl Control {
         }
         let (address, target) = (arrival.address, preamble.target);
         let message = host::message(move |host| host.adopt_peer(socket, address, target));
-        // A full mailbox drops the message: the peer dials again.
+        // If the mailbox is full, the socket is dropped and the peer reconnects.
         let _ = context.node.ports[core].try_post(message);
     }
 }
@@ -189,7 +193,7 @@ impl Links {
         Origin { address: Some(address.ip()), is_known: self.is_known(address.ip()) }
     }
 
-    /// Takes over a socket that a peer has connected.
+    /// Takes over an accepted socket and starts the handshake.
     pub(super) fn adopt(
         &mut self,
         ring: &mut DataRing,
@@ -199,7 +203,7 @@ impl Links {
         now: Instant,
     ) {
         let id = LinkId(self.next_token());
-        let gone = self.strangers.admit(now, id, self.origin(address));
+        let gone = self.unauthenticated.admit(now, id, self.origin(address));
         self.turn_out(ring, now, gone);
         let proven_key = self.carrier.proven_key(&socket);
         let connection = ring.adopt(socket);
@@ -213,18 +217,18 @@ impl Links {
         self.note_connection(connection, id);
     }
 
-    /// Closes the links of strangers whose time is over.
+    /// Closes the unauthenticated links whose deadline has passed.
     pub(super) fn turn_out_late(&mut self, ring: &mut DataRing, now: Instant) {
-        let late = self.strangers.expire(now);
+        let late = self.unauthenticated.expire(now);
         self.turn_out(ring, now, late);
     }
 
-    fn turn_out(&mut self, ring: &mut DataRing, now: Instant, strangers: Vec<LinkId>) {
-        for id in strangers {
+    fn turn_out(&mut self, ring: &mut DataRing, now: Instant, unauthenticated: Vec<LinkId>) {
+        for id in unauthenticated {
             if let Some(link) = self.remove(id) {
                 close(ring, &link, id);
             }
         }
-        tell_turned_away(&mut self.strangers, now);
+        tell_turned_away(&mut self.unauthenticated, now);
     }
 }

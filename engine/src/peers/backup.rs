@@ -1,12 +1,13 @@
-//! One snapshot of all members, with a common cut.
+//! Cluster-wide snapshots with a common cut.
 //!
 //! ```text
 //!   all members  pin ---> wait until every clock has passed the cut ---> roll, link ---> their directories
 //! ```
 //!
-//! The cut lies so far ahead that no member has given out a version beyond it when its files are pinned. Writes
-//! that were acknowledged before are in the snapshots of as many members as a write waits for. So all snapshots
-//! together have them, and `gridkv restore` makes a directory of these.
+//! The cut is far enough in the future that no member has issued a later version when its files are
+//! pinned. A write acknowledged before the snapshot is in the snapshots of a write quorum of
+//! members. The union of all snapshots therefore contains it, and `gridkv restore` merges them into
+//! one directory.
 
 use std::time::{Duration, Instant};
 
@@ -20,22 +21,23 @@ use crate::api::handle::Handle;
 use crate::backup::snapshot::start;
 use crate::runtime::clock::wall_time;
 
-/// Time within which all members must be asked.
+/// Time within which the request must reach all members.
 const ASKED_WITHIN: Duration = Duration::from_millis(300);
-/// Interval at which members are asked whether they are done.
+/// Interval at which members are polled for completion.
 const LOOK: Duration = Duration::from_millis(50);
-/// Time that a member leaves each one before it to begin a scheduled snapshot.
+/// Time that a member waits per preceding member before it starts a scheduled snapshot itself.
 const TURN: Duration = Duration::from_secs(2);
 
-/// Makes all members take a snapshot with this name. Blocks. Returns a line for each member, with its
-/// name and its directory.
+/// Takes a snapshot with this name on all members, blocking until done. Returns one line per
+/// member, with its name and snapshot directory.
 ///
 /// # Errors
 ///
-/// The problem, in one line. Snapshots that other members have taken stay.
+/// Returns a one-line message. Snapshots that other members have already taken are kept.
 pub(crate) fn snapshot_cluster(handle: &Handle, name: &str) -> Result<String, String> {
     if !handle.is_replicated() {
-        return Err("this node is in no cluster: `gridkv snapshot` without --cluster".to_owned());
+        return Err("this node is not part of a cluster; run `gridkv snapshot` without --cluster"
+            .to_owned());
     }
     let cluster_state = all_alive(handle)?;
     begin_snapshots(handle, &cluster_state, name)?;
@@ -48,7 +50,7 @@ pub(crate) fn snapshot_cluster(handle: &Handle, name: &str) -> Result<String, St
                 CallAnswer::Path(path) => break path,
                 CallAnswer::Is(false) => std::thread::sleep(LOOK),
                 CallAnswer::Failed(why) => return Err(format!("{}: {why}", member.name)),
-                other => return Err(format!("{} has answered {other:?}", member.name)),
+                other => return Err(format!("unexpected reply from {}: {other:?}", member.name)),
             }
         };
         lines.push_str(&format!("{} {path}\n", member.name));
@@ -56,12 +58,12 @@ pub(crate) fn snapshot_cluster(handle: &Handle, name: &str) -> Result<String, St
     Ok(lines.trim_end().to_owned())
 }
 
-/// Makes all members begin a snapshot, after the members before this one have had time to do so. Does nothing once
-/// `is_over`. Blocks.
+/// Starts a snapshot on all members, after giving each preceding member time to do so first.
+/// Does nothing if `is_over` becomes true in the meantime. Blocks.
 ///
 /// # Errors
 ///
-/// The problem, in one line. Snapshots that members have begun go on.
+/// Returns a one-line message. Snapshots that members have already started continue.
 pub(crate) fn begin_snapshots_in_turn(
     handle: &Handle,
     name: &dyn Fn() -> String,
@@ -77,12 +79,15 @@ pub(crate) fn begin_snapshots_in_turn(
     if is_over() { Ok(()) } else { begin_snapshots(handle, &all_alive(handle)?, &name()) }
 }
 
-/// The state of the cluster, if all members answer.
+/// Returns the cluster state, or an error if a member is unreachable.
 fn all_alive(handle: &Handle) -> Result<ClusterState, String> {
     let cluster_state = block_on(handle.cluster_state()).map_err(failed)?;
     let members = &cluster_state.topology.members;
     if let Some(away) = members.iter().find(|it| !cluster_state.alive.contains(&it.node())) {
-        return Err(format!("{} does not answer, and may have what others lack", away.name));
+        return Err(format!(
+            "{} is unreachable and may have writes that the other members are missing",
+            away.name
+        ));
     }
     Ok(cluster_state)
 }
@@ -99,7 +104,7 @@ fn begin_snapshots(
         match block_on(super::calls::call(handle, member.node(), call)).map_err(failed)? {
             CallAnswer::Is(true) => {}
             CallAnswer::Failed(why) => return Err(format!("{}: {why}", member.name)),
-            other => return Err(format!("{} has answered {other:?}", member.name)),
+            other => return Err(format!("unexpected reply from {}: {other:?}", member.name)),
         }
     }
     Ok(())
@@ -109,7 +114,7 @@ fn failed(error: Error) -> String {
     error.to_string()
 }
 
-/// Begins a snapshot of this node, as a part of one of all members.
+/// Starts this node's part of a cluster-wide snapshot.
 pub(super) fn begin(handle: &Handle, name: &str, cut: Timestamp) -> CallAnswer {
     match start(handle, Some(name), Some(cut)) {
         Ok(_) => CallAnswer::Is(true),
@@ -117,7 +122,7 @@ pub(super) fn begin(handle: &Handle, name: &str, cut: Timestamp) -> CallAnswer {
     }
 }
 
-/// The result of that snapshot.
+/// Returns the outcome of this node's part of a cluster-wide snapshot.
 pub(super) fn taken(handle: &Handle, name: &str) -> CallAnswer {
     match handle.node().snapshots.outcome_of(name) {
         None => CallAnswer::Is(false),

@@ -1,32 +1,33 @@
-//! Entries that wait for a peer, stored as the frames in which they will leave. Each entry is written
-//! to the buffer that is sent, after room for the header of its frame.
+//! Entries queued for a peer, stored as the frames in which they will be sent. Each entry is
+//! written directly into the send buffer, after space reserved for the frame header.
 //!
-//! A frame's body is bounded ([`BODY_BYTES_MAX`]), while a client may send larger data: a value may be
-//! half a gigabyte, and other entries wait with it. So entries share a body up to [`SHARED_BYTES_MAX`], a
-//! larger entry has its own, and an entry that fits into no frame is refused before it is copied.
+//! A frame body is limited to [`BODY_BYTES_MAX`], but the queued data can be larger: one value may
+//! be 512 MiB, with other entries queued alongside. Entries therefore share a body up to
+//! [`SHARED_BYTES_MAX`], a larger entry gets its own, and an entry that fits in no frame is
+//! rejected before it is copied.
 
 use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::frame::{self, BODY_BYTES_MAX};
 
-/// Longest body that entries share, in bytes.
+/// Maximum size of a body shared by several entries, in bytes.
 const SHARED_BYTES_MAX: usize = 64 << 20;
 
-/// Largest buffer that is reserved at once, in bytes.
+/// Maximum capacity reserved up front for a new frame, in bytes.
 const ROOM_BYTES_MAX: usize = 1 << 20;
 
-/// Largest number of bytes around an entry in a body: lengths, heads, paddings.
+/// Maximum overhead of an entry in a body: lengths, headers and padding.
 const AROUND_BYTES_MAX: usize = 512;
 
-/// Waiting entries of one kind.
+/// Queued entries of one kind.
 pub(super) struct Batches {
-    /// The first byte of each body; `None` for messages.
+    /// The first byte of each body, or `None` for messages.
     tag: Option<u8>,
-    /// Full frames, the oldest first.
+    /// Full frames, oldest first.
     closed: Vec<Vec<u8>>,
-    /// The frame to which entries are added; empty if there are none.
+    /// The frame being filled. Empty if it has no entries.
     open: Vec<u8>,
     closed_bytes: usize,
-    /// Typical length of recent frames, which is reserved at once.
+    /// Typical size of recent frames, used to preallocate the next one.
     usual_bytes: usize,
 }
 
@@ -35,7 +36,7 @@ impl Batches {
         Self::new(None)
     }
 
-    /// Entries in [bodies](body) that begin with `tag`.
+    /// Creates a queue of entries in [bodies](body) that start with `tag`.
     pub(super) const fn of_bodies(tag: u8) -> Self {
         Self::new(Some(tag))
     }
@@ -48,8 +49,8 @@ impl Batches {
         self.closed_bytes + self.open.len()
     }
 
-    /// The frame to which an entry of `bytes` bytes can be appended; `None` when it fits into no
-    /// frame.
+    /// Returns the frame to which an entry of `bytes` bytes can be appended, or `None` if the entry
+    /// is too large for any frame.
     pub(super) fn frame_for(&mut self, bytes: usize) -> Option<&mut Vec<u8>> {
         if bytes > BODY_BYTES_MAX - AROUND_BYTES_MAX {
             return None;
@@ -75,13 +76,14 @@ impl Batches {
         Some(&mut self.open)
     }
 
-    /// Takes out all frames, the oldest first, each without its header.
+    /// Removes all frames, oldest first. Their headers are not filled in yet.
     pub(super) fn take(&mut self) -> impl Iterator<Item = Vec<u8>> + use<> {
         self.closed_bytes = 0;
         let closed = std::mem::take(&mut self.closed);
         let open = std::mem::take(&mut self.open);
         if !open.is_empty() {
-            // Grows at once and shrinks slowly, since a buffer that is too small has to be copied.
+            // The estimate grows immediately and decays slowly, because an undersized buffer has to
+            // be reallocated.
             self.usual_bytes = open.len().max(self.usual_bytes - self.usual_bytes / 16);
         }
         closed.into_iter().chain((!open.is_empty()).then_some(open))
@@ -107,7 +109,8 @@ mod tests {
         bodies
     }
 
-    /// Sixty-four megabytes may wait when the longest value comes: together they fit into no frame.
+    /// 64 MiB may already be queued when the largest value arrives, and together they fit in no
+    /// frame.
     #[test]
     fn batch_splits_into_enough_frames() {
         let mut batches = Batches::of_bodies(9);
@@ -121,7 +124,7 @@ mod tests {
         assert_eq!(bodies(&mut batches), [(5, 1)]);
     }
 
-    /// What fits into no frame is refused before it is copied.
+    /// An entry that fits in no frame is rejected before it is copied.
     #[test]
     fn oversized_message_is_refused_before_copying() {
         let mut batches = Batches::of_bodies(9);
@@ -129,7 +132,7 @@ mod tests {
         assert!(batches.frame_for(BODY_BYTES_MAX).is_none());
         assert!(batches.frame_for(usize::MAX).is_none());
         assert_eq!(bodies(&mut batches), [(1, 10)]);
-        // The longest value with the longest key fits.
+        // The largest value with the longest key fits.
         let value_and_key = (512 << 20) + gridkv_core::shard::KEY_BYTES_MAX;
         assert!(batches.frame_for(value_and_key + AROUND_BYTES_MAX).is_some());
     }

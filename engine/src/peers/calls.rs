@@ -1,5 +1,5 @@
-//! Calls between nodes other than replication: walk over keys, count them, check whether a node has
-//! cleared its stores. They travel between the control cores of the nodes.
+//! RPCs between nodes other than replication, such as scanning keys, counting them, and checking
+//! that a node has cleared its stores. They run between the control cores of the nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,38 +32,38 @@ use crate::runtime::node::CONTROL_CORE;
 use crate::runtime::node::Node;
 
 const PATIENCE: Duration = Duration::from_secs(2);
-/// Largest number of unanswered calls, each way.
+/// Maximum number of calls in flight, per direction.
 const CALL_COUNT_MAX: usize = 1_024;
-/// Largest size of the keys in one answer, in bytes.
+/// Maximum total size of the keys in one reply, in bytes.
 const ANSWER_BYTES_MAX: usize = 4 << 20;
 
 type Caller = oneshot::Sender<Result<CallAnswer, Error>>;
 
-/// A call to another node that is not answered yet.
+/// An outgoing call that is waiting for its reply.
 struct Waiting {
     until: Instant,
     caller: Caller,
-    /// The link on which the answer has to come.
+    /// The link on which the reply must arrive.
     link: LinkId,
 }
 
-/// Calls to other nodes that are not answered yet.
+/// The calls in flight.
 #[derive(Default)]
 pub(crate) struct Calls {
     waiting: BTreeMap<u64, Waiting>,
     next: u64,
-    /// The number of calls from other nodes that are being served.
+    /// Number of incoming calls being served.
     served_count: usize,
 }
 
 impl Control {
-    /// Gives up calls that have taken too long.
+    /// Abandons calls that have timed out.
     pub(super) fn expire_calls(&mut self, now: Instant) {
         self.calls.waiting.retain(|_, waiting| waiting.until > now);
     }
 }
 
-/// Runs a call on a node, perhaps this one.
+/// Runs a call on a node, which may be this one.
 pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<CallAnswer, Error> {
     let cluster_state = handle.cluster_state().await?;
     if cluster_state.own == Some(node) {
@@ -128,18 +128,18 @@ pub(crate) async fn clear_cluster(handle: &Handle) -> Result<(), Error> {
 }
 
 impl Control {
-    /// Handles a call of another node, or an answer.
+    /// Handles an incoming call or a reply.
     pub(super) fn take_call_frame(
         &mut self,
         context: &mut ControlContext<'_>,
         link: LinkId,
         bytes: &[u8],
     ) -> Result<(), &'static str> {
-        let (tag, bytes) = bytes.split_first().ok_or("a call is empty")?;
+        let (tag, bytes) = bytes.split_first().ok_or("empty call frame")?;
         if *tag == body::ANSWER {
             let (id, answer) = CallAnswer::decode(bytes)?;
             if self.calls.waiting.get(&id).is_none_or(|waiting| waiting.link != link) {
-                // The call was given up, or another node was asked.
+                // The call has timed out, or was sent to another node.
                 return Ok(());
             }
             if let Some(Waiting { caller, .. }) = self.calls.waiting.remove(&id) {
@@ -150,9 +150,9 @@ impl Control {
         }
         let (id, call) = Call::decode(bytes)?;
         let refusal = if context.links.node_of(link).is_none() {
-            Some("the node that calls is not a member here")
+            Some("the calling node is not a member of this cluster")
         } else {
-            (self.calls.served_count >= CALL_COUNT_MAX).then_some("too many calls are under way")
+            (self.calls.served_count >= CALL_COUNT_MAX).then_some("too many calls in flight")
         };
         if let Some(why) = refusal {
             let answer = CallAnswer::Failed(why.to_owned());
@@ -180,7 +180,7 @@ impl Control {
     }
 }
 
-/// Answers a call from this node's own data.
+/// Serves a call from this node's local data.
 async fn serve(handle: &Handle, call: Call) -> CallAnswer {
     if matches!(call, Call::Walk { .. } | Call::Range { .. } | Call::Count) {
         let serves = |host: &mut PeerHost| {
@@ -201,7 +201,7 @@ async fn serve(handle: &Handle, call: Call) -> CallAnswer {
         Call::SnapshotTaken(name) => Ok(backup::taken(handle, &name)),
         Call::Report => super::reports::report(handle).await.map(CallAnswer::Report),
         Call::Repair(id) => super::repair::repair_here(handle, id).await,
-        // Asked by older nodes, which then show their clients all keys.
+        // Sent by older nodes, which then show all keys to their clients.
         Call::KnowsClientFamily(_) => Ok(CallAnswer::Is(false)),
         Call::Count => key_count(handle).await.map(CallAnswer::Count),
         Call::HasCleared { timestamp, node } => {
@@ -227,7 +227,8 @@ async fn serve(handle: &Handle, call: Call) -> CallAnswer {
     result.unwrap_or_else(|error| CallAnswer::Failed(error.to_string()))
 }
 
-/// The number of this node's keys. None is reported only when no crash can bring one back: a flush is then left out.
+/// Returns the number of keys on this node. Zero is reported only once no crash can bring a key
+/// back, because the caller then skips the flush.
 async fn key_count(handle: &Handle) -> Result<u64, Error> {
     let count = handle.stats().await?.key_count;
     for core in (0..handle.node().layout.core_count).filter(|_| count == 0) {
@@ -260,7 +261,7 @@ async fn walk(
     Ok(CallAnswer::Keys(keys, next))
 }
 
-/// Makes all cores stop accepting writes, and asks whether they hold any data.
+/// Makes all cores stop accepting writes and report if they hold any data.
 pub(super) fn survey(node: &Arc<Node>, own: usize, via: Via) {
     let left = Arc::new(std::sync::atomic::AtomicUsize::new(node.ports.len()));
     let is_empty = Arc::new(std::sync::atomic::AtomicBool::new(true));
@@ -281,7 +282,7 @@ pub(super) fn survey(node: &Arc<Node>, own: usize, via: Via) {
                 let is_empty = is_empty.load(Ordering::Acquire);
                 let survey = Survey { is_empty, latest: latest.load(Ordering::Acquire) };
                 let message = host::message(move |host| host.surveyed(via, survey));
-                // A full mailbox drops the message: the proposer asks again.
+                // If the mailbox is full, the message is dropped and the proposer retries.
                 let _ = node.ports[own].try_post(message);
             }
         };

@@ -1,4 +1,4 @@
-//! Changes of the cluster that operators request from a node.
+//! Topology changes that operators request through a node.
 
 use gridkv_cluster::identity::PublicKey;
 use gridkv_cluster::swim::State;
@@ -11,45 +11,46 @@ use super::host::PeerHost;
 use crate::api::handle::Handle;
 use crate::runtime::node::CONTROL_CORE;
 
-/// A change of the cluster that an operator can request from any node; [`Order::Leave`] is about that node
-/// itself.
+/// An operator request to change the cluster. It can be sent to any node; [`Order::Leave`] applies
+/// to the node that receives it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
     /// Remove this node.
     Leave {
-        /// Even if fewer members than copies are left.
+        /// Proceed even if fewer members remain than the replication factor.
         is_forced: bool,
     },
-    /// Remove a member that is gone for good.
+    /// Remove a permanently lost member.
     Remove {
-        /// Its name, or its identity.
+        /// The member's name or ID.
         member: String,
-        /// Even if it is alive.
+        /// Proceed even if the member is alive.
         is_forced: bool,
-        /// Even if acknowledged writes are lost with it.
+        /// Proceed even if acknowledged writes are lost.
         accepts_loss: bool,
     },
-    /// Exclude the owner of a key for good.
+    /// Permanently ban a node key.
     Revoke {
-        /// The key, or the name or the identity of the member that owns it.
+        /// The public key, or the name or ID of the member that holds it.
         member: String,
         /// As for [`Order::Remove`].
         accepts_loss: bool,
     },
-    /// Keep a member that was to leave.
+    /// Cancel a member's leave or removal.
     Stay {
-        /// Its name, or its identity.
+        /// The member's name or ID.
         member: String,
     },
-    /// Keep this many copies, of which a write needs at least the second number; 0 leaves a number
-    /// as it is.
+    /// Set the replication factor and the minimum number of replicas for a write. 0 leaves a value
+    /// unchanged.
     Replicas(u8, u8),
-    /// Accept that this node may have lost data: it counts again with the data that it has.
+    /// Accept that this node may have lost data, so that it counts towards quorums again with the
+    /// data it has.
     AcceptLoss,
 }
 
 impl Order {
-    /// Whether the operator gives up acknowledged writes that are lost by it.
+    /// Returns true if the operator accepts the loss of acknowledged writes.
     const fn accepts_loss(&self) -> bool {
         matches!(
             self,
@@ -58,14 +59,15 @@ impl Order {
     }
 }
 
-/// Carries out an order. Returns one line with the result, or with the reason why it was refused.
+/// Executes an operator request. Returns one line with the result, or with the reason for
+/// rejecting it.
 ///
 /// # Errors
 ///
-/// When the node does not answer.
+/// Fails if the control core does not respond.
 pub(crate) async fn order(handle: &Handle, order: Order) -> Result<Result<String, String>, Error> {
     if !handle.is_replicated() {
-        return Ok(Err("this node is in no cluster".to_owned()));
+        return Ok(Err("this node is not part of a cluster".to_owned()));
     }
     let logged = order.clone();
     let change = handle.on_core(CONTROL_CORE, move |host| change_of(host, &logged)).await?;
@@ -88,8 +90,8 @@ pub(crate) async fn order(handle: &Handle, order: Order) -> Result<Result<String
     let result = receiver.await.map_err(|_| Error::Interrupted)?;
     if let (Order::Revoke { member, .. }, Err(failure)) = (&order, &result) {
         return Ok(Ok(format!(
-            "the key of {member} is shut out from this node at once. The other members have not agreed yet \
-                 ({failure}): this node goes on proposing it, and they follow as soon as most of them answer"
+            "the key of {member} is now banned on this node. The other members have not agreed yet \
+                 ({failure}): this node keeps proposing the ban, and it takes effect on them once a majority is reachable"
         )));
     }
     let member_count = match &order {
@@ -98,46 +100,50 @@ pub(crate) async fn order(handle: &Handle, order: Order) -> Result<Result<String
     };
     Ok(result.map(|_| done(&order, member_count)).map_err(|failure| match failure {
         Failure::Refused(Refusal::TooFewLeft) => {
-            let remedy = "add a member first, lower `gridkv replicas`, or say --force";
+            let remedy = "add a member first, lower `gridkv replicas`, or use --force";
             format!("{}: {remedy}", Refusal::TooFewLeft)
         }
         Failure::Refused(refusal) => refusal.to_string(),
         Failure::Unknown(refusal) => {
-            format!("{refusal}: it may be done all the same, see `gridkv status`")
+            format!("{refusal}; the change may still have been applied, see `gridkv status`")
         }
     }))
 }
 
-/// The result that is reported once the members have agreed on an order.
+/// Returns the message reported once the change has been committed.
 fn done(order: &Order, member_count: usize) -> String {
     match order {
-        Order::Leave { .. } => "this node hands over what it keeps, and ends after that".to_owned(),
+        Order::Leave { .. } => {
+            "this node is migrating its data to other members and will then exit".to_owned()
+        }
         Order::Remove { member, .. } => {
-            format!("{member} is a member no more once others have copies of what it kept")
+            format!("{member} will be removed once its data has been re-replicated")
         }
         Order::Revoke { member, .. } => {
-            format!("the key of {member} is shut out from all members, and from this node at once")
+            format!(
+                "the key of {member} is banned on all members, with immediate effect on this node"
+            )
         }
-        Order::Stay { member } => format!("{member} stays"),
+        Order::Stay { member } => format!("{member} remains a member"),
         Order::Replicas(count, _) if usize::from(*count) > member_count => format!(
-            "{member_count} copies of each key are being made, as there are {member_count} members: \
-             the others follow when more join"
+            "creating {member_count} replicas of each key, because the cluster has only {member_count} members; \
+             the rest are created when more members join"
         ),
-        Order::Replicas(count, _) => format!("{count} copies of each key are being made"),
-        Order::AcceptLoss => "this node counts with what it has".to_owned(),
+        Order::Replicas(count, _) => format!("creating {count} replicas of each key"),
+        Order::AcceptLoss => "this node now counts towards quorums with the data it has".to_owned(),
     }
 }
 
-/// The change of the topology for an order, or the reason why it is not possible.
+/// Translates a request into a topology change, or returns the reason why it is not possible.
 fn change_of(host: &PeerHost, order: &Order) -> Result<Change, String> {
     let change = find_change(host, order)?;
     let state = host.state().core.replication.as_ref().and_then(|replication| replication.state());
     let lost_count = state.map_or(0, |state| state.topology.lost_by(&change));
     if lost_count > 0 && !order.accepts_loss() {
         return Err(format!(
-            "{lost_count} of {SLOT_COUNT} slots would lose most of their copies, and with them what clients were told \
-             is written. Bring a lost member back, or wait until others have its copies: `gridkv status` shows what \
-             moves. Or give up what only they have, with --accept-loss"
+            "{lost_count} of {SLOT_COUNT} slots would lose a majority of their replicas, and possibly acknowledged \
+             writes. Restart a lost member, or wait until its data is re-replicated (`gridkv status` shows the \
+             progress). To discard the writes that only those replicas have, use --accept-loss"
         ));
     }
     Ok(change)
@@ -145,11 +151,11 @@ fn change_of(host: &PeerHost, order: &Order) -> Result<Change, String> {
 
 fn find_change(host: &PeerHost, order: &Order) -> Result<Change, String> {
     let control = host.cluster().and_then(|cluster| cluster.control.as_ref());
-    let member = &control.ok_or("this core does not speak for the node")?.member;
+    let member = &control.ok_or("this core is not the control core")?.member;
     let state = member.state().ok_or("this node is not a member of the cluster yet")?;
     let called = |name: &str| {
         let found = state.topology.called(name);
-        found.ok_or_else(|| format!("there is no member called {name:?}: see `gridkv status`"))
+        found.ok_or_else(|| format!("no member is named {name:?}; see `gridkv status`"))
     };
     match order {
         Order::Leave { is_forced } => {
@@ -163,15 +169,18 @@ fn find_change(host: &PeerHost, order: &Order) -> Result<Change, String> {
             let seen = member.swim().member(found.id());
             if !is_forced && seen.is_some_and(|it| is_live(it.state)) {
                 return Err(format!(
-                    "{name} is alive: `gridkv leave` there hands over what it keeps; --force removes it \
-                     all the same"
+                    "{name} is alive: run `gridkv leave` on it to migrate its data, or use --force to remove it \
+                     anyway"
                 ));
             }
             Ok(Change::Remove(found.id))
         }
         Order::Revoke { member: name, .. } => {
             if !control.is_some_and(|it| it.local.security.is_signing()) {
-                return Err("nodes do not prove who they are here (cluster_security)".to_owned());
+                return Err(
+                    "cannot revoke a key: node authentication is disabled (cluster_security)"
+                        .to_owned(),
+                );
             }
             let key = name.parse::<PublicKey>().map(|key| key.0);
             Ok(Change::Revoke(key.or_else(|_| called(name).map(|it| it.key))?))
@@ -182,7 +191,7 @@ fn find_change(host: &PeerHost, order: &Order) -> Result<Change, String> {
             let own = state.own.and_then(|own| state.topology.by_node(own));
             let own = own.ok_or("this node is not a member of the cluster")?;
             if !state.topology.behind.contains(&own.node) {
-                return Err("this node lacks nothing that it has acknowledged".to_owned());
+                return Err("this node is not missing any acknowledged writes".to_owned());
             }
             Ok(Change::Heal(own.id, own.store))
         }

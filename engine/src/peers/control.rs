@@ -1,8 +1,8 @@
-//! The control core represents its node in the cluster: it drives the membership
-//! ([`gridkv_cluster::member`]), and has the sockets that all cores share. It accepts the connections of
-//! peers: see [`arrivals`](super::arrivals).
+//! The control core represents its node in the cluster. It drives the membership state machine
+//! ([`gridkv_cluster::member`]), owns the sockets shared by all cores, and accepts peer connections
+//! (see [`arrivals`](super::arrivals)).
 //!
-//! Whenever the state of the cluster changes it informs all cores, including itself, through their
+//! Whenever the cluster state changes, it notifies every core, including itself, through the
 //! mailboxes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,17 +46,17 @@ use crate::runtime::node::CONTROL_CORE;
 use crate::runtime::node::Node;
 use crate::runtime::tasks::Tasks;
 
-/// Tokens of the control core's descriptors in the ring.
+/// Ring tokens of the control core's descriptors.
 pub(super) const LISTENER: u32 = 1;
 const DATAGRAMS: u32 = 2;
 
-/// Largest number of sockets accepted and of datagrams read in one turn.
+/// Maximum number of connections accepted, and of datagrams read, per event loop iteration.
 pub(super) const TURN_COUNT_MAX: usize = 64;
 
-/// Called with the outcome of a requested change of the topology.
+/// Receives the outcome of a requested topology change.
 pub(crate) type Callback = Box<dyn FnOnce(Result<Epoch, Failure>) + Send>;
 
-/// The state that only the control core has.
+/// The state held only by the control core.
 pub(crate) struct Control {
     pub(crate) member: Member,
     pub(crate) seal: DatagramSeal,
@@ -64,40 +64,42 @@ pub(crate) struct Control {
     datagrams: Box<dyn Datagrams>,
     state_writer: StateWriter,
     seeds: Seeds,
-    /// Peers that have connected, but have not said yet which shard they want.
+    /// Accepted connections that are waiting for their preamble.
     pub(super) arrivals: Arrivals,
-    /// The links on which unanswered requests came.
+    /// The link on which each pending request arrived.
     vias: BTreeMap<Via, LinkId>,
     next_via: u64,
     wishers: BTreeMap<Tag, Callback>,
     pub(super) next_tag: u64,
-    /// When to propose the keys again that were revoked here, if the members have not agreed on all.
+    /// When to propose the locally revoked keys again, if some are not yet committed to the
+    /// topology.
     pub(super) propose_at: Option<Instant>,
-    /// When links end whose peers have not proven that they know a secret that still counts.
+    /// Deadline for peers to prove knowledge of a currently valid secret. Links to the other peers
+    /// are then closed.
     pub(super) prove_until: Option<Instant>,
-    /// Cores that do not have the latest state yet.
+    /// Cores that have not received the latest cluster state.
     stale_cores: BTreeSet<usize>,
-    /// The latest state for all cores.
+    /// The latest cluster state, to be sent to all cores.
     cluster_state: Option<Box<ClusterState>>,
-    /// Since when copies are moving to other members, and the number of their slots at that time.
+    /// Start time of the current slot migration, and the number of slots migrating at that time.
     pub(super) moving_since: Option<(Instant, u16)>,
-    /// Bytes that comparisons had fetched when slots began to move.
+    /// Bytes that anti-entropy had fetched when the migration started.
     fetched_before: Arc<AtomicU64>,
-    /// The latest topology that was told.
+    /// The most recently logged topology.
     installed: Option<Arc<Topology>>,
-    /// Set until the first turn.
+    /// True until the first event loop iteration.
     is_new: bool,
     pub(super) calls: super::calls::Calls,
 }
 
-/// The parts from which a control is made.
+/// The arguments for creating a `Control`.
 pub(crate) struct ControlSetup {
     pub(crate) member: Member,
     pub(crate) local: Arc<Local>,
     pub(crate) run: u64,
     pub(crate) datagrams: Box<dyn Datagrams>,
     pub(crate) peer_waiting: Arc<OwnedFd>,
-    /// Time for a peer to say which shard it wants.
+    /// Time allowed for a peer to send its preamble.
     pub(crate) connect_timeout: Duration,
     pub(crate) file: PathBuf,
     pub(super) seeds: Seeds,
@@ -141,7 +143,7 @@ impl Control {
         }
     }
 
-    /// The time of the next turn, if no event comes before.
+    /// Returns the time of the next timer.
     pub(super) fn due_at(&self) -> Option<Instant> {
         let has_work = self.is_new || !self.stale_cores.is_empty() || self.state_writer.is_done();
         let now = has_work.then_some(Instant::ZERO);
@@ -152,7 +154,7 @@ impl Control {
     }
 }
 
-/// The parts of the core that the control uses.
+/// The parts of the core that `Control` needs.
 pub(super) struct ControlContext<'a> {
     pub(super) now: Now,
     pub(super) core: usize,
@@ -184,7 +186,7 @@ impl Control {
         self.expire_calls(context.now.at);
     }
 
-    /// Sends the latest state to the cores that do not have it yet.
+    /// Sends the latest cluster state to the cores that do not have it yet.
     fn tell_cores(&mut self, context: &ControlContext<'_>) {
         let Some(cluster_state) = &self.cluster_state else { return };
         let node = context.node;
@@ -196,30 +198,31 @@ impl Control {
         });
     }
 
-    /// Passes an event to the node's membership.
+    /// Passes an input to the membership state machine and executes its outputs.
     pub(super) fn tell_member(&mut self, context: &mut ControlContext<'_>, input: Input<'_>) {
         self.member.handle(context.now, input);
         self.drain(context);
     }
 
-    /// Tells that a member answers, or does not. Others are told when they join.
+    /// Logs a change in a member's reachability. Nodes outside the topology are logged when they
+    /// join.
     fn tell_change(&self, node: &Node, member: &swim::Member) {
         let known = self.member.state().and_then(|state| state.topology.member(member.id));
         let Some(name) = known.map(|known| &known.name) else {
-            tracing::debug!(id = %member.id, state = ?member.state, "a node that is no member");
+            tracing::debug!(id = %member.id, state = ?member.state, "state change of a non-member node");
             return;
         };
         match member.state {
             swim::State::Alive => {
-                node.events().note(format!("{name} answers at {}", member.address))
+                node.events().note(format!("{name} is reachable at {}", member.address))
             }
             swim::State::Suspect => tracing::debug!(member = name, "a member is suspected"),
-            swim::State::Dead => node.events().warn(format!("{name} does not answer: dead")),
-            swim::State::Left => node.events().note(format!("{name} has ended")),
+            swim::State::Dead => node.events().warn(format!("{name} is unreachable: dead")),
+            swim::State::Left => node.events().note(format!("{name} has shut down")),
         }
     }
 
-    /// Checks whether the membership's state is on disk.
+    /// Notifies the membership state machine once its state is durable.
     fn poll_state_writer(&mut self, context: &mut ControlContext<'_>) {
         if self.state_writer.take_done() {
             self.tell_member(context, Input::Kept);
@@ -238,7 +241,7 @@ impl Control {
         }
     }
 
-    /// Carries out the outputs of the membership.
+    /// Executes the outputs of the membership state machine.
     fn drain(&mut self, context: &mut ControlContext<'_>) {
         while let Some(output) = self.member.poll_output() {
             match output {
@@ -270,8 +273,8 @@ impl Control {
                 }
                 MemberOutput::Installed(topology) => self.on_installed(context, topology),
                 MemberOutput::Lost => tracing::warn!(
-                    "this node has another store than the cluster knows: it fetches what it may lack \
-                     from the others, and is counted for reads and votes again key by key"
+                    "this node's store differs from the one in the topology; it is recovering its data \
+                     from the other replicas, and rejoins read and consensus quorums key by key"
                 ),
                 MemberOutput::Changed(member) => {
                     self.tell_change(context.node, &member);
@@ -280,19 +283,21 @@ impl Control {
                     }
                 }
                 MemberOutput::Forgotten(member) => {
-                    tracing::info!(%member, "a member that was gone for long is forgotten");
+                    tracing::info!(%member, "dropped a long-dead node from the member list");
                 }
                 MemberOutput::Rejected(from, refusal) => {
-                    tracing::warn!(%from, %refusal, "this node is not let into the cluster");
+                    tracing::warn!(%from, %refusal, "this node was not admitted to the cluster");
                 }
                 MemberOutput::Left => {
-                    tracing::info!("this node has left the cluster: others have what it kept");
+                    tracing::info!(
+                        "this node has left the cluster; its data has migrated to other members"
+                    );
                     context.node.stop_for_leaving();
                 }
                 MemberOutput::Conflict(address) => {
                     tracing::error!(
                         %address,
-                        "another process with this node's identity is running there: stopping. Two \
+                        "another process with this node's identity is running at this address; stopping. Two \
                          nodes must not use copies of one data directory"
                     );
                     context.node.stop_for_conflict();
@@ -301,7 +306,7 @@ impl Control {
         }
     }
 
-    /// Takes in the state that all cores are to know.
+    /// Stores a new cluster state and marks all cores as stale.
     fn on_state(&mut self, node: &Node, state: ClusterState) {
         if let Some(cluster) = node.cluster_node() {
             let is_accompanied = state.alive.iter().any(|it| Some(*it) != state.own);
@@ -332,7 +337,8 @@ impl Control {
         self.installed = Some(topology);
     }
 
-    /// Tells that slots begin to move, or have moved, and then how much this node has fetched meanwhile.
+    /// Logs the start or completion of a slot migration. On completion, includes the bytes that
+    /// this node fetched.
     fn tell_move(&self, context: &ControlContext<'_>, since: Instant, count: u16, is_begun: bool) {
         let took = context.now.at.saturating_since(since);
         let (handle, before) = (Handle::of_command(context.node), Arc::clone(&self.fetched_before));
@@ -342,13 +348,13 @@ impl Control {
             let fetched = status.figures.comparisons.record_bytes;
             let before = before.swap(fetched, Ordering::Relaxed);
             let text = if is_begun {
-                format!("{count} of {SLOT_COUNT} slots begin to move")
+                format!("migrating {count} of {SLOT_COUNT} slots")
             } else {
                 let took = Duration::from_millis(u64::try_from(took.as_millis()).unwrap_or(0));
                 let (took, bytes) =
                     (humantime::format_duration(took), fetched.saturating_sub(before));
                 let bytes = bytesize::ByteSize::b(bytes).display().iec();
-                format!("{count} slots have moved in {took}; this node has fetched {bytes}")
+                format!("migrated {count} slots in {took}; this node fetched {bytes}")
             };
             handle.node().events().note(text);
         });
@@ -372,7 +378,7 @@ impl Control {
         context.ring.watch(descriptor, Interest::Readable, DATAGRAMS);
     }
 
-    /// Handles a frame about membership or topology.
+    /// Handles a membership, topology or call frame.
     pub(super) fn take_frame(
         &mut self,
         context: &mut ControlContext<'_>,
@@ -396,7 +402,7 @@ impl Control {
         let (tag, bytes) = body.split_first().ok_or(malformed)?;
         if *tag == body::ANSWER {
             let Some(target) = context.links.get(link).and_then(|link| link.target) else {
-                return Err("the peer sent an unexpected answer");
+                return Err("the peer sent an unexpected reply");
             };
             let answer = Answer::decode(bytes).map_err(|_| malformed)?;
             self.tell_member(context, Input::Answer(target.address, sender, answer));
@@ -412,7 +418,7 @@ impl Control {
 }
 
 impl PeerHost {
-    /// Runs `work` with the control, on the control core.
+    /// Runs `work` with the control state. Returns `None` on any core but the control core.
     pub(super) fn with_control<T>(
         &mut self,
         work: impl FnOnce(&mut Control, &mut ControlContext<'_>) -> T,
@@ -423,34 +429,33 @@ impl PeerHost {
         let control = control.as_deref_mut()?;
         let (node, tasks) = (&state.node, &state.tasks);
         let mut context = ControlContext { now, core: state.id, links, ring, node, tasks };
-        // Outputs of a node that starts.
+        // Execute the outputs that were queued at startup.
         control.drain(&mut context);
         let result = work(control, &mut context);
         control.tell_cores(&context);
         Some(result)
     }
 
-    /// Called when all cores have stopped accepting writes, and have reported whether they hold any
-    /// data.
+    /// Called when all cores have stopped accepting writes and reported if they hold any data.
     pub(crate) fn surveyed(&mut self, via: Via, survey: Survey) {
         self.with_control(|control, context| {
             control.tell_member(context, Input::Surveyed(via, survey));
         });
     }
 
-    /// Checks whether the membership's state is on disk, or could not be written.
+    /// Checks if the write of the membership state has completed or failed.
     pub(super) fn poll_state_writer(&mut self) {
         self.with_control(Control::poll_state_writer);
     }
 
-    /// Called when a core has fetched everything that peers have and it lacked.
+    /// Called when a core has fetched all the data it was missing from its peers.
     pub(super) fn on_caught_up(&mut self, core: usize, core_count: usize) {
         self.with_control(|control, context| {
             control.tell_member(context, Input::CaughtUp { core, core_count });
         });
     }
 
-    /// Called when a store has lost data that was acknowledged under the number `store`.
+    /// Called when the store with the ID `store` has lost acknowledged data.
     pub(super) fn on_data_loss_suspected(&mut self, store: u64) {
         let cluster = self.state().node.cluster_node();
         let Some(store) = cluster.and_then(|cluster| cluster.lose_store(store)) else { return };
@@ -459,19 +464,19 @@ impl PeerHost {
         });
     }
 
-    /// Called when a core has filled slots that are moving to this node.
+    /// Called when a core has finished fetching slots that are migrating to this node.
     pub(super) fn on_filled(&mut self, filled: Vec<Filled>) {
         self.with_control(|control, context| control.tell_member(context, Input::Filled(filled)));
     }
 
-    /// Called when a core has compared all its copies in a round of the collection.
+    /// Called when a core has completed anti-entropy for a round of tombstone garbage collection.
     pub(super) fn on_settled(&mut self, core: usize, core_count: usize, settled: Settled) {
         self.with_control(|control, context| {
             control.tell_member(context, Input::Settled { core, core_count, settled });
         });
     }
 
-    /// Requests a change of the topology from the members; `callback` is called with the outcome.
+    /// Proposes a topology change. `callback` receives the outcome.
     pub(crate) fn change_request(&mut self, change: Change, callback: Callback) {
         self.want(|tag| Input::ChangeRequest(tag, change), callback);
     }
@@ -490,27 +495,26 @@ impl PeerHost {
         });
     }
 
-    /// Called with the addresses of a seed, or with the reason why its host name could not be
-    /// resolved.
+    /// Called with the addresses of a seed, or with the error from resolving its host name.
     pub(super) fn seed_resolved(&mut self, index: usize, found: Result<Vec<SocketAddr>, String>) {
         self.with_control(|control, context| control.on_resolved(context, index, found));
     }
 
-    /// Asks which node is at an address where this node's own key was seen.
+    /// Probes an address at which this node's own key was seen, to detect a duplicate node.
     pub(super) fn ask_duplicate(&mut self, address: SocketAddr) {
         self.with_control(|control, context| {
             control.tell_member(context, Input::DuplicateIdentity(address));
         });
     }
 
-    /// Called when a node of a cluster has connected, while this one belongs to none.
+    /// Called when a member of a cluster connects while this node belongs to none.
     pub(super) fn hear_of_cluster(&mut self, from: SocketAddr, epoch: Epoch) {
         self.with_control(|control, context| {
             control.tell_member(context, Input::Heard(from, epoch));
         });
     }
 
-    /// Tells the other members that this node leaves.
+    /// Notifies the other members that this node is leaving.
     pub(crate) fn leave(&mut self) {
         self.with_control(|control, context| control.tell_member(context, Input::Leave));
     }
@@ -519,6 +523,6 @@ impl PeerHost {
 /// Posts work to the control core. Returns `false` if its mailbox is full.
 pub(crate) fn try_post(node: &Node, work: impl FnOnce(&mut PeerHost) + Send + 'static) -> bool {
     let message = host::message(work);
-    // For a core that has stopped there is no point in trying again.
+    // A stopped core counts as success, because retrying would not help.
     !matches!(node.ports[CONTROL_CORE].try_post(message), Err(TrySendError::Full(_)))
 }

@@ -1,5 +1,5 @@
-//! What has happened to a node, in sentences: the log has all of them, and the status page the latest ones, so that both
-//! tell the same story.
+//! Notable events of a node. All are logged, and the most recent are kept for the status page, so
+//! the two always agree.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -8,10 +8,10 @@ use serde::Serialize;
 
 use crate::runtime::clock::wall_time;
 
-/// Number of events that are kept.
+/// Number of events retained.
 const KEPT_COUNT: usize = 100;
 
-/// An event, with its time in milliseconds since 1970.
+/// An event, with its Unix time in milliseconds.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Event {
     at: u64,
@@ -26,18 +26,18 @@ impl Event {
     }
 }
 
-/// The latest events.
+/// The most recent events.
 #[derive(Debug, Default)]
 pub(crate) struct Events(Mutex<VecDeque<Event>>);
 
 impl Events {
-    /// Tells what was ordered or expected, or has got better.
+    /// Records an informational event: an operator action, an expected change or a recovery.
     pub(crate) fn note(&self, text: String) {
         tracing::info!("{text}");
         self.keep(false, text);
     }
 
-    /// Tells what an operator should look at.
+    /// Records an event that needs an operator's attention.
     pub(crate) fn warn(&self, text: String) {
         tracing::warn!("{text}");
         self.keep(true, text);
@@ -52,7 +52,7 @@ impl Events {
         }
     }
 
-    /// The latest events, the last one first.
+    /// Returns the most recent events, newest first.
     pub(crate) fn latest(&self) -> Vec<Event> {
         let events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         events.iter().rev().cloned().collect()

@@ -1,16 +1,15 @@
 //! A node's identity on disk.
 //!
 //! ```text
-//! DIR/identity.key    the secret key: 64 hexadecimal digits and a line feed; for the owner only
-//! DIR/identity.cert   the certificate of the cluster's key, in its one line; not secret
-//! DIR/identity.*.tmp  a file being written, with the number of the process
+//! DIR/identity.key    the secret key: 64 hexadecimal digits and a line feed; owner-only permissions
+//! DIR/identity.cert   the certificate signed by the cluster key, on one line; not secret
+//! DIR/identity.*.tmp  a file being written, named after the process ID
 //! ```
 //!
-//! A file appears whole or not at all: it is written and made durable under another name first. A
-//! key is never replaced, since a node that loses its key becomes another node.
+//! Files appear atomically: each is written and synced under a temporary name first. A key is never
+//! replaced, because a node that loses its key becomes a different node.
 //!
-//! The key of a cluster is a file of the same form as a node's, at any place that its owner
-//! chooses.
+//! A cluster key file has the same format as a node key file and can be stored anywhere.
 
 use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -22,7 +21,7 @@ use rustix::rand::{GetRandomFlags, getrandom};
 
 const KEY: &str = "identity.key";
 const CERTIFICATE: &str = "identity.cert";
-/// Longest valid file, in bytes.
+/// Maximum size of a valid file, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 10;
 const SECRET_MODE: u32 = 0o600;
 const PUBLIC_MODE: u32 = 0o644;
@@ -41,26 +40,26 @@ pub enum IdentityError {
         #[source]
         source: io::Error,
     },
-    /// A key exists already.
-    #[error("{} is there: a key is not replaced", path.display())]
+    /// A key already exists.
+    #[error("{} already exists; a key is never overwritten", path.display())]
     Exists {
-        /// Its file.
+        /// The key file.
         path: PathBuf,
     },
     /// The file does not contain a key.
-    #[error("{} is not a secret key, which is 64 hexadecimal digits", path.display())]
+    #[error("{} is not a secret key: expected 64 hexadecimal digits", path.display())]
     NotAKey {
         /// The file.
         path: PathBuf,
     },
     /// The file does not contain a certificate.
-    #[error("{} is not a certificate: make it anew with `gridkv keygen`", path.display())]
+    #[error("{} is not a certificate; create a new one with `gridkv keygen`", path.display())]
     NotACertificate {
         /// The file.
         path: PathBuf,
     },
-    /// The operating system has no random bytes.
-    #[error("no random bytes for a key")]
+    /// The operating system did not provide random bytes.
+    #[error("cannot get random bytes for a key")]
     Random(#[source] io::Error),
 }
 
@@ -71,26 +70,27 @@ fn failed<'a>(
     move |source| IdentityError::Io { action, path: path.to_owned(), source }
 }
 
-/// The file with the secret key of a data directory.
+/// Returns the path of the secret key in a data directory.
 #[must_use]
 pub fn key_path(directory: &Path) -> PathBuf {
     directory.join(KEY)
 }
 
-/// The file with the certificate of a data directory.
+/// Returns the path of the certificate in a data directory.
 #[must_use]
 pub fn certificate_path(directory: &Path) -> PathBuf {
     directory.join(CERTIFICATE)
 }
 
-/// The number of the store in the data directory with this id, until it loses data.
+/// Returns the initial store ID of the data directory with this ID. The store ID changes when the
+/// store loses data.
 #[must_use]
 pub fn first_store(directory_id: &str) -> u64 {
     xxhash_rust::xxh3::xxh3_64(directory_id.as_bytes())
 }
 
-/// The identity of a data directory, which is created if missing. If two processes create one at
-/// the same time, both get the first.
+/// Loads the identity of a data directory, creating it if missing. If two processes create one
+/// concurrently, both get the one that was created first.
 ///
 /// # Errors
 ///
@@ -108,7 +108,7 @@ pub fn load_or_create(directory: &Path) -> Result<Identity, IdentityError> {
     }
 }
 
-/// The key pair whose secret is in a file; `None` without the file.
+/// Loads a key pair from its secret key file. Returns `None` if the file does not exist.
 ///
 /// # Errors
 ///
@@ -120,11 +120,11 @@ pub fn load_key(path: &Path) -> Result<Option<Identity>, IdentityError> {
     Ok(Some(Identity::from_secret(secret)))
 }
 
-/// Creates a key pair and the file with its secret. The directory is created if missing.
+/// Generates a key pair and writes its secret to `path`. Creates the parent directory if missing.
 ///
 /// # Errors
 ///
-/// [`IdentityError`], also when the file exists already.
+/// [`IdentityError`], including when the file already exists.
 pub fn create_key(path: &Path) -> Result<Identity, IdentityError> {
     let identity = Identity::from_secret(random_secret()?);
     make_directory(parent_of(path))?;
@@ -137,14 +137,14 @@ pub fn create_key(path: &Path) -> Result<Identity, IdentityError> {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
             return Err(IdentityError::Exists { path: path.to_owned() });
         }
-        linked => linked.map_err(failed("make", path))?,
+        linked => linked.map_err(failed("create", path))?,
     }
     removed.map_err(failed("remove", &partial))?;
     sync_directory(parent_of(path))?;
     Ok(identity)
 }
 
-/// The certificate of a data directory; `None` when it has none.
+/// Loads the certificate of a data directory, if it has one.
 ///
 /// # Errors
 ///
@@ -155,7 +155,7 @@ pub fn load_certificate(directory: &Path) -> Result<Option<Certificate>, Identit
     text.parse().map(Some).map_err(|_| IdentityError::NotACertificate { path })
 }
 
-/// Writes a certificate to a data directory, and replaces the existing one.
+/// Writes a certificate to a data directory, replacing any existing one.
 ///
 /// # Errors
 ///
@@ -163,15 +163,16 @@ pub fn load_certificate(directory: &Path) -> Result<Option<Certificate>, Identit
 pub fn store_certificate(directory: &Path, certificate: &Certificate) -> Result<(), IdentityError> {
     let path = certificate_path(directory);
     let partial = write_partial(&path, &format!("{certificate}\n"), PUBLIC_MODE)?;
-    std::fs::rename(&partial, &path).map_err(failed("make", &path))?;
+    std::fs::rename(&partial, &path).map_err(failed("create", &path))?;
     sync_directory(directory)
 }
 
-/// The text of a file with secrets that nodes share.
+/// Reads a file of shared cluster secrets.
 ///
 /// # Errors
 ///
-/// [`IdentityError`], also without the file, and for what is no file: reading a pipe may never end.
+/// [`IdentityError`], including when the file is missing or is not a regular file. Reading a pipe
+/// could block forever.
 pub fn load_secret(path: &Path) -> Result<String, IdentityError> {
     if std::fs::metadata(path).is_ok_and(|it| !it.is_file()) {
         return Err(failed("read", path)(io::Error::other("it is not a regular file")));
@@ -183,11 +184,11 @@ fn random_secret() -> Result<[u8; KEY_BYTES], IdentityError> {
     let mut secret = [0; KEY_BYTES];
     let filled = rustix::io::retry_on_intr(|| getrandom(&mut secret, GetRandomFlags::empty()));
     let filled_bytes = filled.map_err(|error| IdentityError::Random(error.into()))?;
-    assert_eq!(filled_bytes, KEY_BYTES, "the kernel gives up to 256 bytes at once");
+    assert_eq!(filled_bytes, KEY_BYTES, "getrandom fills requests of up to 256 bytes completely");
     Ok(secret)
 }
 
-/// The text of a file; `None` without the file.
+/// Reads a file as text. Returns `None` if it does not exist.
 fn read(path: &Path) -> Result<Option<String>, IdentityError> {
     let mut bytes = Vec::new();
     match File::open(path).and_then(|it| it.take(FILE_BYTES_MAX).read_to_end(&mut bytes)) {
@@ -197,37 +198,37 @@ fn read(path: &Path) -> Result<Option<String>, IdentityError> {
     }
 }
 
-/// Writes a text durably under another name.
+/// Writes `text` to a temporary file next to `path`, syncs it, and returns its path.
 fn write_partial(path: &Path, text: &str, mode: u32) -> Result<PathBuf, IdentityError> {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(format!(".{}.tmp", std::process::id()));
     let partial = path.with_file_name(name);
     let make = || OpenOptions::new().write(true).create_new(true).mode(mode).open(&partial);
     let mut file = match make() {
-        // Left by an earlier process with this number, which has ended.
+        // Left behind by an earlier process with the same process ID.
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
             std::fs::remove_file(&partial).map_err(failed("remove", &partial))?;
             make()
         }
         made => made,
     }
-    .map_err(failed("make", &partial))?;
+    .map_err(failed("create", &partial))?;
     let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
     if let Err(error) = written {
-        // The first error is the one to report.
+        // Report the write error, not a cleanup failure.
         let _ = std::fs::remove_file(&partial);
         return Err(failed("write", &partial)(error));
     }
     Ok(partial)
 }
 
-/// Creates a directory and its parents. Other users cannot read its contents.
+/// Creates a directory and its parents with owner-only permissions.
 fn make_directory(path: &Path) -> Result<(), IdentityError> {
     if path.is_dir() {
         return Ok(());
     }
     let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    made.map_err(failed("make", path))?;
+    made.map_err(failed("create", path))?;
     sync_directory(parent_of(path))
 }
 

@@ -1,8 +1,8 @@
-//! One connection to a peer: dialled or accepted, then the handshake, then open.
+//! One connection to a peer, either dialled or accepted, and its states.
 //!
 //! ```text
-//!   dialled:   Waiting -> Connecting -> Shaking -> Open -> Waiting ...
-//!   accepted:                           Shaking -> Open -> gone
+//!   dialled:   Waiting -> Connecting -> Handshaking -> Open -> Waiting ...
+//!   accepted:                           Handshaking -> Open -> removed
 //! ```
 
 use std::borrow::Cow;
@@ -25,38 +25,39 @@ use super::batches::Batches;
 use super::peers::Traffic;
 use crate::runtime::sockets::tls::Secure;
 
-/// Pauses between attempts: the first, and the longest.
+/// Initial and maximum backoff between connection attempts.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// A peer with more waiting bytes than this is given up.
+/// Maximum number of bytes queued on a link. Further messages are dropped.
 pub(super) const WAITING_BYTES_MAX: usize = 64 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Target {
-    /// The member that has to answer; `None` for any node.
+    /// The member expected at the address, or `None` for any node.
     pub(crate) node: Option<NodeId>,
-    /// The address where it probably is.
+    /// The member's last known address.
     pub(crate) address: SocketAddr,
-    /// The number of a shard of the peer, or [`gridkv_cluster::wire::preamble::CONTROL`].
+    /// A shard of the peer, or [`gridkv_cluster::wire::preamble::CONTROL`].
     pub(crate) shard: u16,
 }
 
 impl Target {
-    /// The control core of whatever node is at an address. What it says is judged by the identity that it proves.
+    /// Targets the control core of whichever node is at `address`. Its messages are attributed to
+    /// the identity it proves.
     pub(super) const fn anybody_at(address: SocketAddr) -> Self {
         Self { node: None, address, shard: CONTROL }
     }
 }
 
 impl From<Place> for Target {
-    /// The link that leads to a shard of a member.
+    /// Targets one shard of a member.
     fn from(place: Place) -> Self {
         Self { node: Some(place.node), address: place.address, shard: place.shard }
     }
 }
 
 pub(super) enum LinkState {
-    /// To be dialled at this time.
+    /// Waiting until this time to be dialled.
     Waiting(Instant),
     Connecting(Arc<OwnedFd>, Instant),
     Shaking(ConnectionId, Box<Handshake>, Instant),
@@ -64,34 +65,34 @@ pub(super) enum LinkState {
 }
 
 pub(super) struct Link {
-    /// The destination that was dialled; `None` for an accepted link.
+    /// The dialled destination, or `None` for an accepted link.
     pub(super) target: Option<Target>,
     /// The shard at the accepting end, or `CONTROL`.
     pub(super) shard: u16,
-    /// The address of the other end, for the log.
+    /// The remote address, for logging.
     pub(super) address: SocketAddr,
     pub(super) state: LinkState,
     pub(super) reader: FrameReader,
     pub(super) writer: FrameWriter,
-    /// Messages that wait to be sent.
+    /// Queued replication messages.
     messages: Batches,
-    /// Commands for the peer that wait to be sent, and replies to its own.
+    /// Queued commands for the peer, and queued replies to the peer's commands.
     commands: Batches,
     command_replies: Batches,
-    /// Other frames that wait.
+    /// Other queued frames.
     pub(super) others: Vec<(Kind, Vec<u8>)>,
-    /// The end of the handshake, still to be sent, and the seal of the frames after it.
+    /// The final handshake message, not yet sent, and the seal for the frames that follow it.
     pub(super) last_of_handshake: Option<Vec<u8>>,
     pub(super) seal_after_handshake: Option<Seal>,
-    /// The seal of the other end's frames after the handshake.
+    /// The seal expected on the peer's frames after the handshake.
     pub(super) receive_seal: Seal,
-    /// The identity that the other end has proven.
+    /// The peer's authenticated identity.
     pub(super) peer: Option<MemberId>,
-    /// The key that the other end has proven to the transport, if that encrypts.
+    /// The peer's key as authenticated by the transport, if the transport encrypts.
     pub(super) proven_key: Option<[u8; 32]>,
     /// The TLS state, if nodes encrypt their connections themselves.
     pub(super) secure: Option<Box<Secure>>,
-    /// What it has carried since it was connected.
+    /// Traffic since the link was connected.
     pub(super) traffic: Traffic,
     /// The number of consecutive failed attempts.
     pub(super) failures: u32,
@@ -140,7 +141,7 @@ impl Link {
         matches!(self.state, LinkState::Open(_))
     }
 
-    /// Whether data for the link would probably not arrive.
+    /// Returns true if the last connection attempt failed, so queued data is unlikely to arrive.
     pub(super) fn is_failing(&self) -> bool {
         self.failures > 0 && !self.is_open()
     }
@@ -152,7 +153,7 @@ impl Link {
             + self.others.iter().map(|(_, body)| body.len()).sum::<usize>()
     }
 
-    /// Queues a message to a replica. Returns `false` if it fits into no frame.
+    /// Queues a request to a replica. Returns `false` if it is too large for a frame.
     pub(super) fn push_ask(&mut self, ask: Ask, archive: &[u8]) -> bool {
         let Some(frame) = self.messages.frame_for(archive.len()) else { return false };
         message::push_ask(ask, archive, frame);
@@ -160,7 +161,7 @@ impl Link {
         true
     }
 
-    /// Queues the reply of a replica. Returns `false` if it fits into no frame.
+    /// Queues a replica's reply. Returns `false` if it is too large for a frame.
     pub(super) fn push_reply(&mut self, reply: Reply, record: &[u8]) -> bool {
         let Some(frame) = self.messages.frame_for(record.len()) else { return false };
         message::push_reply(reply, record, frame);
@@ -168,7 +169,7 @@ impl Link {
         true
     }
 
-    /// Queues a command, or the reply to one. Returns `false` if it fits into no frame.
+    /// Queues a command or a reply to one. Returns `false` if it is too large for a frame.
     pub(super) fn push_command(&mut self, entry: &[u8], is_reply: bool) -> bool {
         let batches = if is_reply { &mut self.command_replies } else { &mut self.commands };
         let Some(frame) = batches.frame_for(entry.len()) else { return false };
@@ -186,8 +187,8 @@ impl Link {
         }
     }
 
-    /// Called when the link has failed, or was lost: nothing that waited will arrive. A dialled
-    /// link is dialled again.
+    /// Resets a failed link and discards all queued data. A dialled link is redialled after a
+    /// backoff.
     pub(super) fn fail(&mut self, now: Instant) {
         let pause = PAUSE_MIN * (1 << self.failures.min(5));
         self.failures += 1;
@@ -205,11 +206,11 @@ impl Link {
         self.secure = None;
     }
 
-    /// Decrypts received bytes, if nodes encrypt their connections.
+    /// Decrypts received bytes if the link uses TLS.
     ///
     /// # Errors
     ///
-    /// The reason why they cannot be decrypted.
+    /// Returns the reason why decryption failed.
     pub(super) fn unseal<'b>(&mut self, bytes: &'b [u8]) -> Result<Cow<'b, [u8]>, String> {
         let Some(secure) = &mut self.secure else { return Ok(Cow::Borrowed(bytes)) };
         let mut plain = Vec::with_capacity(bytes.len());
@@ -217,7 +218,7 @@ impl Link {
         Ok(Cow::Owned(plain))
     }
 
-    /// Encrypts bytes to send. Until the TLS handshake is over, they are kept and sent after it.
+    /// Encrypts outgoing bytes. They are buffered until the TLS handshake completes.
     pub(super) fn seal(&mut self, plain: Vec<u8>) -> Vec<u8> {
         match &mut self.secure {
             None => plain,
@@ -225,12 +226,13 @@ impl Link {
         }
     }
 
-    /// Whether TLS has output of its own to send.
+    /// Returns true if TLS has protocol data of its own to send.
     pub(super) fn has_sealed_output(&self) -> bool {
         self.secure.as_ref().is_some_and(|secure| secure.has_output())
     }
 
-    /// Writes the messages of the handshake; other frames wait until it is over.
+    /// Writes the queued handshake messages. Other frames stay queued until the handshake
+    /// completes.
     pub(super) fn write_handshake(&mut self, wall_ms: u64, out: &mut Vec<u8>) {
         let others = std::mem::take(&mut self.others);
         let (said, rest) = others.into_iter().partition(|(kind, _)| *kind == Kind::Handshake);
@@ -245,7 +247,7 @@ impl Link {
         }
     }
 
-    /// The last output of a handshake that has failed, with the reason.
+    /// Returns the final output of a failed handshake, which carries the reason for the rejection.
     pub(super) fn take_last_words(&mut self) -> Vec<u8> {
         let mut out = Vec::new();
         if matches!(self.state, LinkState::Shaking(..)) {
@@ -254,8 +256,8 @@ impl Link {
         out
     }
 
-    /// Writes all frames that wait. The largest part is not copied: the first frame of messages is the
-    /// buffer that is sent.
+    /// Writes all queued frames. If `out` is empty, the first frame of messages, usually the
+    /// largest, becomes the send buffer without a copy.
     pub(super) fn write_frames(&mut self, wall_ms: u64, out: &mut Vec<u8>, count: &mut u64) {
         for (kind, body) in std::mem::take(&mut self.others) {
             body::write(&mut self.writer, kind, wall_ms, &body, out);

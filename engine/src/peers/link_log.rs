@@ -1,4 +1,4 @@
-//! Log messages about peers that cannot be reached, or are refused: one for each trouble until it is over.
+//! Logs unreachable and rejected peers, once per problem until it is resolved.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,34 +15,34 @@ enum Trouble {
     Refused,
 }
 
-/// Largest number of troubles that are remembered: beyond it nothing more is logged.
+/// Maximum number of remembered problems. Further problems are not logged.
 const TOLD_COUNT_MAX: usize = 256;
 
-/// Troubles with peers that were logged, until they are over.
+/// The peer problems that have been logged and are not yet resolved.
 #[derive(Debug, Default)]
 pub(super) struct LinkLog {
     told: BTreeSet<(SocketAddr, Trouble)>,
-    /// The latest one with a peer that this node tries to reach, until that succeeds.
+    /// The latest problem with a dialled peer, until a connection to it succeeds.
     latest: Option<(SocketAddr, String)>,
 }
 
 impl LinkLog {
-    /// Logs why a peer cannot be reached, once until it can be reached again.
+    /// Logs why a peer is unreachable, once until it is reachable again.
     pub(super) fn on_failure(&mut self, link: &Link, why: &str) {
         let Some(target) = link.target else { return };
         self.latest = Some((target.address, why.to_owned()));
-        // A shard's link is dialled again at once, and the first failure may be a restart. Other
-        // links are not kept, and do not count their failures.
+        // A shard link is redialled promptly and its first failure may be just a restart. Control
+        // links are discarded on failure, so they have no failure count.
         let is_news = link.failures > 0 || target.shard == CONTROL && !link.is_open();
         let is_news = is_news && !is_nowhere(target.address);
         if is_news && self.note(target.address, Trouble::Unreachable) {
-            tracing::warn!(address = %target.address, why, "a peer cannot be reached");
+            tracing::warn!(address = %target.address, why, "peer is unreachable");
         }
     }
 
-    /// Logs why a handshake has failed, once for each address until a handshake succeeds.
+    /// Logs why a handshake failed, once per address until a handshake succeeds.
     pub(super) fn on_refusal(&mut self, link: &Link, why: &str) {
-        // Accepted connections have another port each time, so only their IP address counts.
+        // Accepted connections come from ephemeral ports, so only the IP address is used.
         let address =
             link.target.map_or_else(|| SocketAddr::new(link.address.ip(), 0), |it| it.address);
         if !self.note(address, Trouble::Refused) {
@@ -50,7 +50,7 @@ impl LinkLog {
         }
         if let Some(target) = link.target {
             self.latest = Some((target.address, why.to_owned()));
-            tracing::warn!(%address, why, "a peer and this node do not agree to talk");
+            tracing::warn!(%address, why, "handshake with peer failed");
         } else {
             tracing::warn!(from = %address.ip(), why, "refused a connection to the cluster port");
         }
@@ -62,12 +62,12 @@ impl LinkLog {
         self.latest.take_if(|(it, _)| *it == address);
     }
 
-    /// The latest problem with a peer that this node tries to reach.
+    /// Returns the latest problem with a dialled peer.
     pub(super) fn latest(&self) -> Option<String> {
         self.latest.as_ref().map(|(address, why)| format!("{address}: {why}"))
     }
 
-    /// Remembers a logged trouble. Returns whether it is new.
+    /// Records a problem. Returns true if it should be logged.
     fn note(&mut self, address: SocketAddr, what: Trouble) -> bool {
         self.told.len() < TOLD_COUNT_MAX && self.told.insert((address, what))
     }

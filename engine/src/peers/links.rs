@@ -1,16 +1,16 @@
-//! One core's connections to peers.
+//! One core's connections to its peers.
 //!
-//! A core dials one link for each shard of each peer that owns a token of this core's. If nodes have as
-//! many shards as cores, and as many as each other, that is one link per core and node. One more link
-//! connects the control cores. Messages wait in a link until the turn ends, and leave as one frame. The
-//! other end's answers come back on the same link.
+//! A core dials one link to each peer shard whose token range overlaps its own. If all nodes have
+//! the same number of shards, one per core, that is one link per core and node. A further link
+//! connects the control cores. Messages are queued until the end of the event loop iteration and
+//! sent as one frame. Replies return on the same link.
 //!
 //! # Invariants
 //!
-//! - Bytes that wait for one peer are bounded: beyond [`WAITING_BYTES_MAX`] no message is accepted,
-//!   nor one that fits into no frame. The sender is told that it would not arrive.
-//! - A stranger's data is only read during its handshake, and only for [`Carrier::connect_timeout`];
-//!   strangers are bounded in number: see [`arrivals`](super::arrivals).
+//! - Queues are bounded: a message is rejected if its link holds over [`WAITING_BYTES_MAX`] or it
+//!   is too large for a frame. The sender is notified that it will not arrive.
+//! - Unauthenticated connections are read only for the handshake, last at most
+//!   [`Carrier::connect_timeout`], and are limited in number: see [`arrivals`](super::arrivals).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -37,10 +37,10 @@ use super::peers::{Figures, Traffic, rules};
 use super::transport::Carrier;
 use crate::runtime::sockets::strangers::UnidentifiedPeers;
 
-/// Time for the last message to a peer that is refused, which has the reason.
+/// Time allowed for sending the rejection reason to a peer before closing.
 const LAST_WORDS: Duration = Duration::from_millis(100);
 
-/// Longest frame between control cores, in bytes. A longer one is not sent.
+/// Maximum size of a frame between control cores, in bytes. Larger frames are dropped.
 const OTHER_BYTES_MAX: usize = BODY_BYTES_MAX - 64;
 
 pub(crate) struct Links {
@@ -48,42 +48,41 @@ pub(crate) struct Links {
     pub(super) hello: Hello,
     pub(super) carrier: Carrier,
     pub(super) links: BTreeMap<LinkId, Link>,
-    /// Links to peers that may not be open: only these need their timers checked. Those of strangers have one
-    /// timer together.
+    /// Links that may not be open and need their timers checked. Unauthenticated accepted links
+    /// share one timer instead.
     pub(super) unopened: BTreeSet<LinkId>,
-    /// Links of peers that have connected, and have not proven who they are.
-    pub(super) strangers: UnidentifiedPeers<LinkId, Instant>,
+    /// Accepted links whose peer has not authenticated yet.
+    pub(super) unauthenticated: UnidentifiedPeers<LinkId, Instant>,
     by_target: BTreeMap<Target, LinkId>,
-    /// By the connection's slot.
+    /// Indexed by the connection's ring slot.
     by_slot: Vec<Option<(ConnectionId, LinkId)>>,
     next_id: u32,
-    /// What lost links to members have carried.
+    /// Traffic totals of closed links, by member.
     pub(super) lost_traffic: BTreeMap<NodeId, Traffic>,
-    /// Links with something to send.
+    /// Links with data to send.
     queue: Vec<LinkId>,
-    /// Connections that are closed once their last data has left.
+    /// Connections that will be closed once their final data has been sent.
     closing: Vec<(ConnectionId, Instant)>,
-    /// Links to close, because their peers are no members any more.
+    /// Links to close because their peer has left the cluster or changed its address.
     gone: Vec<LinkId>,
-    /// Links that were made before this node had a new store.
+    /// Links that must repeat the handshake, for example because this node's store ID changed.
     outdated: Vec<LinkId>,
-    /// Members by identity, of the present topology.
+    /// Node IDs by member identity in the current topology.
     nodes: BTreeMap<MemberId, NodeId>,
     /// Addresses of the members.
     addresses: BTreeSet<SocketAddr>,
-    /// Numbers that tell a member's store from one that replaced it: those of the topology, and the last
-    /// ones that the members have sent.
+    /// Store IDs, which distinguish a member's store from its replacement: those in the topology,
+    /// and those that the members last reported.
     stores: BTreeMap<NodeId, u64>,
     stores_heard: BTreeMap<NodeId, u64>,
-    /// Nodes that are excluded.
+    /// Banned nodes.
     revoked: BTreeSet<MemberId>,
-    /// Keys that were revoked at this node.
+    /// Keys revoked through this node.
     pub(super) shut_out: BTreeSet<PublicKey>,
     link_log: LinkLog,
     /// An address where this node's own key was seen.
     pub(super) duplicate_at: Option<SocketAddr>,
-    /// The address of a node that has connected and belongs to a cluster, and its epoch, while this
-    /// one belongs to none.
+    /// Address and epoch of a cluster member that connected while this node is in no cluster.
     pub(super) heard: Option<(SocketAddr, Epoch)>,
     pub(super) bytes_in: u64,
     pub(super) bytes_out: u64,
@@ -93,7 +92,7 @@ pub(crate) struct Links {
     pub(super) refused: u64,
 }
 
-/// Lower tokens belong to the control.
+/// Lower ring tokens are reserved for `Control`.
 const FIRST_LINK: u32 = 16;
 
 impl Links {
@@ -101,7 +100,7 @@ impl Links {
         Self {
             local,
             hello,
-            strangers: UnidentifiedPeers::new(rules(carrier.connect_timeout)),
+            unauthenticated: UnidentifiedPeers::new(rules(carrier.connect_timeout)),
             carrier,
             links: BTreeMap::new(),
             unopened: BTreeSet::new(),
@@ -130,8 +129,8 @@ impl Links {
         }
     }
 
-    /// Applies a change of the members, and closes links to those that are gone. `own` are the
-    /// first and the last token of this core.
+    /// Applies a topology change and closes links to removed members. `own` is the first and last
+    /// token of this core.
     pub(super) fn set_topology(
         &mut self,
         cluster_state: &ClusterState,
@@ -157,8 +156,7 @@ impl Links {
             let id = self.by_target.remove(&target).expect("the link exists");
             self.gone.push(id);
         }
-        // Dialled before there is anything to send, so that it is known which peers cannot be
-        // reached.
+        // Dial eagerly, so that unreachable peers are known before there is anything to send.
         let Some((first, last)) = own else { return };
         let own_address = self.hello.address;
         for member in members.iter().filter(|it| it.address != own_address) {
@@ -168,7 +166,7 @@ impl Links {
         }
     }
 
-    /// Excludes the owner of a key, whatever the members have agreed on.
+    /// Bans a key on this core, regardless of the committed topology.
     pub(super) fn shut_out(&mut self, key: PublicKey) {
         self.shut_out.insert(key);
         self.revoked.insert(key.id());
@@ -181,15 +179,14 @@ impl Links {
         self.outdated.extend(revoked.map(|(id, _)| *id));
     }
 
-    /// Ends the links to peers that are not among these.
+    /// Closes the links to all peers that are not in `peers`.
     pub(super) fn keep_only(&mut self, peers: &BTreeSet<MemberId>) {
         let is_other = |link: &Link| link.peer.is_some_and(|it| !peers.contains(&it));
         let others = self.links.iter().filter(|(_, link)| is_other(link));
         self.outdated.extend(others.map(|(id, _)| *id));
     }
 
-    /// Trusts other keys from now on. Links to peers without a trusted key are made anew, as far as
-    /// possible.
+    /// Replaces the trusted keys. Links to peers that are no longer trusted must reconnect.
     pub(super) fn trust(&mut self, local: &Arc<Local>) {
         self.local = Arc::clone(local);
         let Security::Sign(Trust::Keys(keys)) = &local.security else { return };
@@ -199,30 +196,30 @@ impl Links {
         self.outdated.extend(lost.map(|(id, _)| *id));
     }
 
-    /// Called when this node may have a new store. Peers learn of it by a new handshake on each
-    /// link.
+    /// Sets this node's store ID. If it changed, all links reconnect so that peers learn it from
+    /// the handshake.
     pub(super) fn set_store(&mut self, store: u64) {
         if std::mem::replace(&mut self.hello.store, store) != store {
             self.outdated.extend(self.links.keys().copied());
         }
     }
 
-    /// Whether nodes encrypt their connections.
+    /// Returns true if links use TLS.
     pub(super) const fn is_encrypted(&self) -> bool {
         self.carrier.tls.is_some()
     }
 
-    /// Adds the counters of the links to `figures`.
+    /// Adds the link counters to `figures`.
     pub(super) fn count(&self, figures: &mut Figures) {
         figures.bytes_in += self.bytes_in;
         figures.bytes_out += self.bytes_out;
         figures.frames_in += self.frames_in;
         figures.frames_out += self.frames_out;
-        figures.refused += self.refused + self.strangers.turned_away_count();
-        figures.turned_away += self.strangers.turned_away_count();
+        figures.refused += self.refused + self.unauthenticated.turned_away_count();
+        figures.turned_away += self.unauthenticated.turned_away_count();
     }
 
-    /// An unused number for a link.
+    /// Allocates a ring token for a link.
     pub(super) fn next_token(&mut self) -> u32 {
         let token = self.next_id;
         self.next_id = self.next_id.checked_add(1).unwrap_or(FIRST_LINK);
@@ -253,9 +250,9 @@ impl Links {
         self.links.get_mut(&id)
     }
 
-    /// Two sets of nodes. The first are those without an open link, and those whose store is not the one
-    /// in the topology: the latter have lost their data, and are not counted. The second are those whose
-    /// link is down: messages to them would be lost.
+    /// Returns two sets of nodes. The first cannot count towards a quorum: they have no open link,
+    /// or their store ID differs from the topology because they lost data. The second have a
+    /// failing link, so messages to them would be lost.
     pub(super) fn unopened(&self) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
         let (mut unopened, mut failing) = (BTreeSet::new(), BTreeSet::new());
         for link in self.unopened.iter().filter_map(|id| self.links.get(id)) {
@@ -271,7 +268,7 @@ impl Links {
         (unopened, failing)
     }
 
-    /// Whether a member has this IP address.
+    /// Returns true if a member has this IP address.
     pub(super) fn is_known(&self, ip: IpAddr) -> bool {
         let ip = ip.to_canonical();
         let first = SocketAddr::new(ip, 0);
@@ -279,16 +276,16 @@ impl Links {
         next.is_some_and(|address| address.ip() == ip)
     }
 
-    /// The time of the next timer of any link.
+    /// Returns the time of the earliest link timer.
     pub(super) fn due_at(&self) -> Option<Instant> {
         let closing = self.closing.iter().map(|(_, at)| *at);
         let links = self.unopened.iter().filter_map(|id| self.links.get(id)?.due_at());
         let has_work = !self.gone.is_empty() || !self.outdated.is_empty();
         let now = has_work.then_some(Instant::ZERO);
-        links.chain(closing).chain(self.strangers.due_at()).chain(now).min()
+        links.chain(closing).chain(self.unauthenticated.due_at()).chain(now).min()
     }
 
-    /// Queues a message on the link to a peer's shard. Returns `false` when it would not arrive.
+    /// Queues a request on the link to a peer's shard. Returns `false` if it will not arrive.
     pub(super) fn send(&mut self, to: Place, ask: Ask, archive: &[u8]) -> bool {
         let id = self.dial(to.into());
         let link = self.links.get_mut(&id).expect("the link exists");
@@ -303,7 +300,7 @@ impl Links {
         is_taken
     }
 
-    /// Queues an answer on the link on which the request came, if that still exists.
+    /// Queues a reply on the link that carried the request, if that link still exists.
     pub(super) fn reply(&mut self, id: LinkId, reply: Reply, record: &[u8]) {
         let Some(link) = self.links.get_mut(&id) else { return };
         if !link.is_open() || link.waiting_bytes() > WAITING_BYTES_MAX {
@@ -315,11 +312,11 @@ impl Links {
         }
     }
 
-    /// Refuses all requests of a frame because this node has another topology: the peer asks again.
+    /// Rejects all requests in a frame because of an epoch mismatch. The peer retries them.
     ///
     /// # Errors
     ///
-    /// When the frame cannot be read.
+    /// Fails if the frame cannot be decoded.
     pub(super) fn refuse_all(&mut self, id: LinkId, body: &[u8]) -> Result<(), DecodeError> {
         let kind = ReplyKind::Refused { epoch: 0, reason: message::Reason::Epoch };
         for message in message::read(body) {
@@ -330,7 +327,7 @@ impl Links {
         Ok(())
     }
 
-    /// Queues a command on the link to a peer's shard. Returns `false` when it would not arrive.
+    /// Queues a command on the link to a peer's shard. Returns `false` if it will not arrive.
     pub(super) fn send_command(&mut self, to: Place, entry: &[u8]) -> bool {
         let id = self.dial(to.into());
         let link = self.links.get_mut(&id).expect("the link exists");
@@ -342,7 +339,7 @@ impl Links {
         is_taken
     }
 
-    /// Queues the reply to a command on the link on which the command came, if that still exists.
+    /// Queues the reply to a command on the link that carried it, if that link still exists.
     pub(super) fn reply_command(&mut self, id: LinkId, entry: &[u8]) {
         let Some(link) = self.links.get_mut(&id) else { return };
         if link.is_open() && link.waiting_bytes() <= WAITING_BYTES_MAX {
@@ -351,12 +348,12 @@ impl Links {
         }
     }
 
-    /// Whether the link connects control cores, rather than a shard.
+    /// Returns true if the link connects control cores instead of shards.
     pub(super) fn is_control(&self, id: LinkId) -> bool {
         self.links.get(&id).is_some_and(|link| link.shard == CONTROL)
     }
 
-    /// Queues another frame on a link.
+    /// Queues a frame of any other kind. It is dropped if it is too large or the queue is full.
     pub(super) fn push(&mut self, id: LinkId, kind: Kind, body: Vec<u8>) {
         let Some(link) = self.links.get_mut(&id) else { return };
         if link.waiting_bytes() > WAITING_BYTES_MAX || body.len() > OTHER_BYTES_MAX {
@@ -367,7 +364,7 @@ impl Links {
         self.queue.push(id);
     }
 
-    /// The link to a target, which is dialled if there is none.
+    /// Returns the link to a target, creating it if necessary.
     pub(super) fn dial(&mut self, target: Target) -> LinkId {
         if let Some(id) = self.by_target.get(&target) {
             return *id;
@@ -391,19 +388,19 @@ impl Links {
 #[derive(Debug)]
 pub(super) enum Change {
     Opened(LinkId),
-    /// Requests sent on it will not be answered.
+    /// Requests sent on the link will get no reply.
     Lost(Option<NodeId>),
 }
 
-/// Connecting, handshakes, losses and sending.
+/// Connection setup, handshakes, failures and sending.
 impl Links {
-    /// The node at the other end, if it is a member.
+    /// Returns the node at the other end, if it is a member.
     pub(super) fn node_of(&self, id: LinkId) -> Option<NodeId> {
         let link = self.links.get(&id)?;
         self.nodes.get(&link.peer?).copied()
     }
 
-    /// Dials links that are due, and gives up those that take too long.
+    /// Dials the links that are due and abandons connection attempts that have timed out.
     pub(super) fn run_timers(&mut self, ring: &mut DataRing, now: Instant) -> Vec<Change> {
         let mut changes = Vec::new();
         self.turn_out_late(ring, now);
@@ -416,7 +413,7 @@ impl Links {
         for id in std::mem::take(&mut self.gone) {
             if let Some(link) = self.remove(id) {
                 close(ring, &link, id);
-                // A member that has moved does not answer what it was asked where it was before.
+                // A member that changed its address will not reply to requests sent to the old one.
                 let target = link.target.filter(|target| target.shard != CONTROL);
                 let is_member = |node: &NodeId| self.nodes.values().any(|it| it == node);
                 let node = target.and_then(|target| target.node).filter(is_member);
@@ -437,7 +434,7 @@ impl Links {
                     changes.extend(self.lose(ring, id, now));
                 }
             } else {
-                self.tell_failure(id, "it does not answer");
+                self.tell_failure(id, "connection timed out");
                 changes.extend(self.lose(ring, id, now));
             }
         }
@@ -452,7 +449,7 @@ impl Links {
         Ok(())
     }
 
-    /// Called when a socket that was connecting is connected, or has failed.
+    /// Called when a connecting socket has connected or failed.
     pub(super) fn on_ready(
         &mut self,
         ring: &mut DataRing,
@@ -463,7 +460,7 @@ impl Links {
         if !matches!(link.state, LinkState::Connecting(..)) {
             return None;
         }
-        let target = link.target.expect("only what is dialled connects");
+        let target = link.target.expect("only dialled links connect");
         let LinkState::Connecting(socket, _) =
             std::mem::replace(&mut link.state, LinkState::Waiting(now))
         else {
@@ -493,11 +490,11 @@ impl Links {
         None
     }
 
-    /// Handles a part of the handshake.
+    /// Handles one handshake message.
     ///
     /// # Errors
     ///
-    /// The reason why the peer is refused, in words.
+    /// Returns the reason for rejecting the peer.
     pub(super) fn on_handshake(
         &mut self,
         id: LinkId,
@@ -555,13 +552,13 @@ impl Links {
         }
         let link = self.links.get_mut(&id).expect("the caller has looked it up");
         if link.target.is_some_and(|target| target.node.is_some() && target.node != node) {
-            return Err("another node than the member that was there has answered".to_owned());
+            return Err("the node at this address is not the expected member".to_owned());
         }
         if self.hello.cluster_id != 0
             && peer.hello.cluster_id != 0
             && peer.hello.cluster_id != self.hello.cluster_id
         {
-            return Err("it belongs to another cluster of the same name".to_owned());
+            return Err("the peer belongs to a different cluster with the same name".to_owned());
         }
         let is_encrypted = self.carrier.is_encrypted(link, peer)?;
         if let Some(last) = send {
@@ -569,7 +566,7 @@ impl Links {
             self.queue.push(id);
         }
         let (send, receive) = match &peer.keys {
-            // The encryption protects the data already.
+            // Encryption already authenticates the data.
             Some(_) if is_encrypted => (Seal::Checksum, Seal::Checksum),
             None => (Seal::Checksum, Seal::Checksum),
             Some(keys) => (Seal::Key(keys.send), Seal::Key(keys.receive)),
@@ -578,7 +575,7 @@ impl Links {
         link.seal_after_handshake = Some(send);
         link.state = LinkState::Open(connection);
         self.unopened.remove(&id);
-        self.strangers.remove(id);
+        self.unauthenticated.remove(id);
         link.peer = Some(peer.id);
         link.failures = 0;
         let address = link.target.map_or(link.address, |target| target.address);
@@ -587,18 +584,18 @@ impl Links {
         Ok(Change::Opened(id))
     }
 
-    /// The seal that the other end's frames must have on a link that was just opened.
+    /// Returns the seal expected on the peer's frames on a newly opened link.
     pub(super) fn receive_seal(&self, id: LinkId) -> Seal {
         self.links.get(&id).map_or(Seal::Checksum, |link| link.receive_seal)
     }
 
     pub(super) fn remove(&mut self, id: LinkId) -> Option<Link> {
         self.unopened.remove(&id);
-        self.strangers.remove(id);
+        self.unauthenticated.remove(id);
         self.links.remove(&id)
     }
 
-    /// Called when the connection is gone, or of no more use.
+    /// Closes a link whose connection was lost or is no longer usable.
     pub(super) fn lose(&mut self, ring: &mut DataRing, id: LinkId, now: Instant) -> Option<Change> {
         let node = self.node_of(id);
         let link = self.links.get_mut(&id)?;
@@ -623,7 +620,7 @@ impl Links {
             return None;
         };
         if target.shard == CONTROL {
-            // Dialled again when there is something to send.
+            // Control links are redialled on demand.
             self.remove(id);
             self.by_target.remove(&target);
             return Some(Change::Lost(None));
@@ -631,19 +628,19 @@ impl Links {
         Some(Change::Lost(node))
     }
 
-    /// The latest problem with a peer that this node tries to reach.
+    /// Returns the latest problem with a dialled peer.
     pub(super) fn trouble(&self) -> Option<String> {
         self.link_log.latest()
     }
 
-    /// Logs why a peer cannot be reached.
+    /// Logs why a peer is unreachable.
     pub(super) fn tell_failure(&mut self, id: LinkId, why: &str) {
         if let Some(link) = self.links.get(&id) {
             self.link_log.on_failure(link, why);
         }
     }
 
-    /// Logs why a handshake has failed.
+    /// Logs why a handshake failed.
     pub(super) fn tell_refusal(&mut self, id: LinkId, why: &str) {
         if let Some(link) = self.links.get(&id) {
             self.link_log.on_refusal(link, why);
@@ -670,7 +667,7 @@ impl Links {
             if !out.is_empty() {
                 self.bytes_out += out.len() as u64;
                 link.traffic.bytes_out += out.len() as u64;
-                // At once, so that the peer works while clients are answered here.
+                // Send immediately, so the peer works while this core replies to its clients.
                 drop(ring.send_now(connection, out));
             }
         }
@@ -688,6 +685,6 @@ pub(super) fn close(ring: &mut DataRing, link: &Link, id: LinkId) {
 pub(super) fn random() -> [u8; 32] {
     let mut bytes = [0; 32];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
-        .expect("the kernel has random bytes");
+        .expect("getrandom succeeds");
     bytes
 }

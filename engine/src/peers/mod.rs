@@ -1,30 +1,30 @@
-//! A node's part in its cluster: it drives the state machines of `gridkv-cluster`.
+//! The cluster I/O of a node, which drives the state machines of `gridkv-cluster`.
 //!
 //! ```text
 //!   core 0                                         every core
-//!   SWIM, agreement <-- UDP, control links         coordinator, replicas <-- links to peers' shards
+//!   SWIM, consensus <-- UDP, control links         coordinator, replicas <-- links to peers' shards
 //!        |                                               ^
-//!        +------------- what holds now ------------------+
+//!        +------------- cluster state -------------------+
 //! ```
 //!
-//! - [`replicas`]: carries out the outputs of [`gridkv_core::replication`]
-//! - [`links`], [`link`], [`batches`], [`traffic`]: connections to peers, and their data; [`transport`]: what carries
-//!   them; [`link_log`]: what the log says of them;
-//!   [`peers`]: what they have carried
-//! - [`arrivals`]: peers that have connected, until they have proven who they are
-//! - [`control`]: which nodes are members, and which answer; [`seeds`]: the addresses through which others are
-//!   found; [`state_writer`]: writes promises to disk before they are sent
-//! - [`pubsub`]: messages for subscribers, and changed keys for near caches
-//! - [`redis_view`]: the cluster as Redis' clients see it
-//! - [`changes`]: changes that operators request; [`shut_out`]: keys that they revoke
-//! - [`spans`]: traced operations in the log, and for OpenTelemetry
-//! - [`calls`]: other calls between nodes; [`reports`]: what members say of themselves
-//! - [`story`]: what has changed, for people
+//! - [`replicas`]: executes the outputs of [`gridkv_core::replication`]
+//! - [`links`], [`link`], [`batches`], [`traffic`]: peer connections and their frames
+//! - [`transport`]: the underlying transport; [`link_log`]: logging of link failures; [`peers`]:
+//!   link metrics
+//! - [`arrivals`]: incoming connections until they have authenticated
+//! - [`control`]: membership and failure detection; [`seeds`]: peer discovery; [`state_writer`]:
+//!   persists Paxos promises before they are sent
+//! - [`pubsub`]: published messages, and invalidations for client-side caches
+//! - [`redis_view`]: the cluster as presented to Redis clients
+//! - [`changes`]: topology changes requested by operators; [`shut_out`]: banned keys
+//! - [`spans`]: exports traced operations to the log and to OpenTelemetry
+//! - [`calls`]: other RPCs between nodes; [`reports`]: status reports from members
+//! - [`story`]: human-readable descriptions of topology changes
 //!
 //! # Invariants
 //!
-//! - Only [`PeerHost::drain`], which runs after each event, carries out the outputs of the
-//!   machine. Nothing in here blocks.
+//! - Only [`Driver::drain`](crate::runtime::plugin::Driver::drain), which runs after each event,
+//!   executes the outputs of the state machine. Nothing in this module blocks.
 
 mod arrivals;
 pub(crate) mod backup;
@@ -69,9 +69,9 @@ use self::links::Links;
 use crate::config::ClusterConfig;
 use crate::runtime::node::CONTROL_CORE;
 
-/// Largest number of unfinished operations on one core.
+/// Maximum number of operations in flight on one core.
 const OP_COUNT_MAX: usize = 64 << 10;
-/// Largest number of bytes of keys and values in them.
+/// Maximum total size of their keys and values, in bytes.
 const OP_BYTES_MAX: usize = 256 << 20;
 
 /// An event on a peer's connection.
@@ -79,21 +79,22 @@ const OP_BYTES_MAX: usize = 256 << 20;
 pub(crate) enum LinkEvent {
     /// Data has arrived.
     Received(Received),
-    /// The peer has closed its end, or is gone.
+    /// The peer closed the connection, or it failed.
     Ended(ConnectionId),
-    /// Queued data has left.
+    /// Queued data has been sent.
     Sent,
 }
 
 /// One core's connections to the cluster.
 pub(crate) struct Cluster {
     pub(crate) links: Links,
-    /// Only on the control core.
+    /// Present only on the control core.
     pub(crate) control: Option<Box<Control>>,
-    /// Likewise, and whether it has heard from a peer since its last turn.
+    /// The pub/sub announcer, also only on the control core, and a flag that is set if it has
+    /// received a peer message since it last ran.
     announcer: Option<Announcer>,
     has_answers: bool,
-    /// Descriptors that the data ring has found ready.
+    /// Tokens of the descriptors that the data ring has reported as ready.
     pub(crate) ready: Vec<u32>,
     /// Events on connections to other nodes.
     pub(crate) events: Vec<LinkEvent>,
@@ -112,20 +113,20 @@ impl Cluster {
         }
     }
 
-    /// Whether the announcer needs a turn.
+    /// Returns true if the announcer has work to do.
     #[inline]
     pub(crate) fn has_news(&self, directory: &Directory) -> bool {
         self.announcer.as_ref().is_some_and(|it| self.has_answers || it.has_news(directory))
     }
 
-    /// The time of the next turn, if no event comes before.
+    /// Returns the time of the next timer.
     pub(crate) fn due_at(&self) -> Option<Instant> {
         let control = self.control.as_ref().and_then(|control| control.due_at());
         [self.links.due_at(), control].into_iter().flatten().min()
     }
 }
 
-/// The configuration of a node's coordinators.
+/// Builds the configuration of the node's coordinators.
 fn coordinator_config(options: &ClusterConfig) -> Config {
     Config {
         request_timeout: options.request_timeout,
@@ -138,7 +139,7 @@ fn coordinator_config(options: &ClusterConfig) -> Config {
 }
 
 impl ClusterConfig {
-    /// The numbers of replicas that `quorum` asks.
+    /// Returns the configured sizes of the read and write quorums.
     pub(crate) const fn quorums(&self) -> Quorums {
         Quorums { write: self.write_quorum, read: self.read_quorum }
     }

@@ -23,8 +23,8 @@ use crate::runtime::shutdown::is_full;
 use crate::runtime::startup::LOOK;
 use crate::runtime::state::CoreState;
 
-/// Time that other members take, at most, to hear that a node stops, and to get the replies to their earlier
-/// requests.
+/// Time allowed for the other members to learn that the node is stopping, and to receive the
+/// replies to their earlier requests.
 const HEARD_AFTER: Duration = Duration::from_millis(250);
 
 pub(crate) struct Operations;
@@ -96,8 +96,9 @@ impl Cluster for Operations {
         backup::begin_snapshots_in_turn(handle, name, is_over)
     }
 
-    /// Hands this node's proposals over to another node, and tells the other members that it stops. Until all have
-    /// heard it, they send requests whose outcome would be unknown if the node was gone.
+    /// Transfers this node's role as proposer to other nodes and notifies the members that it is
+    /// stopping. Until they all know, they keep sending requests whose outcome would be unknown if
+    /// the node had already exited.
     fn leave(&self, node: &Node, deadline: Instant) {
         let Some(cluster) = node.cluster_node() else { return };
         let is_accompanied = cluster.is_accompanied();
@@ -132,7 +133,7 @@ impl Cluster for Operations {
     }
 }
 
-/// Problems in the cluster while all requests are served.
+/// Returns the cluster problems that degrade the node without making it unready.
 fn degradations(node: &Node, status: &Status) -> Vec<String> {
     let mut lacks = absent(status);
     let quorums = node.config.cluster.quorums();
@@ -141,7 +142,7 @@ fn degradations(node: &Node, status: &Status) -> Vec<String> {
         && least < wanted
     {
         let keys = if are_same { "every key has" } else { "some keys have" };
-        lacks.push(format!("{keys} {least} of {wanted} copies"));
+        lacks.push(format!("{keys} {least} of {wanted} replicas"));
         if is_last {
             lacks.push("one more loss stops writes".to_owned());
         }
@@ -152,7 +153,7 @@ fn degradations(node: &Node, status: &Status) -> Vec<String> {
     lacks
 }
 
-/// Members that do not answer, one per line.
+/// Returns one line for each dead or suspected member.
 fn absent(status: &Status) -> Vec<String> {
     let of_member = |member: &MemberStatus| {
         let since = member.silent_seconds.map_or_else(String::new, |seconds| {

@@ -1,4 +1,4 @@
-//! What the links to each member carry, for the metrics and the status.
+//! Per-member link statistics, for metrics and status output.
 
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
@@ -12,12 +12,12 @@ use serde::Serialize;
 use super::links::Links;
 use crate::runtime::sockets::strangers::Rules;
 
-/// Counters of links.
+/// Traffic counters of one or more links.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Traffic {
     pub(crate) bytes_in: u64,
     pub(crate) bytes_out: u64,
-    /// Messages, many of which may be in one frame.
+    /// Message counts. One frame can carry many messages.
     pub(crate) messages_in: u64,
     pub(crate) messages_out: u64,
 }
@@ -31,15 +31,15 @@ impl AddAssign for Traffic {
     }
 }
 
-/// The links between this node and a member.
+/// Metrics of the links between this node and one member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PeerFigures {
     pub(crate) traffic: Traffic,
-    /// Links that are open now.
+    /// Number of open links.
     pub(crate) link_count: u64,
-    /// Bytes that wait to be sent.
+    /// Bytes queued for sending.
     pub(crate) queued_bytes: u64,
-    /// The longest smoothed round trip of a link.
+    /// The highest smoothed round-trip time of any link.
     pub(crate) round_trip: Option<Duration>,
 }
 
@@ -53,7 +53,7 @@ impl AddAssign for PeerFigures {
 }
 
 impl Links {
-    /// The figures of this core's links, by member.
+    /// Returns the metrics of this core's links, by member.
     pub(super) fn figures(&self, ring: &mut DataRing) -> BTreeMap<NodeId, PeerFigures> {
         let lost = self.lost_traffic.iter().map(|(node, traffic)| {
             (*node, PeerFigures { traffic: *traffic, ..PeerFigures::default() })
@@ -76,7 +76,7 @@ impl Links {
     }
 }
 
-/// Counters, summed over all cores.
+/// Cluster counters, summed over all cores.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Figures {
     pub(crate) replication: Stats,
@@ -88,7 +88,7 @@ pub(crate) struct Figures {
     pub(crate) frames_in: u64,
     pub(crate) frames_out: u64,
     pub(crate) refused: u64,
-    /// Connections that had to go before they had proven anything.
+    /// Connections evicted before they authenticated.
     pub(crate) turned_away: u64,
     pub(crate) swim: swim::Stats,
     pub(crate) handed_over: u64,
@@ -97,12 +97,13 @@ pub(crate) struct Figures {
     pub(crate) comparisons: anti_entropy::Stats,
 }
 
-/// Most strangers of each step, and most of one address.
+/// Maximum number of unauthenticated connections per step, in total and per address.
 const STRANGER_COUNT_MAX: usize = 256;
 const COUNT_PER_ADDRESS: usize = 128;
-/// Time for the first bytes when places are rare. A peer sends them with the end of its connect.
+/// Time allowed for the first bytes when slots are scarce. A peer sends them as soon as it has
+/// connected.
 const SILENCE_MAX: Duration = Duration::from_millis(300);
-/// The bounds for peers that may take `patience` for a step.
+/// Returns the limits for unauthenticated peers, with `patience` as the timeout of each step.
 pub(super) const fn rules(patience: Duration) -> Rules {
     Rules {
         count_max: STRANGER_COUNT_MAX,

@@ -1,7 +1,8 @@
-//! Messages, changed keys and interests on the links between nodes: see [`gridkv_core::pubsub`].
+//! Pub/sub messages, key invalidations and subscription interests on the links between nodes. See
+//! [`gridkv_core::pubsub`].
 //!
-//! Each core sends to the peer's shard with its own first token. So its messages keep their order, and those of the
-//! control core reach the peer's control core.
+//! Each core sends to the peer shard that owns the core's first token. Its messages therefore stay
+//! in order, and those of the control core reach the peer's control core.
 
 use std::collections::BTreeSet;
 
@@ -25,10 +26,11 @@ fn state_of(core: &Core) -> Option<&ClusterState> {
     core.replication.as_ref()?.state().filter(|state| state.own.is_some())
 }
 
-/// Pub/sub may fill this much of a link's queue. The rest is left to replication.
+/// Pub/sub may fill this much of a link's queue. The rest is reserved for replication.
 const LINK_BYTES_MAX: usize = WAITING_BYTES_MAX / 2;
 
-/// The link for this core's messages to a member; `None` if it cannot receive any.
+/// Returns the link for this core's messages to a member, or `None` if the member cannot receive
+/// them.
 fn link_to(links: &mut Links, core: &Core, to: NodeId) -> Option<LinkId> {
     let topology =
         state_of(core).map(|state| &state.topology).filter(|it| it.version >= VERSION_PUBSUB)?;
@@ -37,14 +39,14 @@ fn link_to(links: &mut Links, core: &Core, to: NodeId) -> Option<LinkId> {
     Some(links.dial(Target { node: Some(to), address: member.address, shard }))
 }
 
-/// Queues a control message or a batch of changed keys. Returns `false` when it would not arrive.
+/// Queues a control message or a batch of invalidations. Returns `false` if it will not arrive.
 fn send(links: &mut Links, core: &Core, to: NodeId, message: &PeerMessage) -> bool {
     let has_room = |link: &mut Link| !link.is_failing() && link.waiting_bytes() <= LINK_BYTES_MAX;
     let id = link_to(links, core, to).filter(|id| links.get(*id).is_some_and(has_room));
     id.map(|id| links.push(id, Kind::PubSub, message.encode())).is_some()
 }
 
-/// Queues a batch of published messages. Returns `false` when some of them may not arrive.
+/// Queues a batch of published messages. Returns `false` if some of them may not arrive.
 fn send_messages(
     links: &mut Links,
     core: &Core,

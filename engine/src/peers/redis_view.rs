@@ -1,8 +1,9 @@
-//! The cluster as clients of Redis Cluster see it.
+//! The cluster as presented to Redis Cluster clients.
 //!
-//! A slot's master is the first of its replicas that answers and accepts clients: the node that proposes its changes,
-//! unless it is suspected for a moment. The other replicas are shown as replicas. So each member that answers is master
-//! of some slots and replica of others, and every node serves every key.
+//! The master of a slot is its first replica that is reachable and accepts clients. This is the
+//! node that proposes the slot's read-modify-write commands, unless it is temporarily suspected.
+//! The other replicas are shown as replicas. Every reachable member is thus a master for some slots
+//! and a replica for others, and every node serves every key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -23,27 +24,27 @@ use super::status::{MemberStatus, Status};
 use crate::api::handle::Handle;
 use crate::runtime::node::CONTROL_CORE;
 
-/// The number of copies that answer.
+/// The number of reachable replicas per key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Copies {
-    /// For the keys with the fewest copies.
+    /// The lowest count of any key.
     pub(crate) least: usize,
     pub(crate) wanted: usize,
-    /// Whether all keys have the same number.
+    /// True if all keys have the same count.
     pub(crate) are_same: bool,
-    /// Whether the loss of one more member would end service at `quorum` for some keys.
+    /// True if losing one more member would make some keys unavailable at `quorum`.
     pub(crate) is_last: bool,
 }
 
-/// The leader of each slot, as this node sees it.
+/// This node's view of the leader of each slot.
 #[derive(Clone, Debug)]
 pub(crate) struct Leaders {
     topology: Arc<Topology>,
     placement: Arc<Placement>,
     own: Option<NodeId>,
-    /// Smallest number of copies with which a write is acknowledged.
+    /// Minimum number of replicas that must acknowledge a write.
     copies_min: usize,
-    /// Members that answer, including this one.
+    /// The reachable members, including this one.
     heard: BTreeSet<NodeId>,
 }
 
@@ -55,8 +56,8 @@ impl Leaders {
         Self { topology, placement, own: cluster_state.own, copies_min, heard }
     }
 
-    /// The member that leads a token's slot; `None` if no replica of the slot accepts clients. If
-    /// none of them answers, it is the first that accepts clients.
+    /// Returns the leader of a token's slot, or `None` if no replica of the slot accepts clients.
+    /// If none of those replicas is reachable, returns the first.
     pub(crate) fn of(&self, token: Token) -> Option<NodeId> {
         let takes_clients = |node: &&NodeId| {
             self.topology.by_node(**node).is_some_and(|member| member.clients.is_some())
@@ -66,12 +67,12 @@ impl Leaders {
         replicas.find(|node| self.heard.contains(node)).or(first).copied()
     }
 
-    /// Whether each slot has the same leader in both.
+    /// Returns true if every slot has the same leader in both views.
     pub(crate) fn are_same(&self, other: &Self) -> bool {
         if self.topology.epoch == other.topology.epoch && self.heard == other.heard {
             return true;
         }
-        // A leader can only change where a run of one of the two begins.
+        // The leader can change only at the start of a run in one of the two views.
         self.runs().chain(other.runs()).all(|(token, _)| self.of(token) == other.of(token))
     }
 
@@ -79,12 +80,12 @@ impl Leaders {
         self.placement.runs(Token::MIN, Token::MAX)
     }
 
-    /// Whether this node leads a token's slot.
+    /// Returns true if this node leads a token's slot.
     pub(crate) fn is_own(&self, token: Token) -> bool {
         self.of(token) == self.own
     }
 
-    /// The first token from `token` on in a slot that this node leads.
+    /// Returns the first token at or after `token` in a slot that this node leads.
     pub(crate) fn next_own(&self, mut token: Token) -> Option<Token> {
         self.own?;
         while !self.is_own(token) {
@@ -93,7 +94,7 @@ impl Leaders {
         Some(token)
     }
 
-    /// The number of copies that answer, and whether one more loss can be tolerated.
+    /// Counts the reachable replicas and checks if one more failure can be tolerated.
     pub(crate) fn copies(&self, quorums: Quorums) -> Copies {
         let wanted = usize::from(self.topology.replica_count);
         let (mut least, mut most, mut is_last) = (usize::MAX, 0, false);
@@ -110,8 +111,8 @@ impl Leaders {
         Copies { least, wanted, are_same: least == most, is_last }
     }
 
-    /// This node's part of a count of all keys. The parts of all members that lead slots add up to
-    /// the count.
+    /// Returns this node's share of a cluster-wide key count. The shares of all leaders add up to
+    /// `count`.
     pub(crate) fn part_of(&self, count: u64) -> u64 {
         let (mut below, mut own) = (0, 0);
         for (token, slot_count) in self.runs() {
@@ -124,17 +125,17 @@ impl Leaders {
         }
         let up_to = |slot_count: u64| {
             let part = u128::from(count) * u128::from(slot_count) / u128::from(SLOT_COUNT);
-            u64::try_from(part).expect("a part of it")
+            u64::try_from(part).expect("the share does not exceed the count")
         };
         up_to(below + own) - up_to(below)
     }
 }
 
-/// The leader of each slot.
+/// Returns the leader of each slot.
 ///
 /// # Errors
 ///
-/// [`Error::NotApplied`] before the node knows of a topology.
+/// [`Error::NotApplied`] if the node has no topology yet.
 pub(crate) async fn leaders(handle: &Handle) -> Result<Leaders, Error> {
     let find = |core: &mut super::host::PeerHost| {
         let replication = core.state().core.replication.as_ref()?;
@@ -147,19 +148,19 @@ pub(crate) async fn leaders(handle: &Handle) -> Result<Leaders, Error> {
 /// A member that clients can connect to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Node {
-    /// Forty hexadecimal digits, as Redis tools expect.
+    /// 40 hexadecimal digits, as Redis tools expect.
     pub(crate) id: String,
     pub(crate) endpoint: Endpoint,
-    /// The address at which other nodes reach it.
+    /// The node's cluster address.
     pub(crate) address: SocketAddr,
     pub(crate) is_self: bool,
     /// The same as in [`MemberStatus`].
     pub(crate) state: &'static str,
-    /// Whether it answers.
+    /// True if the node is reachable.
     pub(crate) is_heard: bool,
 }
 
-/// Consecutive slots with the same copies. Nodes are given by index.
+/// Consecutive slots with the same replicas. Nodes are identified by index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Run {
     pub(crate) first: u16,
@@ -168,30 +169,30 @@ pub(crate) struct Run {
     pub(crate) replicas: Vec<usize>,
 }
 
-/// The number of slots, by whether enough copies answer.
+/// Slot counts by availability.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SlotCounts {
     pub(crate) assigned: u16,
-    /// Slots of which enough copies answer for reads and writes at `quorum`.
+    /// Slots with enough reachable replicas for reads and writes at `quorum`.
     pub(crate) ok: u16,
-    /// Slots of which enough copies answer only if suspected members are counted.
+    /// Slots that have a quorum only if suspected members are counted.
     pub(crate) suspected: u16,
     /// All other slots.
     pub(crate) failed: u16,
 }
 
-/// The whole cluster, as clients see it.
+/// The entire cluster as presented to clients.
 #[derive(Clone, Debug)]
 pub(crate) struct RedisClusterView {
     pub(crate) nodes: Vec<Node>,
-    /// In the order of the slots, without those that have no master.
+    /// In slot order, omitting slots that have no master.
     pub(crate) runs: Vec<Run>,
     pub(crate) counts: SlotCounts,
 }
 
 impl RedisClusterView {
-    /// The view that follows from `status`. `reached` is the address at which a client has reached
-    /// this node, which is shown as its own.
+    /// Builds the view from `status`. `reached` is the address that the client connected to, which
+    /// is reported as this node's address.
     pub(crate) fn new(status: &Status, reached: Option<Endpoint>, quorums: Quorums) -> Self {
         let mut redis_view =
             Self { nodes: Vec::new(), runs: Vec::new(), counts: SlotCounts::default() };
@@ -272,7 +273,7 @@ impl RedisClusterView {
         assert_eq!(counts.ok + counts.suspected + counts.failed, counts.assigned);
     }
 
-    /// The masters, each with its slots.
+    /// Returns the slot ranges of each master.
     pub(crate) fn masters(&self) -> BTreeMap<usize, Vec<(u16, u16)>> {
         let mut masters: BTreeMap<usize, Vec<(u16, u16)>> = BTreeMap::new();
         for run in &self.runs {
@@ -285,7 +286,7 @@ impl RedisClusterView {
         masters
     }
 
-    /// The nodes that keep a copy of every slot of a master.
+    /// Returns the nodes that replicate every slot of a master.
     pub(crate) fn replicas_of(&self, master: usize) -> Vec<usize> {
         let mut runs = self.runs.iter().filter(|run| run.master == master);
         let Some(first) = runs.next() else { return Vec::new() };
@@ -294,11 +295,11 @@ impl RedisClusterView {
         replicas
     }
 
-    /// The runs in the order in which clients see them: one slot of each master comes first, without
+    /// Returns the runs in the order shown to clients: one slot of each master comes first, without
     /// replicas.
     ///
-    /// A client that gives each node one role takes the first that it sees (redis-py). Without this
-    /// order it would take most masters for replicas, and send them no requests.
+    /// Some clients (redis-py) assign each node the first role they see for it. Without this order
+    /// they would treat most masters as replicas and send them no requests.
     pub(crate) fn shown_runs(&self) -> Vec<Run> {
         let (mut shown, mut rest, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
         for run in &self.runs {
@@ -318,7 +319,7 @@ impl RedisClusterView {
 }
 
 fn long_id(member: &MemberStatus) -> String {
-    // Tools show the first digits.
+    // Pad on the right, because tools display the leading digits.
     format!("{:0<40}", member.identity)
 }
 
@@ -350,8 +351,8 @@ mod tests {
         }
     }
 
-    /// The leaders that `own` sees among `count` members with two copies of each key; those in
-    /// `silent` accept no clients.
+    /// Returns the view of `own` in a cluster of `count` members with two replicas per key. Members
+    /// in `silent` accept no clients.
     fn leaders(count: u16, own: u16, heard: &[u16], silent: &[u16]) -> Leaders {
         let newcomer = |number| {
             let clients = member(number).clients.filter(|_| !silent.contains(&number));
@@ -389,7 +390,7 @@ mod tests {
 
     #[test]
     fn copies_that_do_not_answer_are_missed() {
-        // New members do not have their copies yet.
+        // New members do not hold replicas yet.
         let copies =
             |count, heard: &[u16]| leaders(count, 1, heard, &[]).copies(Quorums::default());
         let one = Copies { least: 1, wanted: 2, are_same: true, is_last: true };
@@ -397,14 +398,14 @@ mod tests {
         assert_eq!(copies(3, &[2, 3]), Copies { least: 0, is_last: false, ..one });
     }
 
-    /// A slot is led by its first replica that answers and takes clients.
+    /// A slot's leader is its first replica that is reachable and accepts clients.
     #[test]
     fn first_serving_replica_leads_the_slot() {
         let leaders = leaders(4, 1, &[1, 2, 3], &[3]);
         for slot in Slot::all() {
             let replicas = leaders.placement.replicas(slot.first());
             let able: Vec<NodeId> = replicas.iter().copied().filter(|node| node.0 < 3).collect();
-            // If no replica that accepts clients answers, one that does not answer is named.
+            // If no replica that accepts clients is reachable, an unreachable one is returned.
             let silent = replicas.contains(&NodeId(4)).then_some(NodeId(4));
             assert_eq!(leaders.of(slot.first()), able.first().copied().or(silent), "slot {slot}");
         }

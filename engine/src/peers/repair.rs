@@ -1,4 +1,5 @@
-//! `gridkv repair`: every member fetches the records that it lacks, and reports whether that has succeeded.
+//! `gridkv repair`: every member runs anti-entropy to fetch its missing records, and reports the
+//! result.
 
 use std::collections::BTreeSet;
 
@@ -12,16 +13,16 @@ use serde::Serialize;
 use super::host::PeerHost;
 use crate::api::handle::Handle;
 
-/// The state of a repair. It has succeeded when nothing is pending and there is no problem.
+/// The status of a repair. It has succeeded when nothing is pending and there are no problems.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct RepairStatus {
-    /// Comparisons that may still succeed, on all members.
+    /// Anti-entropy sessions that may still succeed, summed over all members.
     pending: u64,
-    /// The reasons why replicas may still differ, each with the name of its member.
+    /// The reasons why replicas may still differ, each prefixed with a member name.
     problems: Vec<String>,
 }
 
-/// Starts the repair `id` on all members that have not begun it, and returns its state.
+/// Starts the repair `id` on every member that has not started it, and returns its status.
 pub(crate) async fn repair(handle: &Handle, id: u64) -> Result<RepairStatus, Error> {
     let state = handle.cluster_state().await?;
     let mut status = RepairStatus::default();
@@ -30,21 +31,21 @@ pub(crate) async fn repair(handle: &Handle, id: u64) -> Result<RepairStatus, Err
         let problems = if !is_own && !state.alive.contains(&member.node()) {
             vec!["is unreachable".to_owned()]
         } else if !is_own && member.version < VERSION_REPAIR {
-            vec!["runs an older protocol: run `gridkv repair` there".to_owned()]
+            vec!["runs an older protocol; run `gridkv repair` there".to_owned()]
         } else if let Ok(CallAnswer::Repair(pending, problems)) =
             super::calls::call(handle, member.node(), Call::Repair(id)).await
         {
             status.pending = status.pending.saturating_add(pending);
             problems
         } else {
-            vec!["does not answer".to_owned()]
+            vec!["did not respond".to_owned()]
         };
         status.problems.extend(problems.iter().map(|it| format!("{} {it}", member.name)));
     }
     Ok(status)
 }
 
-/// This node's part in the repair `id`.
+/// Starts or polls this node's part of the repair `id`.
 pub(super) async fn repair_here(handle: &Handle, id: u64) -> Result<CallAnswer, Error> {
     let topology = handle.cluster_state().await?.topology;
     let repair = move |host: &mut PeerHost| {
@@ -67,8 +68,8 @@ fn describe(obstacle: Obstacle, peer: &str) -> String {
         Obstacle::Refused(Reason::DiskFull) => "its disk is full",
         Obstacle::Refused(Reason::Drift) => "their versions are too far ahead of its clock",
         Obstacle::Refused(_) | Obstacle::Failing => {
-            return format!("cannot complete its comparison with {peer}");
+            return format!("cannot complete anti-entropy with {peer}");
         }
     };
-    format!("cannot store records of {peer}: {why}")
+    format!("cannot store records from {peer}: {why}")
 }

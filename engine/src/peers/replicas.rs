@@ -1,4 +1,4 @@
-//! Carries out the outputs of a core's machine.
+//! Executes the outputs of a core's replication state machine.
 
 use gridkv_cluster::{NodeId, Now};
 use gridkv_core::replication::{Replication, ReplicationOutput};
@@ -15,7 +15,7 @@ pub(crate) enum Undelivered {
 }
 
 impl PeerHost {
-    /// Handles events on links, and runs due work, until there is none left. Returns whether there was
+    /// Handles link events and due replication work until none is left. Returns true if there was
     /// any.
     pub(crate) fn turn_cluster(&mut self) -> bool {
         if !self.state().is_replicated() {
@@ -23,7 +23,7 @@ impl PeerHost {
         }
         let now = self.state().time();
         let mut has_work = self.turn_links(now);
-        // Clients that get their replies may send more requests.
+        // Clients that receive replies may issue more requests.
         while self.tell_machine(now, |replication, shards| replication.turn(now, shards))
             == Some(true)
         {
@@ -35,8 +35,8 @@ impl PeerHost {
         has_work
     }
 
-    /// Passes an event to the machine, and carries out its outputs. Returns `None` if there is no
-    /// machine.
+    /// Runs `tell` on the replication state machine and executes its outputs. Returns `None` if the
+    /// core has no such machine.
     pub(super) fn tell_machine<T>(
         &mut self,
         now: Now,
@@ -47,8 +47,8 @@ impl PeerHost {
         result
     }
 
-    /// Carries out one output. Returns a message that could not be sent, which the machine is told
-    /// after all outputs.
+    /// Executes one output. Returns a message that could not be sent, which is reported to the
+    /// state machine after all outputs.
     pub(crate) fn perform(&mut self, output: ReplicationOutput) -> Option<Undelivered> {
         let cluster = self.cluster_mut();
         match output {
@@ -68,17 +68,17 @@ impl PeerHost {
             }
             ReplicationOutput::Traced(span) => self.note_span(&span),
             ReplicationOutput::Filled(filled) => {
-                // Repeated if the mailbox is full.
+                // If the mailbox is full, the output is emitted again later.
                 let _ = control::try_post(&self.state().node, |core| core.on_filled(filled));
             }
             ReplicationOutput::Settled(settled) => {
                 let (core, core_count) = (self.state().id, self.state().node.ports.len());
                 let told = move |control: &mut Self| control.on_settled(core, core_count, settled);
-                // Repeated if the mailbox is full.
+                // If the mailbox is full, the output is emitted again later.
                 let _ = control::try_post(&self.state().node, told);
             }
             ReplicationOutput::DataLossSuspected(store) => {
-                // Repeated if the mailbox is full.
+                // If the mailbox is full, the output is emitted again later.
                 let _ = control::try_post(&self.state().node, move |core| {
                     core.on_data_loss_suspected(store);
                 });
@@ -87,12 +87,12 @@ impl PeerHost {
                 if unsure_count > 0 {
                     tracing::warn!(
                         parts = unsure_count,
-                        "no replica of these parts of the keys was sure to have all that was \
-                         acknowledged: what none of them has is lost"
+                        "no replica of these key ranges is known to have all acknowledged \
+                         writes; writes that none of them has are lost"
                     );
                 }
                 let (core, core_count) = (self.state().id, self.state().node.ports.len());
-                // Repeated if the mailbox is full.
+                // If the mailbox is full, the output is emitted again later.
                 let told = move |control: &mut Self| control.on_caught_up(core, core_count);
                 let _ = control::try_post(&self.state().node, told);
             }

@@ -1,5 +1,5 @@
-//! What members say of themselves: each knows best whether its disk is full, and what it has to do. So that any node
-//! can speak for the whole cluster, it asks the others every now and then.
+//! Status reports from members. Only a member itself knows its disk usage and load, so each node
+//! polls the others periodically in order to report on the entire cluster.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -15,26 +15,26 @@ use super::host::PeerHost;
 use crate::api::handle::Handle;
 use crate::telemetry::metrics::Totals;
 
-/// Time after which a report says nothing any more.
+/// Age at which a report expires.
 const KNOWN_FOR: Duration = Duration::from_secs(30);
-/// Longest time for asking all members once.
+/// Time limit for one round of polling all members.
 const ROUND_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
-    /// The latest ones of the other members, by name.
+    /// The latest report of each other member, by name.
     others: Mutex<BTreeMap<String, (Instant, Report)>>,
-    /// The times in this node's own report.
+    /// The read and write latencies for this node's own report.
     times: [AtomicU32; 2],
 }
 
 impl Reports {
-    /// Sets the times of this node's latest reads and writes: see [`Report::times`].
+    /// Sets this node's recent read and write latencies. See [`Report::times`].
     pub(crate) fn set_times(&self, times: [u32; 2]) {
         self.times.iter().zip(times).for_each(|(own, new)| own.store(new, Ordering::Relaxed));
     }
 
-    /// The reports that still count.
+    /// Returns the reports that have not expired.
     pub(crate) fn latest(&self) -> Vec<(String, Report)> {
         let reports = self.others.lock().unwrap_or_else(PoisonError::into_inner);
         let is_new = |(_, (at, _)): &(&String, &(Instant, Report))| at.elapsed() < KNOWN_FOR;
@@ -42,7 +42,7 @@ impl Reports {
     }
 }
 
-/// Asks all members that answer how they are.
+/// Requests a report from every reachable member.
 pub(crate) async fn ask_others(handle: &Handle) -> Result<(), Error> {
     let cluster_state = handle.cluster_state().await?;
     let begun = Instant::now();
@@ -68,7 +68,7 @@ pub(crate) async fn ask_others(handle: &Handle) -> Result<(), Error> {
     Ok(())
 }
 
-/// What this node says of itself.
+/// Builds this node's report.
 pub(crate) async fn report(handle: &Handle) -> Result<Report, Error> {
     let look = |host: &mut PeerHost| {
         let shards = &host.state().core.shards;
@@ -81,13 +81,13 @@ pub(crate) async fn report(handle: &Handle) -> Result<Report, Error> {
         troubles.push(format!("stopped cores: {stopped:?}"));
     }
     if cores.iter().any(|(has_failed, _)| *has_failed) {
-        troubles.push("a log has failed: restart it".to_owned());
+        troubles.push("a write-ahead log has failed; restart the node".to_owned());
     }
     troubles.extend(cores.iter().find_map(|(_, full)| *full).map(str::to_owned));
     troubles.extend(handle.node().snapshots.upload_trouble());
     let totals = Totals::collect(handle).await?;
     let free_bytes = handle.node().snapshots.free_bytes();
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is a rate")]
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "approximate")]
     let per_second = totals.all.per_second.commands.max(0.0) as u64;
     let times = &handle.node().reports().times;
     let times = [0, 1].map(|at| times[at].load(Ordering::Relaxed));

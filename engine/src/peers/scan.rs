@@ -1,4 +1,4 @@
-//! Walks and counts over keys that have copies on several nodes: see [`ReplicatedStep`].
+//! Scans and counts of keys that are replicated on several nodes; see [`ReplicatedStep`].
 
 use gridkv_cluster::Token;
 use gridkv_cluster::replication::Why;
@@ -13,7 +13,8 @@ use gridkv_storage::KeyRange;
 use crate::api::handle::Handle;
 use crate::peers::redis_view::Leaders;
 
-/// Walks one step from `from` on; with `leaders`, only over slots that this node leads.
+/// Runs one scan step starting at `from`. With `leaders`, scans only the slots that this node
+/// leads.
 pub(crate) async fn step(
     handle: &Handle,
     from: Token,
@@ -28,7 +29,7 @@ pub(crate) async fn step(
     Ok((existing(handle, candidates).await?, next.map(|(token, _)| token)))
 }
 
-/// A step in the order of keys; `None` when a node does not keep it.
+/// Runs one scan step in key order. Returns `None` if a node does not maintain key order.
 pub(super) async fn step_range(
     handle: &Handle,
     range: &KeyRange,
@@ -44,7 +45,7 @@ pub(super) async fn step_range(
     Ok(Some((existing(handle, candidates).await?, next.map(|(_, key)| key))))
 }
 
-/// Makes the calls of a step, and begins it anew if slots have moved meanwhile.
+/// Sends the requests of a step, and restarts the step if slots moved in the meantime.
 async fn ask(
     handle: &Handle,
     begin: impl Fn(ClusterState) -> ReplicatedStep,
@@ -76,8 +77,9 @@ async fn existing(handle: &Handle, candidates: Vec<Candidate>) -> Result<Vec<Vec
     Ok(keys)
 }
 
-/// The number of keys: the sum over the members that answer, divided by the number of copies of all
-/// keys that they hold. Exact if all members have the same share, and agree.
+/// Estimates the number of keys: the sum of the key counts of the members that reply, divided by
+/// the sum of their shares of the key space. The result is exact if all members have equal shares
+/// and their replicas are in sync.
 #[expect(clippy::cast_precision_loss, reason = "an estimate where shares differ")]
 #[expect(clippy::cast_possible_truncation, reason = "a count")]
 #[expect(clippy::cast_sign_loss, reason = "a count")]
@@ -96,10 +98,11 @@ pub(crate) async fn key_count(handle: &Handle) -> Result<u64, Error> {
     Ok((copies as f64 / shares).round() as u64)
 }
 
-/// Whether all members answer that they hold no keys, so that no earlier acknowledged write is left.
+/// Returns whether every member reports that it holds no keys, which proves that no earlier
+/// acknowledged write remains.
 pub(crate) async fn is_empty(handle: &Handle) -> Result<bool, Error> {
     let cluster_state = handle.cluster_state().await?;
-    // Members are asked one after the other, so a key that moves could be missed.
+    // Members are queried sequentially, so a key that is being migrated could be missed.
     let topology = &cluster_state.topology;
     if cluster_state.alive.len() < topology.members.len() || topology.moving_count() > 0 {
         return Ok(false);
@@ -109,11 +112,11 @@ pub(crate) async fn is_empty(handle: &Handle) -> Result<bool, Error> {
             return Ok(false);
         }
     }
-    // Not the epoch, which also rises while tombstones are collected.
+    // Compare the slots and not the epoch, which also advances during tombstone garbage collection.
     Ok(handle.cluster_state().await?.topology.slots == topology.slots)
 }
 
-/// A key at or behind a token drawn at random.
+/// Returns a key at or after a random token.
 pub(crate) async fn random_key(handle: &Handle) -> Result<Option<Vec<u8>>, Error> {
     const STEP_SLOTS: usize = 512;
     let start = Token(fastrand::u64(..));

@@ -1,8 +1,8 @@
-//! The seeds that a node asks for admission: addresses, and host names, which are resolved
+//! The seeds through which a node joins: IP addresses, and host names that are resolved
 //! periodically.
 //!
-//! Resolving a name may take seconds. Each name has its own thread for it, so that neither a core nor
-//! another name waits.
+//! Resolving a name can take seconds, so each name has its own resolver thread, which blocks
+//! neither a core nor another name.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -16,26 +16,25 @@ use gridkv_cluster::topology::endpoint::Endpoint;
 use super::control;
 use crate::runtime::node::Node;
 
-/// Interval at which a name is resolved while the node looks for others, and after it has found
-/// some.
+/// Resolution intervals while the node is searching for peers, and after it has found some.
 const PAUSE_SEEKING: Duration = Duration::from_secs(1);
 const PAUSE_FOUND: Duration = Duration::from_secs(30);
-/// Largest number of addresses of one name that are tried.
+/// Maximum number of addresses tried per name.
 const ADDRESS_COUNT_MAX: usize = 32;
 
 struct Seed {
     endpoint: Endpoint,
-    /// The known addresses; empty for a name that could not be resolved yet.
+    /// The known addresses. Empty for a name that has not been resolved yet.
     addresses: Vec<SocketAddr>,
-    /// Wakes the thread that resolves it, if it is a name.
+    /// Wakes the resolver thread, if the seed is a host name.
     resolver: Option<Sender<()>>,
-    /// Whether the failure to resolve it was logged.
+    /// True if the resolution failure has been logged.
     is_told: bool,
 }
 
 pub(super) struct Seeds {
     seeds: Vec<Seed>,
-    /// When names are resolved next; `None` if there are none.
+    /// The time of the next resolution, or `None` if there are no host names.
     due_at: Option<Instant>,
 }
 
@@ -56,12 +55,12 @@ impl Seeds {
         self.seeds.iter().flat_map(|seed| seed.addresses.iter().copied()).collect()
     }
 
-    /// When [`Seeds::turn`] is due.
+    /// Returns the time at which [`Seeds::turn`] is next due.
     pub(super) const fn due_at(&self) -> Option<Instant> {
         self.due_at
     }
 
-    /// Starts to resolve the names, if that is due. The results are posted to the control core.
+    /// Starts resolving the host names if that is due. The results are posted to the control core.
     pub(super) fn turn(&mut self, now: Instant, node: &Arc<Node>, is_seeking: bool) {
         if self.due_at.is_none_or(|due_at| now < due_at) {
             return;
@@ -73,17 +72,18 @@ impl Seeds {
             }
             let start = || start_resolver(index, seed.endpoint.clone(), Arc::downgrade(node));
             let resolver = seed.resolver.get_or_insert_with(start);
-            // A thread that is still busy needs no second request.
+            // A busy resolver needs no second request.
             let _ = resolver.try_send(());
         }
     }
 
-    /// Shortens the wait for the next attempt to that of a node that looks for others.
+    /// Brings the next resolution forward to the interval used while searching for peers.
     pub(super) fn seek(&mut self, now: Instant) {
         self.due_at = self.due_at.map(|due_at| due_at.min(now + PAUSE_SEEKING));
     }
 
-    /// Stores the addresses of a name. Returns all addresses if they have changed.
+    /// Stores the resolved addresses of a name. If they changed, returns the addresses of all
+    /// seeds.
     pub(super) fn resolved(
         &mut self,
         index: usize,
@@ -93,45 +93,45 @@ impl Seeds {
         let mut addresses = match found {
             Ok(addresses) if !addresses.is_empty() => addresses,
             found => {
-                // The earlier addresses are still tried.
+                // Keep using the previous addresses.
                 if !std::mem::replace(&mut seed.is_told, true) {
                     let why = found.err().unwrap_or_else(|| "it has no address".to_owned());
-                    tracing::warn!(seed = %seed.endpoint, why, "a host name cannot be resolved");
+                    tracing::warn!(seed = %seed.endpoint, why, "cannot resolve seed host name");
                 }
                 return None;
             }
         };
         seed.is_told = false;
-        // A name server may return them in another order each time.
+        // A DNS server may return them in a different order each time.
         addresses.sort_unstable();
         addresses.dedup();
         addresses.truncate(ADDRESS_COUNT_MAX);
         if seed.addresses == addresses {
             return None;
         }
-        tracing::info!(seed = %seed.endpoint, ?addresses, "a host name is resolved");
+        tracing::info!(seed = %seed.endpoint, ?addresses, "resolved seed host name");
         seed.addresses = addresses;
         Some(self.addresses())
     }
 }
 
-/// Asks the system for the addresses of a name. Blocks, perhaps for seconds.
+/// Resolves a host name with the system resolver. May block for seconds.
 ///
 /// # Errors
 ///
-/// The error of the system.
+/// Returns the resolver's error.
 pub(super) fn resolve(endpoint: &Endpoint) -> io::Result<Vec<SocketAddr>> {
     Ok((endpoint.host.as_str(), endpoint.port).to_socket_addrs()?.collect())
 }
 
-/// Starts the thread for a name. It ends when the seeds are dropped, which do not wait for it: it
-/// may still be resolving.
+/// Starts the resolver thread for a name. It exits when the seeds are dropped, and is not joined
+/// because it may still be resolving.
 fn start_resolver(index: usize, endpoint: Endpoint, node: Weak<Node>) -> Sender<()> {
     let (sender, receiver) = bounded(1);
     let run = move || run_resolver(index, &endpoint, &node, &receiver);
     let thread = std::thread::Builder::new().name("gridkv-resolver".to_owned()).spawn(run);
     if let Err(error) = thread {
-        tracing::warn!(%error, "no thread to resolve a host name in");
+        tracing::warn!(%error, "cannot start the resolver thread");
     }
     sender
 }
@@ -140,7 +140,7 @@ fn run_resolver(index: usize, endpoint: &Endpoint, node: &Weak<Node>, asked: &Re
     while asked.recv().is_ok() {
         let found = resolve(endpoint).map_err(|error| error.to_string());
         let Some(node) = node.upgrade() else { return };
-        // A full mailbox drops the result: the name is resolved again.
+        // If the mailbox is full, the result is dropped and the name is resolved again later.
         control::try_post(&node, move |core| core.seed_resolved(index, found));
     }
 }
@@ -153,7 +153,7 @@ mod tests {
         hosts.iter().map(|host| SocketAddr::from(([10, 0, 0, *host], 7_380))).collect()
     }
 
-    /// All addresses of a name are seeds and what it was is kept when it cannot be resolved.
+    /// Every address of a name is a seed, and the last addresses are kept when resolution fails.
     #[test]
     fn seed_name_keeps_its_last_resolved_addresses() {
         let endpoints = ["10.0.0.9:7380", "nodes.example:7380"].map(|it| it.parse().unwrap());
@@ -163,7 +163,7 @@ mod tests {
         let failed = || Err("no such name".to_owned());
         assert_eq!(seeds.resolved(1, failed()), None);
         assert_eq!(seeds.resolved(1, Ok(addresses(&[2, 1, 2]))), Some(addresses(&[9, 1, 2])));
-        // The same addresses in another order are no change.
+        // The same addresses in a different order are not a change.
         assert_eq!(seeds.resolved(1, Ok(addresses(&[1, 2]))), None);
         assert_eq!(seeds.resolved(1, failed()), None);
         assert_eq!(seeds.resolved(1, Ok(Vec::new())), None);

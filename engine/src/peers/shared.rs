@@ -37,12 +37,12 @@ impl Node {
         self.extension().expect("the plugin keeps reports")
     }
 
-    /// Makes the node stop after it has left its cluster.
+    /// Requests shutdown after the node has left its cluster.
     pub(crate) fn stop_for_leaving(&self) {
         self.shutdown_requested.store(true, Ordering::Release);
     }
 
-    /// Makes the node stop because another process has its identity.
+    /// Requests shutdown because another process has this node's identity.
     pub(crate) fn stop_for_conflict(&self) {
         if let Some(cluster) = self.cluster_node() {
             cluster.set_conflict();
@@ -52,7 +52,7 @@ impl Node {
 }
 
 impl CoreState {
-    /// Whether keys have copies on other nodes, so that this core cannot serve them alone.
+    /// Returns true if keys are replicated, so that this core cannot serve them alone.
     #[inline]
     pub(crate) fn is_replicated(&self) -> bool {
         self.core.replication.is_some()

@@ -1,8 +1,8 @@
-//! Keys that an operator has revoked at this node.
+//! Keys that an operator has revoked through this node.
 //!
-//! All members agree on revoked keys, which takes a majority of them. The node that is asked does not wait
-//! for that: it shuts the key out at once, also after a restart, and proposes it to the members until they
-//! have agreed.
+//! Revoked keys are part of the topology, so committing one needs a majority of the members. The
+//! node that receives the request does not wait for that. It bans the key immediately, persists the
+//! ban across restarts, and keeps proposing it until it is committed.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,17 +18,17 @@ use super::host::PeerHost;
 use super::state_writer;
 use crate::api::handle::Handle;
 
-/// The file in the data directory with the keys, one in each line.
+/// The file in the data directory that lists the keys, one per line.
 const FILE: &str = "revoked_keys";
 
-/// Pause between two proposals.
+/// Interval between proposals.
 const PROPOSE_AGAIN: Duration = Duration::from_secs(5);
 
-/// The keys in a data directory.
+/// Loads the revoked keys of a data directory.
 ///
 /// # Errors
 ///
-/// When the file cannot be read, or has a line that is no key.
+/// Fails if the file cannot be read or contains an invalid key.
 pub(super) fn load(directory: &Path) -> std::io::Result<Vec<PublicKey>> {
     let text = match std::fs::read_to_string(directory.join(FILE)) {
         Ok(text) => text,
@@ -38,7 +38,7 @@ pub(super) fn load(directory: &Path) -> std::io::Result<Vec<PublicKey>> {
     text.lines().map(|line| line.parse().map_err(std::io::Error::other)).collect()
 }
 
-/// Adds a key to those in a data directory.
+/// Durably adds a key to the revoked keys of a data directory.
 fn note(directory: PathBuf, key: PublicKey) -> std::io::Result<()> {
     let mut keys = load(&directory)?;
     if !keys.contains(&key) {
@@ -48,18 +48,18 @@ fn note(directory: PathBuf, key: PublicKey) -> std::io::Result<()> {
     state_writer::write_durably(&directory.join(FILE), text.as_bytes())
 }
 
-/// Shuts out the owner of a key from this node, for good. Blocks while that is written to disk.
+/// Permanently bans a key on this node. Blocks while the ban is written to disk.
 ///
 /// # Errors
 ///
-/// When a core has stopped.
+/// Fails if a core has stopped.
 pub(super) async fn shut_out(handle: &Handle, key: PublicKey) -> Result<(), Error> {
     handle.on_all_cores(move |host: &mut PeerHost| host.shut_out(key)).await?;
     let directory = handle.node().cluster_node().map(|cluster| cluster.directory().to_owned());
     if let Some(Err(error)) = directory.map(|directory| note(directory, key)) {
-        tracing::error!(%error, "a revoked key is not on disk: it is let in again after a restart");
+        tracing::error!(%error, "cannot persist a revoked key; the ban will not survive a restart");
     }
-    tracing::warn!(%key, "a key is revoked: its owner is shut out from this node");
+    tracing::warn!(%key, "key revoked; its owner is banned from this node");
     Ok(())
 }
 
@@ -69,14 +69,14 @@ impl PeerHost {
         let Some(cluster) = self.peer_parts().1 else { return };
         cluster.links.shut_out(key);
         if let Some(control) = &mut cluster.control {
-            // The order itself proposes it first.
+            // The operator's request makes the first proposal.
             control.propose_at = Some(now + PROPOSE_AGAIN);
         }
     }
 }
 
 impl Control {
-    /// Proposes the keys to the members that have not agreed on them yet, when it is time.
+    /// Proposes the banned keys that are not yet in the topology, if a proposal is due.
     pub(super) fn propose_shut_out(&mut self, context: &mut ControlContext<'_>) {
         if self.propose_at.is_none_or(|at| context.now.at < at) {
             return;

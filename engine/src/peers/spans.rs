@@ -1,20 +1,21 @@
-//! Traced operations in the log, and for a collector: see [`machine::traces`](super::machine::traces).
+//! Exports traced operations to the log and to an OTLP collector. See
+//! [`gridkv_core::replication::traces`].
 //!
 //! ```text
-//!   set done  operation=5f3a12c90001 key="user:1" took=812us                   the node that coordinates it
-//!   write answered by b  operation=5f3a12c90001 key="user:1" took=790us        the same node
-//!   write served for a  operation=5f3a12c90001 key="user:1" took=655us         b
+//!   set done  operation=5f3a12c90001 key="user:1" took=812us                   on the coordinator
+//!   write answered by b  operation=5f3a12c90001 key="user:1" took=790us        on the coordinator
+//!   write served for a  operation=5f3a12c90001 key="user:1" took=655us         on replica b
 //! ```
 
 use gridkv_cluster::NodeId;
-use gridkv_core::replication::traces::{Part, Span};
+use gridkv_core::replication::traces::{Span, SpanPart};
 
 use super::host::PeerHost;
 
 const TARGET: &str = "gridkv::trace";
 
 impl PeerHost {
-    /// Logs a part of a traced operation.
+    /// Logs one span of a traced operation.
     pub(super) fn note_span(&self, span: &Span) {
         let state =
             self.state().core.replication.as_ref().and_then(|replication| replication.state());
@@ -25,12 +26,14 @@ impl PeerHost {
         let links = self.cluster().map(|cluster| &cluster.links);
         let (Span { name: what, took, end, .. }, key) = (span, span.key.escape_ascii());
         let what = match span.part {
-            Part::Whole(_) => format!("{what} {end}"),
-            Part::Asked(_, node) => format!("{what} {end} by {}", name(Some(node))),
-            Part::Served(_, link) => {
+            SpanPart::Operation(_) => format!("{what} {end}"),
+            SpanPart::ReplicaRequest(_, node) => format!("{what} {end} by {}", name(Some(node))),
+            SpanPart::Served(_, link) => {
                 format!("{what} served for {}", name(links.and_then(|links| links.node_of(link))))
             }
-            Part::Handed(_, node) => format!("{what} handed to {}, {end}", name(Some(node))),
+            SpanPart::Forwarded(_, node) => {
+                format!("{what} forwarded to {}, {end}", name(Some(node)))
+            }
         };
         let operation = format_args!("{:012x}", span.operation.0);
         tracing::info!(target: TARGET, %operation, %key, ?took, "{what}");

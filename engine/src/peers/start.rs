@@ -1,4 +1,4 @@
-//! Creates a node's part in its cluster, from its options and its data directory.
+//! Builds a node's cluster components from its configuration and data directory.
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -30,47 +30,49 @@ use crate::config::{ClusterConfig, Config};
 use crate::error::{OpenError, wrong};
 use crate::runtime::node::CONTROL_CORE;
 
-/// This file exists while the node may have acknowledged writes that are not on disk yet. If it exists
-/// at a start, the node was killed in such a state.
+/// This file exists while the node may have acknowledged writes that are not on disk. Finding it at
+/// startup means that the node was killed in that state.
 const UNSETTLED_FILE: &str = "unsettled";
-/// Its name otherwise: a full disk may have no room for a new file.
+/// The name of the same file at all other times. It is renamed instead of deleted, because a full
+/// disk may have no space to create it again.
 const SETTLED_FILE: &str = "settled";
 
-/// The number of times that the node was found to lack acknowledged writes. After each of them its data
-/// counts as a new store.
+/// Counts the times the node was found to have lost acknowledged writes. Each loss gives its data a
+/// new store ID.
 const LOSSES_FILE: &str = "losses";
 
-/// With this size a node with all slots compares them in 64 sections with each peer.
+/// Slots per anti-entropy section. A node that holds all slots compares 64 sections with each peer.
 const SECTION_SLOTS: u16 = 256;
 
-/// State about the cluster that all cores of a node share.
+/// Cluster state shared by all cores of a node.
 pub(crate) struct ClusterNode {
     local: Arc<Local>,
-    /// For the cores, until they have ended. It listens for other nodes, which reach it at its member's address.
+    /// The transport, held for the cores until they have stopped. It listens for peers on the
+    /// member's address.
     carrier: Mutex<Option<Carrier>>,
-    /// The secret for computing tokens in a cluster that this node forms.
+    /// The token secret to use if this node bootstraps a cluster.
     token_secret: [u8; TokenKey::BYTES],
     hello: Hello,
     member: Member,
     file: PathBuf,
     unsettled_file: PathBuf,
-    /// For the control core, until that has started.
+    /// The gossip socket, held until the control core takes it.
     datagrams: Mutex<Option<Box<dyn Datagrams>>>,
     /// Set when another process has this node's identity.
     conflict: AtomicBool,
-    /// Whether another member answers, which has to be told when this node stops.
+    /// True if another member is reachable and must be notified when this node stops.
     is_accompanied: AtomicBool,
-    /// The number of the node's store. Losses of data, each of which changes it, are counted in the
-    /// directory.
+    /// The ID of the node's store. It changes with each data loss, and the losses are counted in
+    /// the data directory.
     store: AtomicU64,
 }
 
 impl ClusterNode {
-    /// Reads the node's identity, and binds its addresses.
+    /// Loads the node's identity and binds its addresses.
     ///
     /// # Errors
     ///
-    /// [`OpenError`], which names the option at fault.
+    /// Returns an [`OpenError`] that names the offending option.
     pub(crate) fn open(
         config: &Config,
         transports: &Registry,
@@ -93,10 +95,10 @@ impl ClusterNode {
         let security = trust::security(config, &identity, path)?;
         let local = Local { identity, security, cluster: options.name.clone() };
         local.check().map_err(|error| wrong("cluster_name", &error.to_string()))?;
-        // A store in memory is a new one at each start.
+        // An in-memory store gets a new ID at each start.
         let store = match config.is_on_disk().then(|| count_losses(path)) {
             Some(Ok(losses)) => identity_files::first_store(directory.id()).wrapping_add(losses),
-            // The loss is counted at a later start. Until then the store is a new one each time.
+            // The loss is recorded at a later start. Until then, each start uses a new store ID.
             Some(Err(error)) if is_no_room(&error) => number(&random()),
             Some(Err(source)) => {
                 return Err(OpenError::Data { path: path.display().to_string(), source });
@@ -131,23 +133,23 @@ impl ClusterNode {
         Ok(Some(node))
     }
 
-    /// The node's identity, and its trust in others as it was at the start.
+    /// Returns the node's identity and its trust configuration as of startup.
     pub(super) const fn local(&self) -> &Arc<Local> {
         &self.local
     }
 
-    /// The secret for computing tokens, if the node has belonged to a cluster before.
+    /// Returns the cluster's token secret, if the node has been a member before.
     pub(crate) fn kept_token_secret(&self) -> Option<[u8; TokenKey::BYTES]> {
-        // An invalid file is reported when the agreement is made from it.
+        // An invalid file is reported later, when the consensus state is loaded from it.
         agreement::kept_token_secret(&std::fs::read(&self.file).ok()?)
     }
 
-    /// Notes that the node acknowledges writes before they are on disk, so that a kill is noticed at
-    /// the next start.
+    /// Records that the node acknowledges writes before they are on disk, so that the next start
+    /// detects an unclean shutdown.
     ///
     /// # Errors
     ///
-    /// The error of the file system.
+    /// Returns the file system error.
     pub(crate) fn note_unsettled(&self) -> std::io::Result<()> {
         if self.unsettled_file.exists() {
             return Ok(());
@@ -159,39 +161,40 @@ impl ClusterNode {
         File::open(self.unsettled_file.parent().unwrap_or_else(|| Path::new(".")))?.sync_all()
     }
 
-    /// Notes that all logs are closed, and on disk.
+    /// Records that all write-ahead logs are closed and synced.
     pub(crate) fn note_settled(&self) {
         let settled_file = self.unsettled_file.with_file_name(SETTLED_FILE);
         if let Err(error) = std::fs::rename(&self.unsettled_file, settled_file)
             && error.kind() != std::io::ErrorKind::NotFound
         {
-            tracing::warn!(%error, "the next start will find the node behind");
+            tracing::warn!(%error, "cannot record the clean shutdown; the next start will assume data loss");
         }
     }
 
-    /// The number of the node's store. It changes when data was lost.
+    /// Returns the ID of the node's store, which changes when data is lost.
     pub(crate) fn store(&self) -> u64 {
         self.store.load(Ordering::Acquire)
     }
 
-    /// Called when the store with the number `lost` has less data than other nodes remember, or parts of it cannot be
-    /// read. Returns its new number, which also holds after a restart; `None` if it has another number already.
+    /// Called when the store with the ID `lost` has less data than its peers remember, or is partly
+    /// unreadable. Returns the new store ID, which persists across restarts, or `None` if the ID
+    /// has already changed.
     pub(crate) fn lose_store(&self, lost: u64) -> Option<u64> {
         let next = lost.wrapping_add(1);
         let replaced = self.store.compare_exchange(lost, next, Ordering::AcqRel, Ordering::Acquire);
         replaced.ok()?;
         tracing::error!(
-            "this node's data lacks what it has acknowledged: was an older copy of its directory put in place, or are \
-             files of it damaged? It fetches what it lacks from the others, and is counted for reads and votes again \
+            "this node is missing acknowledged writes; its data directory may be an old copy, or its \
+             files may be damaged. It is recovering from the other replicas, and rejoins read and consensus quorums \
              key by key"
         );
         if let Err(error) = count_loss(self.directory()) {
-            tracing::error!(%error, "the next start will not know of it");
+            tracing::error!(%error, "cannot persist the data loss; the next start will not know of it");
         }
         Some(next)
     }
 
-    /// The data directory.
+    /// Returns the data directory.
     pub(super) fn directory(&self) -> &Path {
         self.file.parent().unwrap_or_else(|| Path::new("."))
     }
@@ -204,7 +207,7 @@ impl ClusterNode {
         self.is_accompanied.store(is_accompanied, Ordering::Release);
     }
 
-    /// Whether another member answers, as last heard by the control core.
+    /// Returns true if another member is reachable, according to the control core.
     pub(crate) fn is_accompanied(&self) -> bool {
         self.is_accompanied.load(Ordering::Acquire)
     }
@@ -217,12 +220,11 @@ impl ClusterNode {
         self.conflict.load(Ordering::Acquire)
     }
 
-    /// Creates one core's part. `resume_after` is above every version that its shards have ever
-    /// used.
+    /// Creates the cluster components of one core.
     ///
     /// # Errors
     ///
-    /// [`OpenError`], when the address is in use or the saved state is damaged.
+    /// Returns an [`OpenError`] if the persisted state is unreadable or damaged.
     pub(crate) fn core(
         &self,
         config: &Config,
@@ -235,7 +237,7 @@ impl ClusterNode {
         let mut cluster =
             Cluster::new(core, Links::new(Arc::clone(&self.local), self.hello, carrier));
         for key in shut_out::load(self.directory())
-            .map_err(|error| wrong("data", &format!("the revoked keys cannot be read: {error}")))?
+            .map_err(|error| wrong("data", &format!("cannot read the revoked keys: {error}")))?
         {
             cluster.links.shut_out(key);
         }
@@ -245,7 +247,7 @@ impl ClusterNode {
         Ok(cluster)
     }
 
-    /// The settings of a core's replication.
+    /// Returns the replication settings of a core.
     pub(crate) fn replication(options: &ClusterConfig) -> replication::ReplicationSetup {
         replication::ReplicationSetup {
             config: coordinator_config(options),
@@ -257,7 +259,8 @@ impl ClusterNode {
         }
     }
 
-    /// Gives the address back. The cores have ended, and a handle may keep this for long.
+    /// Releases the listening address once the cores have stopped. A handle may keep `self` alive
+    /// much longer.
     pub(crate) fn stop_listening(&self) {
         *self.carrier.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
@@ -302,7 +305,7 @@ impl ClusterNode {
         if let Some(spoken) = kept.as_deref().and_then(agreement::kept_version)
             && spoken > options.protocol
         {
-            let problem = format!("the members speak version {spoken} by now, and do not go back");
+            let problem = format!("the cluster already uses version {spoken} and cannot downgrade");
             return Err(wrong("protocol", &problem));
         }
         let cluster_id = number(&random()).max(1);
@@ -311,7 +314,7 @@ impl ClusterNode {
             .map_err(|_| {
                 let path = self.file.display();
                 let problem =
-                    "is damaged, or of another version: restore it, or let the node join anew";
+                    "is damaged or from another version; restore it, or join as a new node";
                 wrong("data", &format!("{path} {problem}"))
             })?;
         let now = Now::new(Instant::ZERO, crate::runtime::clock::wall_time());
@@ -334,7 +337,7 @@ impl ClusterNode {
     }
 }
 
-/// The number of losses of data so far.
+/// Returns the recorded number of data losses.
 fn read_losses(directory: &Path) -> std::io::Result<u64> {
     match std::fs::read_to_string(directory.join(LOSSES_FILE)) {
         Ok(text) => text.trim().parse().map_err(std::io::Error::other),
@@ -343,22 +346,23 @@ fn read_losses(directory: &Path) -> std::io::Result<u64> {
     }
 }
 
-/// Adds one to the number of losses.
+/// Durably increments the number of data losses and returns it.
 fn count_loss(directory: &Path) -> std::io::Result<u64> {
     let losses = read_losses(directory)? + 1;
     state_writer::write_durably(&directory.join(LOSSES_FILE), losses.to_string().as_bytes())?;
     Ok(losses)
 }
 
-/// The number of losses of data so far, including that of a kill before the log was on disk.
+/// Returns the number of data losses, first recording one if the node was killed before its WAL was
+/// synced.
 fn count_losses(directory: &Path) -> std::io::Result<u64> {
     let known = read_losses(directory)?;
     if !directory.join(UNSETTLED_FILE).exists() {
         return Ok(known);
     }
     tracing::error!(
-        "this node was killed before its log was on disk, and may lack what it has acknowledged: it \
-         fetches that from the others, and is counted for reads and votes again key by key"
+        "this node was killed before its WAL was synced and may have lost acknowledged writes; it \
+         is recovering from the other replicas, and rejoins read and consensus quorums key by key"
     );
     let losses = count_loss(directory)?;
     std::fs::rename(directory.join(UNSETTLED_FILE), directory.join(SETTLED_FILE))?;
@@ -375,11 +379,11 @@ fn swim_config(options: &ClusterConfig) -> swim::Config {
     }
 }
 
-/// Checks that a node without a cluster has no options about one.
+/// Checks that a standalone node has no cluster options set.
 ///
 /// # Errors
 ///
-/// [`OpenError`], which names the option.
+/// Returns an [`OpenError`] that names the option.
 pub(crate) fn check_alone(config: &Config) -> Result<(), OpenError> {
     let options = &config.cluster;
     assert_eq!(options.address, None);
@@ -394,11 +398,11 @@ pub(crate) fn check_alone(config: &Config) -> Result<(), OpenError> {
     given.map_or(Ok(()), |(option, _)| Err(wrong(option, problem)))
 }
 
-/// The address that other nodes are given for this one. Blocks if that is a host name.
+/// Returns the address advertised to other nodes. Blocks if a host name must be resolved.
 fn announced(options: &ClusterConfig, bind: SocketAddr) -> Result<SocketAddr, OpenError> {
     let Some(endpoint) = &options.announce else {
         if bind.ip().to_canonical().is_unspecified() {
-            let problem = "nobody can connect to a wildcard: other nodes need an address of this one, \
+            let problem = "other nodes cannot connect to a wildcard address; specify a reachable one \
                            here or in `cluster_announce`";
             return Err(wrong("cluster", problem));
         }
@@ -408,13 +412,13 @@ fn announced(options: &ClusterConfig, bind: SocketAddr) -> Result<SocketAddr, Op
     let found = resolve(endpoint).map_err(|error| unresolved(&error.to_string()))?;
     let found = found.into_iter().filter(|it| !it.ip().to_canonical().is_unspecified());
     let found: Vec<SocketAddr> = found.collect();
-    // A socket that listens on an IPv4 address only accepts IPv4.
+    // A socket bound to an IPv4 address accepts only IPv4.
     let is_fitting = |it: &&SocketAddr| it.is_ipv4() == bind.is_ipv4();
     let address = found.iter().find(is_fitting).or_else(|| found.first());
-    address.copied().ok_or_else(|| unresolved("it has no address that others can reach"))
+    address.copied().ok_or_else(|| unresolved("it resolves to no reachable address"))
 }
 
-/// The address that clients of other nodes are given for this one; `None` if it accepts no clients.
+/// Returns the client address advertised for this node, or `None` if it accepts no clients.
 fn clients(config: &Config, listen: Option<SocketAddr>, address: SocketAddr) -> Option<Endpoint> {
     let listen = listen?;
     let host = if listen.ip().to_canonical().is_unspecified() { address.ip() } else { listen.ip() };
@@ -422,25 +426,25 @@ fn clients(config: &Config, listen: Option<SocketAddr>, address: SocketAddr) -> 
     Some(config.announce.clone().unwrap_or_else(|| reached.into()))
 }
 
-/// Checks options that depend on each other.
+/// Validates options that depend on each other.
 fn check(config: &Config) -> Result<(), OpenError> {
     let options = &config.cluster;
     if options.has_read_leases && options.request_timeout <= options.clock_drift_max {
-        let problem = "a write may wait for a lease as long as `max_clock_drift`: `request_timeout` has to be longer";
+        let problem = "a write may wait up to `max_clock_drift` for a lease, so `request_timeout` must be longer";
         return Err(wrong("read_leases", problem));
     }
     if config.announce.is_some()
         && config.listen.iter().all(|it| it.tcp().is_none())
         && config.tls.address.is_none()
     {
-        return Err(wrong("announce", "needs `listen`: this node takes no clients"));
+        return Err(wrong("announce", "needs `listen`: this node accepts no clients"));
     }
     if config.eviction != Eviction::Refuse {
         let is_cache = config.retention == Retention::Cache;
         let (option, what) =
             if is_cache { ("storage", "a cache") } else { ("eviction", config.eviction.name()) };
         let problem =
-            format!("{what} forgets keys, which replicas would bring back: it needs a node alone");
+            format!("{what} evicts keys that replicas would restore; use a standalone node");
         return Err(wrong(option, &problem));
     }
     if options.probe_timeout * 2 > options.probe_interval {
@@ -462,8 +466,8 @@ fn check(config: &Config) -> Result<(), OpenError> {
     let (write, read) = (options.write_quorum, options.read_quorum);
     let (write, read) = (write.unwrap_or(majority), read.unwrap_or(majority));
     if write + read <= options.replica_count {
-        let problem = "must be so many that `read_quorum` and it together are more than `replicas`: \
-                       else reads at quorum miss acknowledged writes; `one` is for that";
+        let problem = "plus `read_quorum` must be greater than `replicas`, \
+                       or quorum reads miss acknowledged writes; use consistency level `one` for weaker reads";
         return Err(wrong("write_quorum", problem));
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! Writes the promises of the node to its cluster to disk, on a separate thread: a sync takes milliseconds, and
-//! the control core also serves clients.
+//! Persists the node's Paxos state for the topology on a separate thread, because a sync takes
+//! milliseconds and the control core also serves clients.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -16,19 +16,19 @@ use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with};
 use super::control;
 use crate::runtime::node::Node;
 
-/// Pause after a disk was found full.
+/// Retry interval while the disk is full.
 const FULL_RETRY: Duration = Duration::from_secs(1);
-/// Space that a file keeps for its next version.
+/// Space preallocated for the next version of the file.
 const SPARE_BYTES: u64 = 64 << 10;
 
-/// Nothing is being written.
+/// No write is in progress.
 const IDLE: u8 = 0;
 const BUSY: u8 = 1;
-/// The bytes are on disk, and this was not reported yet.
+/// The write is durable but has not been reported yet.
 const DONE: u8 = 2;
 const FAILED: u8 = 3;
 
-/// A file whose contents are replaced by one version after the other.
+/// A file whose contents are atomically replaced, one version at a time.
 pub(super) struct StateWriter {
     file: PathBuf,
     state: Arc<AtomicU8>,
@@ -40,30 +40,34 @@ impl StateWriter {
         Self { file, state: Arc::new(AtomicU8::new(IDLE)), thread: None }
     }
 
-    /// Begins to write `bytes`, which replace the file's contents.
+    /// Starts replacing the file's contents with `bytes`.
     pub(super) fn keep(&mut self, node: &Arc<Node>, bytes: Vec<u8>) {
-        assert_eq!(self.state.swap(BUSY, Ordering::AcqRel), IDLE, "one thing is kept at a time");
+        assert_eq!(
+            self.state.swap(BUSY, Ordering::AcqRel),
+            IDLE,
+            "one write is in flight at a time"
+        );
         if self.thread.is_none() {
             self.thread = start(self.file.clone(), Arc::clone(&self.state), Arc::downgrade(node));
         }
         let Some((sender, _)) = &self.thread else {
-            // Without a thread the core blocks until they are written.
+            // If the thread could not be started, write synchronously on the core.
             let state = write_durably(&self.file, &bytes).map_or_else(failed, |()| DONE);
             return self.state.store(state, Ordering::Release);
         };
         sender.send(bytes).expect("the thread waits for work");
     }
 
-    /// Whether [`StateWriter::take_done`] has something to tell.
+    /// Returns true if [`StateWriter::take_done`] has a result to report.
     pub(super) fn is_done(&self) -> bool {
         matches!(self.state.load(Ordering::Acquire), DONE | FAILED)
     }
 
-    /// Whether the bytes have reached the disk since the last call.
+    /// Returns true if a write has become durable since the last call.
     ///
     /// # Panics
     ///
-    /// When they could not be written: other nodes rely on them.
+    /// Panics if the write failed, because other nodes rely on this state being durable.
     pub(super) fn take_done(&self) -> bool {
         match self.state.load(Ordering::Acquire) {
             DONE => self.state.swap(IDLE, Ordering::AcqRel) == DONE,
@@ -74,11 +78,12 @@ impl StateWriter {
 }
 
 impl Drop for StateWriter {
-    /// Waits for the current write, since another node may use the directory right after this.
+    /// Waits for the write in progress, because another node may open the directory immediately
+    /// afterwards.
     fn drop(&mut self) {
         if let Some((sender, thread)) = self.thread.take() {
             drop(sender);
-            // The thread has reported its errors.
+            // The thread has already logged its errors.
             let _ = thread.join();
         }
     }
@@ -100,14 +105,14 @@ fn run(file: &Path, work: &Receiver<Vec<u8>>, state: &AtomicU8, node: &Weak<Node
         let Some(done) = write(file, &bytes, work) else { return };
         state.store(done, Ordering::Release);
         let Some(node) = node.upgrade() else { return };
-        // If the control core's mailbox is full, it has its next turn at once, and checks by
+        // If the mailbox is full, the control core is about to run anyway and polls the state
         // itself.
         control::try_post(&node, super::host::PeerHost::poll_state_writer);
     }
 }
 
-/// Writes the file, and returns the state that follows; `None` if the node ends first. On a full disk it tries again: what
-/// is not on disk is not promised yet.
+/// Writes the file and returns the resulting state, or `None` if the node stops first. Retries
+/// while the disk is full, which is safe because no promise is sent before it is durable.
 fn write(file: &Path, bytes: &[u8], work: &Receiver<Vec<u8>>) -> Option<u8> {
     let mut is_told = false;
     loop {
@@ -115,9 +120,9 @@ fn write(file: &Path, bytes: &[u8], work: &Receiver<Vec<u8>>) -> Option<u8> {
             Err(error) if is_no_room(&error) => {
                 if !std::mem::replace(&mut is_told, true) {
                     let file = file.display();
-                    tracing::error!(%file, "the disk is full: the node takes part in no change of the topology");
+                    tracing::error!(%file, "the disk is full; this node cannot take part in topology changes");
                 }
-                // The next work comes after this is done.
+                // No new work arrives before this write completes.
                 if work.recv_timeout(FULL_RETRY) == Err(RecvTimeoutError::Disconnected) {
                     return None;
                 }
@@ -127,30 +132,31 @@ fn write(file: &Path, bytes: &[u8], work: &Receiver<Vec<u8>>) -> Option<u8> {
     }
 }
 
-/// The state after an error.
-#[expect(clippy::needless_pass_by_value, reason = "the shape of a closure")]
+/// Logs an error and returns the failed state.
+#[expect(clippy::needless_pass_by_value, reason = "passed to map_or_else")]
 fn failed(error: io::Error) -> u8 {
-    tracing::error!(%error, "the topology could not be kept: stopping");
+    tracing::error!(%error, "cannot persist the topology; stopping");
     FAILED
 }
 
-/// Writes a file so that after a crash it has either its old or its new contents.
+/// Replaces a file atomically: after a crash it has either its old or its new contents.
 ///
-/// The file before the last one stays, with some space, and is written next. So a full disk mostly has room for it.
+/// The previous version is kept as a spare file with preallocated space and is overwritten next
+/// time, so the write usually succeeds even on a full disk.
 ///
 /// # Errors
 ///
-/// The error of the file system. The file is unchanged.
+/// Returns the file system error. The file is unchanged.
 pub(super) fn write_durably(file: &Path, bytes: &[u8]) -> io::Result<()> {
     let spare = file.with_extension("tmp");
     let mut written = OpenOptions::new().write(true).create(true).truncate(false).open(&spare)?;
     written.write_all(bytes)?;
     written.set_len(bytes.len() as u64)?;
-    // Where it is refused, a later version may find no room.
+    // If preallocation fails, a later version may run out of space.
     let _ = fallocate(&written, FallocateFlags::KEEP_SIZE, 0, SPARE_BYTES);
     written.sync_all()?;
     if renameat_with(CWD, &spare, CWD, file, RenameFlags::EXCHANGE).is_err() {
-        // There is no earlier version, or the file system cannot exchange names.
+        // There is no previous version, or the file system does not support `RENAME_EXCHANGE`.
         std::fs::rename(&spare, file)?;
     }
     File::open(file.parent().unwrap_or_else(|| Path::new(".")))?.sync_all()

@@ -20,12 +20,12 @@ use super::redis_view::Leaders;
 use crate::api::handle::Handle;
 use crate::runtime::node::CONTROL_CORE;
 
-/// One member, as this node sees it.
+/// This node's view of one member.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct MemberStatus {
     pub(crate) id: String,
     pub(crate) identity: String,
-    /// Its number in the topology; 0 if it is not in it.
+    /// Its node ID in the topology, or 0 if it is not in the topology.
     pub(crate) node: u16,
     pub(crate) address: String,
     pub(crate) clients: Option<String>,
@@ -33,14 +33,14 @@ pub(crate) struct MemberStatus {
     /// `alive`, `suspect`, `dead`, `left` or `joining`.
     pub(crate) state: &'static str,
     pub(crate) incarnation: u32,
-    /// The part of all keys that it keeps a copy of, 0 to 1.
+    /// The fraction of all keys that it replicates, from 0 to 1.
     pub(crate) share: f64,
     pub(crate) is_self: bool,
-    /// Milliseconds by which its clock was ahead of this node's when it was last heard.
+    /// How far its clock was ahead of this node's at the last contact, in milliseconds.
     pub(crate) clock_skew_ms: Option<i64>,
-    /// Seconds for which it has not answered, as far as this node knows.
+    /// How long it has been unreachable from this node, in seconds.
     pub(crate) silent_seconds: Option<u64>,
-    /// Whether it has been away for so long that an operator should remove or replace it.
+    /// True if it has been absent for so long that an operator should remove or replace it.
     pub(crate) is_overdue: bool,
 }
 
@@ -60,41 +60,41 @@ pub(crate) struct ShardStatus {
 pub(crate) struct LagStatus {
     pub(crate) id: String,
     pub(crate) core: usize,
-    /// Number of writes that it may not have.
+    /// Number of writes that the peer may be missing.
     pub(crate) writes: u64,
-    /// Number of writes that it missed and that cannot be sent again: reads repair them.
+    /// Number of missed writes that can no longer be resent. Read repair fixes them.
     pub(crate) lost: u64,
 }
 
-/// The state of comparing this node's copies with those of a member. This node fetches the records
-/// that it lacks.
+/// The progress of anti-entropy with one member, in which this node fetches the records it is
+/// missing.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct ComparedStatus {
     pub(crate) id: String,
-    /// Number of parts of the keys of which both have copies.
+    /// Number of key ranges that both nodes replicate.
     pub(crate) parts: usize,
-    /// Parts that were compared since this node was started, or since their replicas have changed.
+    /// Ranges compared since this node started or since their replica set changed.
     pub(crate) compared: usize,
-    /// Parts that are due for a comparison.
+    /// Ranges that are due for comparison.
     pub(crate) waiting: usize,
-    /// Seconds since the oldest of the last comparisons.
+    /// Seconds since the least recently compared range was last compared.
     pub(crate) seconds_ago: Option<u64>,
-    /// The state of the exchange: `away`, `feeding` (the member gets writes that it has missed from the log),
-    /// `scanning` (this node asks for writes that it has missed), `comparing`, or `in step`.
+    /// The synchronization state: `away`, `feeding` (the member is catching up from the sync log),
+    /// `scanning` (this node is requesting writes that it missed), `comparing`, or `in step`.
     pub(crate) sync: &'static str,
 }
 
-/// What this node and a member say to each other.
+/// The connections and traffic between this node and one member.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct PeerStatus {
     pub(crate) id: String,
-    /// Connections that are open, in both directions.
+    /// Number of open connections, in both directions.
     pub(crate) links: u64,
     #[serde(flatten)]
     pub(crate) traffic: Traffic,
-    /// Bytes that wait to be sent.
+    /// Bytes queued for sending.
     pub(crate) queued_bytes: u64,
-    /// The longest smoothed round trip of a connection, in microseconds.
+    /// The highest smoothed round-trip time of any connection, in microseconds.
     pub(crate) round_trip_us: Option<u64>,
 }
 
@@ -103,29 +103,30 @@ pub(crate) struct Status {
     pub(crate) node: String,
     pub(crate) cluster: Option<String>,
     pub(crate) epoch: u64,
-    /// The version of the protocol between nodes that all members speak.
+    /// The peer protocol version that all members use.
     pub(crate) protocol: u16,
     pub(crate) replicas: u8,
-    /// `serving`, `frozen` (the topology is being changed), `empty` (its store is a new one, on which the
-    /// cluster has to agree), `behind` (it fetches writes that it may lack), `joining`, `forming` (it listens
-    /// for a live cluster of the name before it forms one); `alone` for a node without a cluster.
+    /// One of `serving`, `frozen` (a topology change is in progress), `empty` (the node has a new
+    /// store that is not yet in the topology), `behind` (it is recovering writes that it may have
+    /// lost), `joining`, `forming` (it listens for an existing cluster of this name before
+    /// bootstrapping one), or `alone` (a standalone node).
     pub(crate) standing: &'static str,
-    /// The last reason why the cluster refused this node.
+    /// The most recent reason why the cluster rejected this node.
     pub(crate) refused: Option<String>,
     pub(crate) members: Vec<MemberStatus>,
     pub(crate) shards: Vec<ShardStatus>,
     pub(crate) lag: Vec<LagStatus>,
-    /// The state of the comparisons of this node's copies with those of each member.
+    /// The progress of anti-entropy with each member.
     pub(crate) compared: Vec<ComparedStatus>,
     pub(crate) peers: Vec<PeerStatus>,
-    /// Number of parts of this node's copies that may lack writes that it had acknowledged.
+    /// Number of local key ranges that may be missing writes that this node acknowledged.
     pub(crate) lacking: usize,
-    /// Number of slots whose copies are moving to other members.
+    /// Number of slots that are migrating.
     pub(crate) moving: u16,
-    /// Seconds since copies began to move, and the number of slots at that time, as far as this node
-    /// knows.
+    /// Seconds since this node saw the migration start, and the number of slots migrating at that
+    /// time.
     pub(crate) moving_since: Option<(u64, u16)>,
-    /// Members that leave once others have their copies.
+    /// Members that will leave once their data has migrated.
     pub(crate) leaving: Vec<String>,
     #[serde(skip)]
     pub(crate) figures: Figures,
@@ -153,7 +154,7 @@ struct ControlStatus {
     refused: Option<String>,
     is_listening: bool,
     members: Vec<swim::Member>,
-    /// Seconds for which members have not answered.
+    /// How long each unreachable member has been unreachable, in seconds.
     silent: BTreeMap<u64, u64>,
     moving_since: Option<(u64, u16)>,
     own: u64,
@@ -249,7 +250,7 @@ impl Status {
                     address: member.address.to_string(),
                     clients: member.clients.as_ref().map(Endpoint::to_string),
                     zone: member.zone.clone(),
-                    // A member that was never heard of since the start.
+                    // A member that has not been seen since startup counts as dead.
                     state: known.map_or("dead", |known| state_name(known.state)),
                     incarnation: known.map_or(0, |known| known.incarnation),
                     share: cluster_state.placement.share(member.node()),
@@ -287,7 +288,7 @@ impl Status {
 }
 
 impl Status {
-    /// The comparisons of all cores, by member.
+    /// Aggregates the anti-entropy progress of all cores, by member.
     fn compared_with(
         &self,
         cores: &[CoreStatus],
@@ -321,7 +322,7 @@ impl Status {
     }
 }
 
-/// What the links of all cores carry, by member.
+/// Aggregates the link metrics of all cores, by member.
 fn peers_of(cores: &[CoreStatus], cluster_state: &ClusterState) -> Vec<PeerStatus> {
     let mut all = BTreeMap::<NodeId, PeerFigures>::new();
     for (node, figures) in cores.iter().flat_map(|core| &core.peers) {
@@ -431,15 +432,15 @@ fn control_status(host: &mut PeerHost) -> Option<ControlStatus> {
     })
 }
 
-/// The reason why this node, which should be in a cluster, is not in it.
+/// Returns the reason why a node that is configured for a cluster is not a member.
 pub(crate) fn why_no_member(host: &mut PeerHost) -> Option<String> {
     let control = host.cluster()?.control.as_ref()?;
     let member = &control.member;
     if let Some(refusal) = member.refusal() {
-        return Some(format!("not let into the cluster: {refusal}"));
+        return Some(format!("not admitted to the cluster: {refusal}"));
     }
     if member.is_listening() {
-        return Some("listening for a live cluster before one is formed".to_owned());
+        return Some("listening for an existing cluster before forming one".to_owned());
     }
     let is_member = member.state().is_some_and(|state| state.own.is_some());
     let trouble = host.cluster().and_then(|cluster| cluster.links.trouble());
@@ -475,9 +476,9 @@ impl Figures {
 pub(crate) type Row = (&'static str, &'static str, &'static str, u64);
 
 impl Status {
-    /// The metrics for Prometheus.
+    /// Returns the cluster metrics for Prometheus.
     pub(crate) fn rows(&self) -> Vec<Row> {
-        // Without nodes that were replaced, or have not joined yet.
+        // Exclude nodes that were replaced or have not joined yet.
         let members = || self.members.iter().filter(|it| it.node != 0);
         let count = |state: &str| members().filter(|it| it.state == state).count() as u64;
         let (figures, stats) = (&self.figures, &self.figures.replication);
@@ -486,45 +487,45 @@ impl Status {
         let uncompared = self.compared.iter().filter(|it| it.compared < it.parts).count() as u64;
         let comparisons = &figures.comparisons;
         vec![
-            ("epoch", "gauge", "Number of the topology.", self.epoch),
-            ("protocol_version", "gauge", "Protocol that all members speak.", self.protocol.into()),
-            ("members_alive", "gauge", "Members that answer.", count("alive")),
-            ("members_suspect", "gauge", "Members that are suspected.", count("suspect")),
-            ("members_dead", "gauge", "Members that do not answer.", count("dead")),
-            ("operations", "gauge", "Operations under way.", figures.op_count),
-            ("promises", "gauge", "Promises kept by key.", figures.promise_count),
-            ("lag_writes", "gauge", "Most writes a peer may have missed.", lag.max().unwrap_or(0)),
-            ("uncompared", "gauge", "Members not compared with since a start.", uncompared),
-            ("moving_slots", "gauge", "Slots on their way to others.", u64::from(self.moving)),
-            ("lacking", "gauge", "Parts of the copies that may lack writes.", self.lacking as u64),
-            ("compared_total", "counter", "Comparisons with peers.", comparisons.compared),
-            ("fetched_total", "counter", "Records fetched by them.", comparisons.records),
-            ("fetched_bytes_total", "counter", "Their bytes.", comparisons.record_bytes),
-            ("clock_skew_ms", "gauge", "Largest clock difference.", skew.max().unwrap_or(0)),
-            ("local_health", "gauge", "0 is good.", u64::from(figures.local_health)),
-            ("begun_total", "counter", "Operations begun.", stats.begun),
-            ("not_applied_total", "counter", "Operations refused.", stats.not_applied),
-            ("unknown_total", "counter", "Operations without a known end.", stats.unknown),
-            ("repairs_total", "counter", "Stale copies mended by reads.", stats.repairs),
-            ("caught_up_total", "counter", "Writes fed to peers.", stats.caught_up),
-            ("lost_writes_total", "counter", "Writes peers cannot be fed.", figures.lost_count),
-            ("rounds_total", "counter", "Rounds of agreed changes.", stats.rounds),
-            ("changes_total", "counter", "Agreed changes.", stats.changes),
-            ("handed_over_total", "counter", "Changes proposed elsewhere.", figures.handed_over),
-            ("retries_total", "counter", "Further tries of changes.", stats.retries),
+            ("epoch", "gauge", "Topology epoch.", self.epoch),
+            ("protocol_version", "gauge", "Peer protocol version in use.", self.protocol.into()),
+            ("members_alive", "gauge", "Reachable members.", count("alive")),
+            ("members_suspect", "gauge", "Suspected members.", count("suspect")),
+            ("members_dead", "gauge", "Unreachable members.", count("dead")),
+            ("operations", "gauge", "Replicated operations in flight.", figures.op_count),
+            ("promises", "gauge", "Per-key Paxos promises held.", figures.promise_count),
+            ("lag_writes", "gauge", "Largest lag of a peer, in writes.", lag.max().unwrap_or(0)),
+            ("uncompared", "gauge", "Members awaiting their first anti-entropy.", uncompared),
+            ("moving_slots", "gauge", "Slots being migrated.", u64::from(self.moving)),
+            ("lacking", "gauge", "Key ranges that may be missing writes.", self.lacking as u64),
+            ("compared_total", "counter", "Anti-entropy comparisons.", comparisons.compared),
+            ("fetched_total", "counter", "Records fetched by anti-entropy.", comparisons.records),
+            ("fetched_bytes_total", "counter", "Record bytes fetched.", comparisons.record_bytes),
+            ("clock_skew_ms", "gauge", "Largest clock skew of a member.", skew.max().unwrap_or(0)),
+            ("local_health", "gauge", "SWIM health; 0 is best.", u64::from(figures.local_health)),
+            ("begun_total", "counter", "Replicated operations started.", stats.begun),
+            ("not_applied_total", "counter", "Operations rejected.", stats.not_applied),
+            ("unknown_total", "counter", "Operations with an unknown outcome.", stats.unknown),
+            ("repairs_total", "counter", "Stale replicas fixed by read repair.", stats.repairs),
+            ("caught_up_total", "counter", "Writes resent to lagging peers.", stats.caught_up),
+            ("lost_writes_total", "counter", "Writes dropped from catch-up.", figures.lost_count),
+            ("rounds_total", "counter", "Consensus rounds.", stats.rounds),
+            ("changes_total", "counter", "Read-modify-write operations.", stats.changes),
+            ("handed_over_total", "counter", "Commands forwarded.", figures.handed_over),
+            ("retries_total", "counter", "Consensus retries.", stats.retries),
             ("lease_reads_total", "counter", "Reads under a lease.", stats.lease_reads),
             ("long_reads_total", "counter", "Reads that took two rounds.", stats.long_reads),
-            ("link_bytes_in_total", "counter", "Bytes from peers.", figures.bytes_in),
-            ("link_bytes_out_total", "counter", "Bytes to peers.", figures.bytes_out),
+            ("link_bytes_in_total", "counter", "Bytes received from peers.", figures.bytes_in),
+            ("link_bytes_out_total", "counter", "Bytes sent to peers.", figures.bytes_out),
             ("link_frames_in_total", "counter", "Frames from peers.", figures.frames_in),
             ("link_frames_out_total", "counter", "Frames to peers.", figures.frames_out),
             ("links_refused_total", "counter", "Connections refused.", figures.refused),
-            ("strangers_turned_away_total", "counter", "Without proof.", figures.turned_away),
+            ("strangers_turned_away_total", "counter", "Evicted before auth.", figures.turned_away),
             ("datagrams_refused_total", "counter", "Datagrams refused.", figures.datagrams_refused),
-            ("probes_total", "counter", "Members probed.", figures.swim.probe_count),
-            ("probes_failed_total", "counter", "Without answer.", figures.swim.failed_probe_count),
-            ("suspicions_total", "counter", "Suspicions begun.", figures.swim.suspicion_count),
-            ("refutations_total", "counter", "Refuted by us.", figures.swim.refutation_count),
+            ("probes_total", "counter", "SWIM probes sent.", figures.swim.probe_count),
+            ("probes_failed_total", "counter", "Failed probes.", figures.swim.failed_probe_count),
+            ("suspicions_total", "counter", "Suspicions raised.", figures.swim.suspicion_count),
+            ("refutations_total", "counter", "Suspicions refuted.", figures.swim.refutation_count),
         ]
     }
 }

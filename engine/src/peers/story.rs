@@ -1,54 +1,52 @@
-//! The story of a cluster for people: what has changed from one topology to the next. Steps of moves and of housekeeping
-//! are no news.
+//! Human-readable descriptions of the changes between two topologies. Intermediate migration steps
+//! and housekeeping are omitted.
 
 use gridkv_cluster::topology::{Member, Topology};
 
-/// What is new in a topology, a sentence for each change.
+/// Returns one sentence for each change from `before` to `after`.
 pub(super) fn news(before: Option<&Topology>, after: &Topology) -> Vec<String> {
     let Some(before) = before else {
         let names: Vec<&str> = after.members.iter().map(|member| member.name.as_str()).collect();
         let (names, copies) = (names.join(", "), after.replica_count);
-        return vec![format!(
-            "the cluster has the members {names}, and {copies} copies of each key"
-        )];
+        return vec![format!("cluster members: {names}; replication factor: {copies}")];
     };
-    let mut news: Vec<String> = Vec::new();
+    let mut changes: Vec<String> = Vec::new();
     for member in &after.members {
         let name = &member.name;
         match before.member(member.id()) {
-            None if member.zone.is_empty() => news.push(format!("{name} joins the cluster")),
-            None => news.push(format!("{name} joins the cluster in zone {}", member.zone)),
+            None if member.zone.is_empty() => changes.push(format!("{name} joins the cluster")),
+            None => changes.push(format!("{name} joins the cluster in zone {}", member.zone)),
             Some(known) if known.store != member.store => {
-                news.push(format!("{name} has another store, and fetches what it lacks"));
+                changes.push(format!("{name} has a new store and is recovering its data"));
             }
             Some(_) => {}
         }
     }
     let is_gone = |member: &&Member| after.member(member.id()).is_none();
     let gone = before.members.iter().filter(is_gone);
-    news.extend(gone.map(|member| format!("{} is a member no more", member.name)));
+    changes.extend(gone.map(|member| format!("{} is no longer a member", member.name)));
     let is_now = |list: fn(&Topology) -> &[u16], member: &Member| {
         list(after).contains(&member.node) && !list(before).contains(&member.node)
     };
     for member in &after.members {
         if is_now(|it| &it.leaving, member) {
-            news.push(format!("{} leaves when others have its copies", member.name));
+            changes.push(format!("{} will leave once its data has migrated", member.name));
         }
         if is_now(|it| &it.gone, member) {
-            news.push(format!("{} is given up: others make its copies anew", member.name));
+            changes.push(format!("{} is being removed; re-replicating its data", member.name));
         }
         if before.leaving.contains(&member.node) && !after.leaving.contains(&member.node) {
-            news.push(format!("{} stays", member.name));
+            changes.push(format!("{} remains a member", member.name));
         }
     }
     if before.replica_count != after.replica_count {
         let (now, once) = (after.replica_count, before.replica_count);
-        news.push(format!("each key gets {now} copies, and had {once}"));
+        changes.push(format!("replication factor changed from {once} to {now}"));
     }
     if before.cleared() < after.cleared() {
-        news.push("all keys were removed".to_owned());
+        changes.push("all keys were removed".to_owned());
     }
-    news
+    changes
 }
 
 #[cfg(test)]
@@ -79,7 +77,7 @@ mod tests {
     fn news_report_orders_and_not_steps() {
         let mut topology = Topology::first(1, [0; 16], 3, member(1));
         let first = news(None, &topology);
-        assert_eq!(first, ["the cluster has the members n1, and 3 copies of each key"]);
+        assert_eq!(first, ["cluster members: n1; replication factor: 3"]);
         let mut step = |change: &Change| {
             let after = topology.after(change).unwrap().unwrap();
             let told = news(Some(&topology), &after);
@@ -91,9 +89,9 @@ mod tests {
         assert_eq!(step(&Change::Join(member(3))), ["n3 joins the cluster"]);
         let again = Member { store: 9, node: 3, ..member(3) };
         let told = step(&Change::Join(again));
-        assert_eq!(told, ["n3 has another store, and fetches what it lacks"]);
+        assert_eq!(told, ["n3 has a new store and is recovering its data"]);
         assert_eq!(step(&Change::Heal(3, 9)), [""; 0]);
-        assert_eq!(step(&Change::Replicas(2, 0)), ["each key gets 2 copies, and had 3"]);
+        assert_eq!(step(&Change::Replicas(2, 0)), ["replication factor changed from 3 to 2"]);
         assert_eq!(step(&Change::Clear(77, 1)), ["all keys were removed"]);
     }
 }

@@ -1,4 +1,4 @@
-//! Events on the connections to peers, turn by turn.
+//! Handles events on peer connections in each event loop iteration.
 
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -20,13 +20,13 @@ use super::start::ClusterNode;
 use crate::runtime::node::CONTROL_CORE;
 
 impl PeerHost {
-    /// The connections to peers, and the ring that carries their data.
+    /// Returns the peer links and the ring that carries their data.
     fn links(&mut self) -> (&mut Links, &mut DataRing) {
         let (_, cluster, ring) = self.peer_parts();
         (&mut cluster.expect("the node is in a cluster").links, ring)
     }
 
-    /// Handles events of the data ring. Returns whether there were any.
+    /// Handles link events and timers. Returns true if there were any events.
     pub(super) fn turn_links(&mut self, now: Now) -> bool {
         let events = std::mem::take(&mut self.cluster_mut().events);
         let ready = std::mem::take(&mut self.cluster_mut().ready);
@@ -36,19 +36,20 @@ impl PeerHost {
                 LinkEvent::Received(received) => self.on_link_received(now, received),
                 LinkEvent::Ended(connection) => {
                     if let Some(id) = self.links().0.of_connection(connection) {
-                        self.lose_link(now, id, "it has closed the connection");
+                        self.lose_link(now, id, "the peer closed the connection");
                     }
                 }
                 LinkEvent::Sent => {}
             }
         }
         if let Some(address) = self.links().0.duplicate_at.take() {
-            // A full mailbox drops the message: the two nodes meet again.
+            // If the mailbox is full, the message is dropped and the duplicate is detected again
+            // later.
             let ask = host::message(move |host| host.ask_duplicate(address));
             let _ = self.state().node.ports[CONTROL_CORE].try_post(ask);
         }
         if let Some((address, epoch)) = self.links().0.heard.take() {
-            // As above: the peer dials again.
+            // As above: the peer reconnects.
             let hear = host::message(move |host| host.hear_of_cluster(address, epoch));
             let _ = self.state().node.ports[CONTROL_CORE].try_post(hear);
         }
@@ -89,7 +90,7 @@ impl PeerHost {
         self.tell_failing(now);
     }
 
-    /// Tells the machine which peers cannot be reached.
+    /// Notifies the replication state machine of the unreachable peers.
     fn tell_failing(&mut self, now: Now) {
         let (unopened, failing) = self.links().0.unopened();
         self.tell_machine(now, |replication, shards| {
@@ -109,7 +110,7 @@ impl PeerHost {
         let id = links.of_connection(received.connection);
         let link = id.and_then(|id| links.get(id));
         let (Some(id), Some(link)) = (id, link) else { return ring.recycle(received) };
-        // Taken out while its frames are read, as they are handled with the links borrowed.
+        // Move the reader out, because handling its frames borrows the links.
         let mut reader = std::mem::take(&mut link.reader);
         let bytes = ring.bytes(&received);
         let first = bytes.first_chunk::<{ preamble::BYTES }>();
@@ -117,7 +118,7 @@ impl PeerHost {
         link.traffic.bytes_in += bytes.len() as u64;
         let unsealed = link.unseal(bytes).map(|plain| reader.push(&plain));
         links.bytes_in += bytes.len() as u64;
-        links.strangers.on_heard(id);
+        links.unauthenticated.on_heard(id);
         ring.recycle(received);
         links.answer_sealed(id);
         let read = unsealed.and_then(|()| self.read_frames(now, id, &mut reader));
@@ -128,8 +129,8 @@ impl PeerHost {
             if is_open {
                 return self.lose_link(now, id, &why);
             }
-            // To a node that speaks another protocol version, this one answers with its own
-            // preamble.
+            // A node with a different protocol version replies with its own preamble, which
+            // explains the mismatch.
             let is_encrypted = links.is_encrypted();
             let why = preamble.and_then(|it| it.difference(is_encrypted)).unwrap_or(why);
             links.tell_refusal(id, &why);
@@ -140,11 +141,11 @@ impl PeerHost {
         }
     }
 
-    /// Handles the frames that have arrived as a whole.
+    /// Handles the complete frames in `reader`.
     ///
     /// # Errors
     ///
-    /// The reason why the connection has to be closed.
+    /// Returns the reason why the connection must be closed.
     fn read_frames(
         &mut self,
         now: Now,
@@ -173,14 +174,14 @@ impl PeerHost {
         Ok(())
     }
 
-    /// Handles a frame of a peer that has identified itself. Returns the number of its messages.
+    /// Handles a frame from an authenticated peer. Returns the number of messages in it.
     fn take_frame(&mut self, now: Now, id: LinkId, frame: &Frame<'_>) -> Result<u64, String> {
-        let body = || body::read(frame.body).ok_or("a frame's length does not agree");
+        let body = || body::read(frame.body).ok_or("frame body has an invalid length");
         let (links, _) = self.links();
         match frame.kind {
             Kind::Messages => {
                 let Some(node) = links.node_of(id) else {
-                    // This node may not know yet that it is a member.
+                    // This node may not know yet that the peer is a member.
                     let refused = links.refuse_all(id, frame.body);
                     return refused.map(|()| 0).map_err(|error| error.to_string());
                 };
@@ -201,7 +202,7 @@ impl PeerHost {
             }
             Kind::Handshake => Err("the peer repeated its handshake".to_owned()),
             Kind::Command if !links.is_control(id) => {
-                let node = links.node_of(id).ok_or("it is not a member")?;
+                let node = links.node_of(id).ok_or("the peer is not a member")?;
                 let body = body()?;
                 let read = self.tell_machine(now, |replication, shards| match body.split_first() {
                     Some((&body::ASK, commands)) => {
@@ -210,7 +211,7 @@ impl PeerHost {
                     Some((&body::ANSWER, replies)) => {
                         replication.on_command_replies(now, shards, node, replies)
                     }
-                    _ => Err("a command cannot be read"),
+                    _ => Err("malformed command frame"),
                 });
                 Ok(read.unwrap_or(Ok(0))?)
             }
@@ -224,7 +225,7 @@ impl PeerHost {
         }
     }
 
-    /// Takes over a connection of a peer that wants a shard of this core.
+    /// Takes over a peer connection that targets a shard of this core.
     pub(crate) fn adopt_peer(&mut self, socket: OwnedFd, address: SocketAddr, target: u16) {
         let now = self.state().instant();
         if let (_, Some(cluster), ring) = self.peer_parts() {
@@ -232,7 +233,7 @@ impl PeerHost {
         }
     }
 
-    /// Handles a new state of the cluster from the control core.
+    /// Applies a new cluster state from the control core.
     pub(crate) fn on_cluster_state(&mut self, cluster_state: ClusterState) {
         if !self.state().is_replicated() {
             return;
@@ -252,16 +253,15 @@ impl PeerHost {
         self.parts().0.routing.is_due = true;
     }
 
-    /// Computes tokens with the cluster's key from now on. A node that joins has served no keys
-    /// before.
+    /// Switches to the cluster's token key. A joining node has not served any keys yet.
     fn take_token_key(&mut self, token_key: &TokenKey) {
         if token_key == self.state().core.shards.token_key() {
             return;
         }
         if !self.parts().0.core.shards.rekey(token_key) {
             tracing::error!(
-                "the node holds keys from before it joined the cluster: it stops, and places them \
-                 with the cluster's token key when it is started again"
+                "the node holds keys from before it joined the cluster; stopping. It will redistribute them \
+                 with the cluster's token key at the next start"
             );
             return self.state().node.shutdown_requested.store(true, Ordering::Release);
         }

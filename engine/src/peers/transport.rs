@@ -1,4 +1,4 @@
-//! The transport between nodes that the options choose, and who encrypts what it carries.
+//! The configured node-to-node transport, and the choice of the layer that encrypts it.
 
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -17,24 +17,24 @@ use crate::error::{OpenError, wrong};
 use crate::runtime::sockets::listen::{failure, once_free};
 use crate::runtime::sockets::tls::{Nodes, nodes};
 
-/// How the links of a node's cores reach peers.
+/// The transport that a node's cores use to reach peers.
 #[derive(Clone)]
 pub(crate) struct Carrier {
     pub(super) streams: Arc<dyn Streams>,
     /// The TLS configuration, if the nodes encrypt their connections themselves.
     pub(super) tls: Option<Nodes>,
-    /// Whether the transport encrypts, and proves the keys of both ends.
+    /// True if the transport encrypts and authenticates the keys of both ends.
     proves_keys: bool,
-    /// Time limit for connecting, and for the handshake.
+    /// Timeout for connecting, and for the handshake.
     pub(super) connect_timeout: Duration,
 }
 
 impl Carrier {
-    /// Opens the transport at the address `bind`.
+    /// Opens the transport on the address `bind`.
     ///
     /// # Errors
     ///
-    /// [`OpenError`], which names the option at fault.
+    /// Returns an [`OpenError`] that names the offending option.
     pub(super) fn open(
         options: &ClusterConfig,
         registry: &Registry,
@@ -46,8 +46,7 @@ impl Carrier {
         let encryption = transport.encryption();
         if encryption == Encryption::Tls && !local.security.is_signing() {
             let name = &options.transport;
-            let problem =
-                format!("{name} needs nodes that prove who they are: see `cluster_secret`");
+            let problem = format!("{name} requires node authentication; see `cluster_secret`");
             return Err(wrong("transport", &problem));
         }
         let is_tls_wanted = match encryption {
@@ -69,11 +68,11 @@ impl Carrier {
         Ok((Self { streams, tls, proves_keys, connect_timeout }, datagrams))
     }
 
-    /// Completes a connection, and sends its first bytes.
+    /// Completes an outgoing connection and sends the preamble.
     ///
     /// # Errors
     ///
-    /// The reason why it is not connected.
+    /// Returns the reason why the connection failed.
     pub(super) fn finish_dial(
         &self,
         socket: Arc<OwnedFd>,
@@ -84,16 +83,17 @@ impl Carrier {
         Arc::into_inner(socket).ok_or_else(|| std::io::ErrorKind::ResourceBusy.into())
     }
 
-    /// The key that the other end of a stream has proven to the transport.
+    /// Returns the peer's key as authenticated by the transport.
     pub(super) fn proven_key(&self, socket: &OwnedFd) -> Option<[u8; 32]> {
         self.streams.proven_key(socket.as_fd()).filter(|_| self.proves_keys)
     }
 
-    /// Whether what a link carries is encrypted, by the node or by the transport.
+    /// Returns true if the link is encrypted, either by the node or by the transport.
     ///
     /// # Errors
     ///
-    /// When the encryption ends at another node than `peer`, with which the link has shaken hands.
+    /// Fails if the encryption terminates at a node other than `peer`, the one that completed the
+    /// handshake.
     pub(super) fn is_encrypted(&self, link: &Link, peer: &Peer) -> Result<bool, String> {
         let key = match &link.secure {
             Some(secure) => secure.node_key(),
@@ -103,7 +103,7 @@ impl Carrier {
         if key == Some(peer.key.0) {
             Ok(true)
         } else {
-            Err("somebody is between the nodes: TLS was begun with another key".to_owned())
+            Err("possible man-in-the-middle: the TLS key is not the peer's key".to_owned())
         }
     }
 }

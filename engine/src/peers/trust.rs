@@ -1,11 +1,11 @@
-//! Which nodes this one trusts, from its options.
+//! Node authentication, derived from the configuration.
 //!
-//! | given | how nodes prove that they belong to the cluster |
+//! | option | how nodes authenticate |
 //! |---|---|
-//! | `cluster_key` | by a certificate that an operator has made with that key |
-//! | `trusted_keys` | by their own keys, which are listed |
-//! | `cluster_secret`, else `password` | by a certificate that each makes for itself with a key derived from the secret |
-//! | none of these | not at all |
+//! | `cluster_key` | with a certificate that an operator has signed with that key |
+//! | `trusted_keys` | with their own keys, which must be in the list |
+//! | `cluster_secret`, else `password` | with a certificate that each node signs itself, using a key derived from the secret |
+//! | none of these | no authentication |
 
 use std::collections::BTreeSet;
 use std::error::Error as _;
@@ -28,21 +28,21 @@ use crate::error::{OpenError, wrong};
 use crate::runtime::executor::Urgency;
 use crate::runtime::node::Node;
 
-/// Introduces the path of a file with the secret.
+/// Prefix of a secret that is read from a file.
 const FILE_PREFIX: &str = "file:";
 
-/// Most secrets at a time. Each takes some 20 ms when the node starts.
+/// Maximum number of secrets. Deriving the key of each takes about 20 ms at startup.
 const SECRET_COUNT_MAX: usize = 4;
 
-/// Shortest time in which members prove that they know a secret that still counts.
+/// Minimum time that members get to prove knowledge of a currently valid secret.
 const PROOF_TIME_MIN: Duration = Duration::from_secs(5);
 
-/// Whom a node trusts that starts with this configuration.
+/// Builds the node's authentication settings from its configuration.
 ///
 /// # Errors
 ///
-/// [`OpenError`], which names the option. One reason is a cluster's port that is open to other machines, while clients
-/// need a password.
+/// Returns an [`OpenError`] that names the option, for example if clients need a password but the
+/// cluster port is open to other machines without authentication.
 pub(super) fn security(
     config: &Config,
     identity: &Identity,
@@ -53,7 +53,7 @@ pub(super) fn security(
     if options.security == ClusterSecurity::Off {
         if is_open {
             tracing::warn!(
-                "cluster_security is off: every host that reaches the cluster's address can read and change all keys"
+                "cluster_security is off: any host that can reach the cluster address can read and modify all keys"
             );
         }
         return Ok(Security::Off);
@@ -65,7 +65,7 @@ pub(super) fn security(
         let keys = vec![key(&options.cluster_key)?];
         let certificate = identity_files::load_certificate(directory)
             .map_err(|error| wrong("cluster_key", &error.to_string()))?;
-        let missing = "this node's key is not certified: gridkv keygen DIR --cluster-key FILE";
+        let missing = "this node has no certificate; run gridkv keygen DIR --cluster-key FILE";
         let certificate = certificate.ok_or_else(|| wrong("cluster_key", missing))?;
         return Ok(Security::Sign(Trust::ClusterKeys { keys, certificate }));
     }
@@ -78,7 +78,7 @@ pub(super) fn security(
         text => text.to_owned(),
     };
     if !secret.is_empty() {
-        // A password may have blanks.
+        // A password may contain whitespace, so it is not split.
         let secrets = if options.secret.is_empty() {
             vec![secret]
         } else {
@@ -91,19 +91,20 @@ pub(super) fn security(
         return Err(wrong("cluster_security", problem));
     }
     if is_open && config.acl_file.is_some() {
-        let problem = "is needed: clients have to log in, but every host that reaches the cluster's address could \
-                       read and change all keys. `cluster_security = off` allows that";
+        let problem = "is required: clients must authenticate, but any host that can reach the cluster address could \
+                       read and modify all keys. Set `cluster_security = off` to allow this";
         return Err(wrong("cluster_secret", problem));
     }
     if is_open {
         tracing::warn!(
-            "every host that reaches the cluster's address can read and change all keys: see cluster_secret"
+            "any host that can reach the cluster address can read and modify all keys; see cluster_secret"
         );
     }
     Ok(Security::Off)
 }
 
-/// The secrets in the text of the option: one or more, separated by blanks or line ends, or those in a file.
+/// Parses the `cluster_secret` option: one or more secrets separated by whitespace, inline or in a
+/// file.
 fn secrets(text: &str) -> Result<Vec<String>, String> {
     let text = match text.strip_prefix(FILE_PREFIX) {
         Some(path) => identity_files::load_secret(Path::new(path)).map_err(|error| {
@@ -114,15 +115,15 @@ fn secrets(text: &str) -> Result<Vec<String>, String> {
     };
     let secrets: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
     match secrets.len() {
-        0 => Err("the file has no secret".to_owned()),
+        0 => Err("the file contains no secret".to_owned()),
         1..=SECRET_COUNT_MAX => Ok(secrets),
         _ => Err(format!(
-            "there are at most {SECRET_COUNT_MAX} secrets: the one in use, and others that replace it"
+            "at most {SECRET_COUNT_MAX} secrets are allowed: the current one and its replacements"
         )),
     }
 }
 
-/// Trust in all nodes that know one of the secrets. This one proves that it knows the first.
+/// Trusts every node that knows one of the secrets. This node authenticates with the first.
 fn sharing(secrets: &[String], identity: &Identity, cluster: &str) -> Security {
     let keys: Vec<Identity> = secrets.iter().map(|secret| cluster_key(secret, cluster)).collect();
     let certificate = Certificate::issue(&keys[0], identity.public(), cluster);
@@ -130,30 +131,31 @@ fn sharing(secrets: &[String], identity: &Identity, cluster: &str) -> Security {
     Security::Sign(Trust::ClusterKeys { keys, certificate })
 }
 
-/// A node's own settings, with the trusted keys or the secrets of these options. A secret's file is read again, and its
-/// key derived, by a thread of their own: neither holds up a core.
+/// Returns the node's authentication settings with the trusted keys or secrets of `options`. The
+/// secret file is reread and the keys are derived on a separate thread, so that no core blocks.
 ///
 /// # Errors
 ///
-/// The reason why they are refused.
+/// Returns the reason why the options are rejected.
 pub(crate) async fn trusting(
     node: &Arc<Node>,
     options: &ClusterConfig,
 ) -> Result<Arc<Local>, String> {
-    let (sender, trusting) = oneshot::async_channel();
+    let (sender, receiver) = oneshot::async_channel();
     let (node, options) = (Arc::clone(node), options.clone());
     let derive = move || {
-        let cluster = node.cluster_node().ok_or_else(|| "this node is in no cluster".to_owned());
-        // Nobody waits for it when the client is gone.
+        let cluster =
+            node.cluster_node().ok_or_else(|| "this node is not part of a cluster".to_owned());
+        // The receiver is gone if the client has disconnected.
         let _ = sender.send(cluster.and_then(|cluster| cluster.trusting(&options)));
     };
     let thread = std::thread::Builder::new().name("gridkv-trust".to_owned()).spawn(derive);
     thread.map_err(|error| error.to_string())?;
-    trusting.await.map_err(|error| error.to_string())?
+    receiver.await.map_err(|error| error.to_string())?
 }
 
 impl ClusterNode {
-    /// Whether nodes prove by the password of clients that they belong to the cluster.
+    /// Returns true if nodes authenticate with the client password.
     pub(crate) fn shares_password(&self, options: &ClusterConfig) -> bool {
         let is_certified =
             matches!(self.local().security, Security::Sign(Trust::ClusterKeys { .. }));
@@ -166,23 +168,19 @@ impl ClusterNode {
         let is_certified = !options.cluster_key.is_empty();
         if is_listing != options.secret.is_empty() || is_certified || !local.security.is_signing() {
             return Err(
-                "the node was started with another proof of who belongs to the cluster, or none"
-                    .to_owned(),
+                "the node was started with a different authentication method, or none".to_owned()
             );
         }
         let security = if is_listing {
             let keys = options.trusted_keys.iter().map(|key| key.parse::<PublicKey>());
             let keys = keys.collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
             if keys.is_empty() {
-                return Err("a node that trusts nobody is alone".to_owned());
+                return Err("at least one trusted key is required".to_owned());
             }
             Security::Sign(Trust::Keys(keys))
         } else {
             let secrets = secrets(&options.secret)?;
-            tracing::info!(
-                count = secrets.len(),
-                "nodes are trusted that know one of these secrets"
-            );
+            tracing::info!(count = secrets.len(), "reloaded the cluster secrets");
             sharing(&secrets, &local.identity, &local.cluster)
         };
         Ok(Arc::new(Local { security, ..Local::clone(local) }))
@@ -190,7 +188,7 @@ impl ClusterNode {
 }
 
 impl PeerHost {
-    /// Trusts other keys from now on.
+    /// Replaces the trusted keys.
     pub(crate) fn trust(&mut self, local: &Arc<Local>) {
         let now = self.state().instant();
         let probe_interval = self.state().node.config.cluster.probe_interval;
@@ -200,7 +198,7 @@ impl PeerHost {
         let before = std::mem::replace(&mut control.local, Arc::clone(local));
         if local.security.is_without_a_key_of(&before.security) {
             control.seal.ask_for_certificates();
-            // In this time each member probes each other one twice.
+            // Allow enough time for each member to probe every other member twice.
             let members = control.member.state().map_or(0, |state| state.topology.members.len());
             let rounds = probe_interval * u32::try_from(2 * members).expect("members are bounded");
             control.prove_until = Some(now + rounds.max(PROOF_TIME_MIN));
@@ -209,8 +207,9 @@ impl PeerHost {
 }
 
 impl Control {
-    /// Ends the links of peers that have not proven in time that they know a secret that still counts. Members do so
-    /// with their datagrams, so that their links, and the requests on them, go on.
+    /// Closes the links of peers that have not proven knowledge of a currently valid secret in
+    /// time. Members prove it in their datagrams, so their links and the requests on them are not
+    /// interrupted.
     pub(super) fn end_unproven(&mut self, context: &ControlContext<'_>) {
         if self.prove_until.is_none_or(|at| context.now.at < at) {
             return;
@@ -224,7 +223,7 @@ impl Control {
                     cluster.links.keep_only(&proven);
                 }
             };
-            // Fails only for a core that has stopped, and its links with it.
+            // This fails only if a core has stopped, which closes its links anyway.
             let _ = handle.on_all_cores(end).await;
         });
     }

@@ -1,4 +1,4 @@
-//! Builds what one core owns, on its own thread.
+//! Builds the state of one core, on that core's thread.
 
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
@@ -34,7 +34,7 @@ use crate::telemetry::rates::Rates;
 use crate::telemetry::turns::Turns;
 use crate::telemetry::waits::Queues;
 
-/// Builds everything that a core owns, on its own thread.
+/// Builds everything that a core owns. Must run on the core's thread.
 pub(super) fn build_core<D: Driver>(
     id: usize,
     node: &Arc<Node>,
@@ -68,7 +68,7 @@ pub(super) fn build_core<D: Driver>(
     D::new(state, ring)
 }
 
-/// A core's ways to its sockets and to its disk.
+/// Opens a core's network and disk I/O, falling back to the portable runtime if allowed.
 fn open_io(id: usize, node: &Node) -> Result<(DataRing, IoPort), OpenError> {
     let (bell, wanted) = (node.ports[id].bell(), node.config.runtime);
     if wanted != Some(RuntimeKind::Portable) {
@@ -87,7 +87,7 @@ fn open_io(id: usize, node: &Node) -> Result<(DataRing, IoPort), OpenError> {
     open().map_err(|error: std::io::Error| OpenError::Core { core: id, reason: error.to_string() })
 }
 
-/// The state machine of a core with these stores.
+/// Creates the state machine of a core from its stores.
 fn core_of(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
     let config = &node.config;
     let shards = ShardOptions {
@@ -119,7 +119,7 @@ fn core_of(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
     core
 }
 
-/// Gives a shard its read index, its order of keys and its listener, as far as the node has them.
+/// Attaches the read index, ordered index and removal listener to a shard, as configured.
 fn open_views(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenError> {
     let config = &node.config;
     let is_ordered = config.has_ordered_index && config.storage != "lsm";
@@ -139,7 +139,7 @@ fn open_views(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenErr
     let listener = node.on_removal.clone().map(|listener| -> RemovalListener {
         Box::new(move |key, cause| {
             if let Err(error) = closure::catch(Outcome::NotApplied, || listener(key, cause)) {
-                tracing::error!(%error, "the listener for removals has failed");
+                tracing::error!(%error, "the removal listener panicked");
             }
         })
     });
@@ -152,7 +152,7 @@ fn open_views(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenErr
     io.stop_driving();
     loaded.map_err(|error| {
         OpenError::Storage(format!(
-            "`ordered_index` and `on_removal` have to read all keys: {error}"
+            "cannot read all keys for `ordered_index` or `on_removal`: {error}"
         ))
     })
 }
@@ -179,7 +179,7 @@ fn open_store(
     registry.open(&config.storage, &options).map_err(|error| OpenError::Storage(describe(&error)))
 }
 
-/// An error with its causes, in one line.
+/// Formats an error and its chain of causes as one line.
 pub(super) fn describe(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();

@@ -1,4 +1,4 @@
-//! The clocks of the system.
+//! The system clocks.
 
 use std::time::{Duration, SystemTime};
 
@@ -6,17 +6,17 @@ use gridkv_cluster::WallTime;
 use gridkv_core::clock::Clock;
 use rustix::time::{ClockId, clock_gettime};
 
-/// The wall clock. Only this function of the crate reads it for stored data.
+/// Reads the wall clock. This is the crate's only source of time for stored data.
 pub(crate) fn since_epoch() -> Duration {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
-/// The wall clock, in whole milliseconds.
+/// Reads the wall clock in whole milliseconds.
 pub(crate) fn wall_time() -> WallTime {
     WallTime::EPOCH + since_epoch()
 }
 
-/// The system's clocks, for the core on the present thread.
+/// The system clocks of the core on the current thread.
 #[derive(Debug)]
 pub(crate) struct SystemClock;
 

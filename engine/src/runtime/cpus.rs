@@ -1,4 +1,4 @@
-//! Chooses the processors of a node, and checks the kernel.
+//! Selects the CPUs of a node and checks the kernel version.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,13 +8,13 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use crate::config::Cores;
 use crate::error::OpenError;
 
-/// The oldest kernel with all that the data ring needs.
+/// The oldest kernel that has all features the data ring needs.
 const KERNEL_MIN: (u32, u32) = (6, 1);
 
 /// Kernels whose io_uring has known bugs.
 const KERNELS_BAD: [(u32, u32, u32); 2] = [(6, 1, 141), (6, 15, 4)];
 
-/// Refuses a kernel that is too old, and warns about one with known bugs.
+/// Rejects a kernel that is too old, and warns about one with known bugs.
 pub(crate) fn check_kernel() -> Result<(), OpenError> {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     let Some((major, minor, patch)) = parse_release(&release) else { return Ok(()) };
@@ -22,47 +22,47 @@ pub(crate) fn check_kernel() -> Result<(), OpenError> {
         return Err(OpenError::KernelTooOld { found: release });
     }
     if KERNELS_BAD.contains(&(major, minor, patch)) {
-        tracing::warn!(%release, "this kernel's io_uring is known to be bad: upgrade it");
+        tracing::warn!(%release, "this kernel has known io_uring bugs; upgrade it");
     }
     Ok(())
 }
 
-/// The numbers of a release such as `6.1.141-generic`.
+/// Parses a kernel release such as `6.1.141-generic`.
 fn parse_release(release: &str) -> Option<(u32, u32, u32)> {
     let mut numbers = release.split(|it: char| !it.is_ascii_digit()).map(str::parse::<u32>);
     let (major, minor) = (numbers.next()?.ok()?, numbers.next()?.ok()?);
     Some((major, minor, numbers.next().and_then(Result::ok).unwrap_or(0)))
 }
 
-/// The processors that an engine runs on, one for each core. While this exists, other engines on this machine see
-/// that they are in use.
+/// The CPUs that an engine runs on, one per core. While this value exists, other engines on the
+/// machine see them as claimed.
 pub(crate) struct Places {
     pub(crate) cpus: Vec<usize>,
     _claims: Vec<UnixDatagram>,
 }
 
-/// Chooses the processors to run on, one for each core. Of those that the process may use it takes the ones with the
-/// fewest cores of other engines, distinct physical cores first.
+/// Selects one CPU per core from those available to the process. Prefers CPUs with the fewest cores
+/// of other engines, and distinct physical cores.
 pub(crate) fn choose(cores: &Cores) -> Result<Places, OpenError> {
     let allowed = allowed();
     let refuse = |option, problem| Err(OpenError::Option { option, problem });
     let (wanted, count) = match cores {
         Cores::All => (allowed.clone(), allowed.len().min(quota())),
-        Cores::Count(0) => return refuse("cores", "0 asked for: one is the least".to_owned()),
+        Cores::Count(0) => return refuse("cores", "0 requested; the minimum is 1".to_owned()),
         Cores::Count(count) if *count > allowed.len() => {
             let known = allowed.len();
-            let problem = format!("{count} asked for, but the process may use only {known}");
+            let problem = format!("{count} requested, but the process may use only {known}");
             return refuse("cores", problem);
         }
         Cores::Count(count) => (allowed, *count),
         Cores::Cpus(cpus) if cpus.is_empty() => {
-            return refuse("cpus", "none named: one is the least".to_owned());
+            return refuse("cpus", "none listed; at least one is required".to_owned());
         }
         Cores::Cpus(cpus) => match cpus.iter().find(|cpu| !allowed.contains(cpu)) {
             Some(cpu) => {
                 let mut known = allowed.clone();
                 known.sort_unstable();
-                let problem = format!("the process may not use processor {cpu}, only {known:?}");
+                let problem = format!("the process may not use CPU {cpu}, only {known:?}");
                 return refuse("cpus", problem);
             }
             None => (cpus.clone(), cpus.len()),
@@ -71,7 +71,8 @@ pub(crate) fn choose(cores: &Cores) -> Result<Places, OpenError> {
     Ok(claim(&wanted, count, take_seat))
 }
 
-/// Takes `count` of the processors: first those without a core of any engine, then those with one, and so on.
+/// Claims `count` of the CPUs: first those that no engine uses, then those with one core, and so
+/// on.
 fn claim(
     wanted: &[usize],
     count: usize,
@@ -98,18 +99,19 @@ fn claim(
     Places { cpus: chosen, _claims: claims }
 }
 
-/// Largest number of cores of engines on one processor that are counted.
+/// Maximum number of engine cores that are counted per CPU.
 const SEAT_COUNT: usize = 16;
 
-/// Takes a seat on a processor, unless another engine on this machine has it. A seat is a socket without a file, which
-/// the kernel removes with its process.
+/// Claims a slot on a CPU, unless another engine on this machine holds it. A slot is a socket in
+/// the abstract namespace, which the kernel releases when the process exits.
 fn take_seat(cpu: usize, seat: usize) -> Option<UnixDatagram> {
     let name = format!("gridkv-cpu-{cpu}-{seat}");
     let address = SocketAddr::from_abstract_name(name).ok()?;
     UnixDatagram::bind_addr(&address).ok()
 }
 
-/// The processors that the process may use (the affinity mask of its main thread, so its cpuset too).
+/// Returns the CPUs available to the process: the affinity mask of its main thread, which also
+/// reflects its cpuset.
 fn allowed() -> Vec<usize> {
     let process = rustix::process::getpid();
     let mask = rustix::thread::sched_getaffinity(Some(process)).unwrap_or_default();
@@ -117,9 +119,10 @@ fn allowed() -> Vec<usize> {
     spread(&cpus.collect::<Vec<_>>(), physical_core)
 }
 
-/// The number of processors whose time the control group (v1 or v2) grants the process, rounded down.
+/// Returns the CPU quota of the process's cgroup (v1 or v2), rounded down to whole CPUs.
 fn quota() -> usize {
-    // The standard library also looks at the mask of its thread, and the caller's may be narrower than the process's.
+    // `available_parallelism` also considers the calling thread's affinity mask, which may be
+    // narrower than that of the process.
     let ask = || {
         let mask = rustix::thread::sched_getaffinity(Some(rustix::process::getpid())).ok()?;
         rustix::thread::sched_setaffinity(None, &mask).ok()?;
@@ -130,7 +133,8 @@ fn quota() -> usize {
     count.map_or(usize::MAX, usize::from)
 }
 
-/// The physical core of a processor, by package and number; the processor itself where unknown.
+/// Returns the package and core ID of a CPU. If they are unknown, the CPU counts as its own
+/// physical core.
 fn physical_core(cpu: usize) -> (usize, usize) {
     let read = |name: &str| {
         let path = format!("/sys/devices/system/cpu/cpu{cpu}/topology/{name}");
@@ -142,7 +146,7 @@ fn physical_core(cpu: usize) -> (usize, usize) {
     }
 }
 
-/// Processors in the order to use them: one of each physical core, then their siblings.
+/// Orders CPUs by preference: one per physical core first, then their hyperthread siblings.
 fn spread(cpus: &[usize], physical: impl Fn(usize) -> (usize, usize)) -> Vec<usize> {
     let mut seen = BTreeSet::new();
     let (mut first, siblings): (Vec<_>, Vec<_>) =
@@ -157,7 +161,7 @@ mod tests {
 
     #[test]
     fn physical_cores_come_before_siblings() {
-        // Processors 0 and 1 are siblings, 2 and 3 too.
+        // CPUs 0 and 1 are siblings, as are 2 and 3.
         assert_eq!(spread(&[0, 1, 2, 3], |cpu| (0, cpu / 2)), [0, 2, 1, 3]);
         assert_eq!(spread(&[0, 1, 2, 3], |cpu| (0, cpu)), [0, 1, 2, 3]);
         assert_eq!(spread(&[0, 1, 2, 3], |cpu| (cpu % 2, 0)), [0, 1, 2, 3]);
@@ -173,8 +177,8 @@ mod tests {
     #[test]
     fn invalid_core_counts_are_refused_by_name() {
         let refused = |cores| choose(&cores).map(|places| places.cpus).unwrap_err().to_string();
-        assert!(refused(Cores::Count(100_000)).starts_with("cores: 100000 asked for"));
-        assert!(refused(Cores::Count(0)).starts_with("cores: 0 asked for"));
+        assert!(refused(Cores::Count(100_000)).starts_with("cores: 100000 requested"));
+        assert!(refused(Cores::Count(0)).starts_with("cores: 0 requested"));
         assert!(refused(Cores::Cpus(vec![65_000])).starts_with("cpus: "));
         assert!(refused(Cores::Cpus(Vec::new())).starts_with("cpus: none"));
     }

@@ -1,4 +1,4 @@
-//! The data directory of a node with a backend on disk.
+//! The data directory of a node with an on-disk backend.
 
 use gridkv_cluster::TokenKey;
 use gridkv_storage::DiskOptions;
@@ -8,7 +8,7 @@ use gridkv_storage::disk::{IoPort, SharedRoom, SyncMethod, probe};
 use crate::config::Config;
 use crate::error::OpenError;
 
-/// A directory that only this node uses, and the properties of its disk.
+/// A data directory locked by this node, and the properties of its disk.
 pub(crate) struct Data {
     directory: Directory,
     method: SyncMethod,
@@ -16,11 +16,12 @@ pub(crate) struct Data {
 }
 
 impl Data {
-    /// Opens the configured directory with `shard_count` shards, and creates it if missing.
+    /// Opens the configured directory, creating it with `shard_count` shards if missing.
     ///
     /// # Errors
     ///
-    /// [`OpenError`], when the directory cannot be used, or has a different number of shards.
+    /// Returns an [`OpenError`] if the directory is unusable or its shard count conflicts with the
+    /// `shards` option.
     pub(crate) fn open(config: &Config, shard_count: u16) -> Result<Self, OpenError> {
         let token_secret = random_secret();
         let new = New { shard_count, segment_bytes: config.segment, token_secret };
@@ -36,7 +37,7 @@ impl Data {
             return Err(OpenError::Option {
                 option: "shards",
                 problem: format!(
-                    "{} was made with {found} shards and cannot have {asked}: leave the option out, \
+                    "{} was created with {found} shards and cannot have {asked}; omit the option, \
                      or restore a snapshot into a new directory",
                     config.data.display()
                 ),
@@ -44,7 +45,7 @@ impl Data {
         }
         let method = match config.sync {
             Some(method) => method,
-            // Only the identity and the topology are kept there.
+            // Only the identity and the topology are stored there.
             None if !config.is_on_disk() => SyncMethod::Fdatasync,
             None => {
                 let failed = |source| {
@@ -55,7 +56,7 @@ impl Data {
                 if probed.took.is_none() {
                     tracing::warn!(
                         path = %config.data.display(),
-                        "the disk is full: reads and deletions are served, and the disk's speed is not measured"
+                        "the disk is full; serving only reads and deletions, and skipping the sync benchmark"
                     );
                 }
                 probed.method
@@ -80,7 +81,7 @@ impl Data {
         &self.directory
     }
 
-    /// The options for the store of a shard.
+    /// Returns the options for the store of a shard.
     pub(crate) fn options(&self, config: &Config, shard: u16, io: &IoPort) -> DiskOptions {
         DiskOptions {
             directory: self.directory.shard(shard),
@@ -95,13 +96,13 @@ impl Data {
     }
 }
 
-/// Gives a directory of `file` a shard for each core, if it has fewer. Where that fails, the engine runs with those
-/// that it has.
+/// Reshards a `file` directory to one shard per core if it has fewer. If the copy fails, the engine
+/// runs with the existing shards.
 #[cfg(feature = "file")]
 fn add_shards(directory: &mut Directory, count: u16, method: SyncMethod) -> Result<(), OpenError> {
     use gridkv_storage::file::{Window, has_only_logs, restore};
 
-    // The records of a cluster's member have other tokens, and its deletions are still needed.
+    // A cluster member's records use other tokens, and its tombstones are still needed.
     let was_member = directory.path().join(gridkv_storage::directory::TOPOLOGY).exists();
     if count <= directory.shard_count() || was_member || !has_only_logs(directory) {
         return Ok(());
@@ -115,20 +116,20 @@ fn add_shards(directory: &mut Directory, count: u16, method: SyncMethod) -> Resu
         let all = Window::up_to(gridkv_cluster::Version::MAX.timestamp);
         let restored = restore(std::slice::from_ref(from), all, to, method)?;
         if restored.damaged_count + restored.missing_count > 0 {
-            return Err("some records cannot be read: see `gridkv check`".into());
+            return Err("some records cannot be read; see `gridkv check`".into());
         }
         Ok(())
     };
     if let Err(error) = directory.reshard(count, fill)? {
-        tracing::warn!(%error, "the directory keeps its shards, so some cores have no keys");
+        tracing::warn!(%error, "resharding failed; some cores will have no keys");
     }
     Ok(())
 }
 
-/// A random secret for computing tokens.
+/// Returns a random secret for computing tokens.
 pub(crate) fn random_secret() -> [u8; TokenKey::BYTES] {
     let mut secret = [0; TokenKey::BYTES];
-    // A secret that can be guessed still works.
+    // Ignore errors: a predictable secret is still functional.
     let _ = rustix::rand::getrandom(&mut secret, rustix::rand::GetRandomFlags::NONBLOCK);
     secret
 }

@@ -1,4 +1,4 @@
-//! The stores' disk operations, run by the data ring.
+//! Runs the stores' disk operations on the data ring.
 
 use std::time::Duration;
 
@@ -8,25 +8,26 @@ use gridkv_storage::disk::Submission;
 use super::state::CoreState;
 
 impl CoreState {
-    /// Handles the end of a disk operation.
+    /// Handles the completion of a disk operation.
     #[expect(clippy::needless_pass_by_value, reason = "an operation completes once")]
     pub(crate) fn on_completed(&self, completed: Completed) {
-        // SAFETY: only rings make these, one for each finished operation. The ring of this core is
-        // given only the operations of this port, so this is the end of one of them.
+        // SAFETY: only rings create `Completed` values, one per finished operation. This core's
+        // ring receives only the operations of this port, so this completes one of them.
         unsafe { self.io.complete(completed.token(), completed.result()) };
     }
     /// Submits the stores' disk operations to the ring.
     pub(crate) fn submit_io(&mut self, ring: &mut DataRing) {
         self.io.run_threads();
         while let Some(Submission { entry, token }) = self.io.next_submission() {
-            // SAFETY: the memory that the entry points to stays in the port until `complete` is
-            // called with the token, which only happens for `Event::Completed`; a port that is
-            // dropped earlier never frees it. The ring is dropped before the port, with this core.
+            // SAFETY: the port owns the memory that the entry points to until `complete` is called
+            // with the token, which happens only for `Event::Completed`. A port that is dropped
+            // earlier leaks that memory. The ring is dropped before the port, together with this
+            // core.
             unsafe { ring.submit(entry, token) };
         }
     }
 
-    /// Waits until the kernel has finished all disk operations.
+    /// Waits until the kernel has completed all disk operations.
     pub(crate) fn finish_io(&mut self, ring: &mut DataRing) {
         loop {
             self.io.reap_threads();
@@ -35,14 +36,14 @@ impl CoreState {
                 return;
             }
             if let Err(error) = ring.turn(Wait::AtMost(Duration::from_millis(100))) {
-                tracing::error!(%error, "operations of the disk are given up");
+                tracing::error!(%error, "I/O polling failed during shutdown; abandoning in-flight disk operations");
                 return;
             }
             while let Some(event) = ring.next_event() {
                 match event {
                     Event::Completed(completed) => self.on_completed(completed),
                     Event::Received(received) => ring.recycle(received),
-                    // The core ends, and its clients with it.
+                    // The core is stopping, so client events are ignored.
                     _ => {}
                 }
             }

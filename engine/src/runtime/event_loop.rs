@@ -1,9 +1,10 @@
-//! The loop of a core.
+//! The event loop of a core.
 //!
-//! One turn: submit and reap in one system call, serve new requests, read the mailbox, let the stores write new
-//! records, post batches to other cores, and send once per connection. With no work left the core sleeps in its
-//! data ring, which costs no further call; or, while tasks run, in the executor, which wakes on activity of the data
-//! ring and on the bell.
+//! One iteration submits and reaps I/O in a single system call, serves new requests, reads the
+//! mailbox, lets the stores write new records, posts batches to other cores, and sends once per
+//! connection. When no work is left, the core sleeps in its data ring, which needs no extra system
+//! call. While tasks are running it sleeps in the executor instead, which wakes on data ring
+//! activity and on the doorbell.
 
 use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
@@ -28,59 +29,60 @@ use crate::telemetry::turns::{Phase, Watch};
 /// Interval at which timers are checked.
 const TICK: Duration = Duration::from_millis(100);
 
-/// Largest number of messages read in a turn, and of requests of other cores in them. The last
-/// message begun may exceed the latter.
+/// Maximum number of messages handled per iteration, and of requests from other cores in them. The
+/// last message may exceed the request limit.
 const MESSAGE_COUNT_MAX: usize = 256;
 const REQUEST_COUNT_MAX: usize = 1_024;
 
-/// Largest number of messages that are put off while the disk queue is full.
+/// Maximum number of messages deferred while the disk queue is full.
 const PUT_OFF_COUNT_MAX: usize = 1_024;
 
-/// Time for work in progress to end when the node quits, and the interval of checks.
+/// Time allowed for work in progress to finish at shutdown, and the polling interval.
 const FINISH_LIMIT: Duration = Duration::from_secs(1);
 const FINISH_STEP: Duration = Duration::from_millis(1);
 
-/// Index slots searched for expired records: per tick, in one piece, and in a turn while there are
-/// many. All records found may have to be freed.
+/// Number of index slots scanned for expired records: per tick, per chunk, and per iteration while
+/// many are expired. Every record found may have to be freed.
 const EXPIRY_BUDGET_TICK: usize = 16 << 10;
 const EXPIRY_BUDGET_PIECE: usize = 256;
 const EXPIRY_BUDGET_TURN: usize = 256;
 
-/// A turn that has taken this long searches no further piece.
+/// An iteration that has run this long scans no further chunk.
 const EXPIRY_TIME_TURN: Duration = Duration::from_micros(500);
 
 struct Pump<'a, D> {
     driver: &'a mut D,
     mailbox: &'a Mailbox,
-    /// Messages about keys that came while the disk queue was full: they go first when there is room. Other
-    /// messages are handled at once, since answers make room, and a core that waits can still be asked for
-    /// its state.
+    /// Key operations that arrived while the disk queue was full. They run first once it has
+    /// capacity. Other messages are handled immediately, because replies free capacity and a
+    /// blocked core must still respond to status requests.
     put_off: VecDeque<Message>,
     activity: Box<dyn Watched>,
     bell: Box<dyn Watched>,
-    /// The service's thread that the core runs on, if it does.
+    /// The application thread that hosts the core, if any.
     host: Option<Rc<Host>>,
     next_tick: Instant,
-    /// The end of the latest turn.
+    /// The end of the latest iteration.
     ended_at: Instant,
-    /// The time since which there was no work.
+    /// The time since which the core has been idle.
     idle_since: Option<Instant>,
     many_expired: bool,
-    /// Slots that are still to be searched after the latest tick.
+    /// Number of slots left to scan for the latest tick.
     expiry_left: usize,
     is_stopping: bool,
-    /// Whether a thread of this process was answered in the latest turn, and may call again at once; whether
-    /// waiting for that has paid; and since when the core waits.
+    /// State for adaptive spinning: a flag that an in-process caller was served in the latest
+    /// iteration and may call again immediately, the history of whether spinning paid off, and the
+    /// start of the current spin.
     has_called: bool,
     callers: AdaptiveSpin,
     looks_since: Option<Instant>,
 }
 
-/// Descriptors that wake a core which sleeps in its executor.
+/// Descriptors that wake a core sleeping in its executor.
 pub(crate) struct Alarms {
-    /// The data ring's: readable after an event on a socket.
+    /// Readable when the data ring has an event.
     pub(crate) activity: OwnedFd,
-    /// The bell's: readable when there is mail.
+    /// Readable when the mailbox has a message.
     pub(crate) bell: OwnedFd,
 }
 
@@ -88,8 +90,8 @@ pub(crate) struct Alarms {
 ///
 /// # Panics
 ///
-/// When an invariant of the core does not hold, or the kernel has lost its ring. The caller ends
-/// the core.
+/// Panics if an invariant of the core is violated or the ring fails. The caller then stops the
+/// core.
 pub(crate) async fn run(
     driver: &mut impl Driver,
     mailbox: &Mailbox,
@@ -130,14 +132,14 @@ pub(crate) async fn run(
 }
 
 impl<D: Driver> Pump<'_, D> {
-    /// Runs one turn. Returns whether there is more to do at once.
+    /// Runs one iteration. Returns true if more work is ready.
     fn turn(&mut self, wait: Wait) -> bool {
         let (state, ring) = self.driver.parts();
         state.submit_io(ring);
         let turned = ring.turn(wait);
         let bell = state.node.ports[state.id].bell();
         bell.wake_up();
-        turned.expect("the kernel knows the ring");
+        turned.expect("the data ring is valid");
         state.io.reap_threads();
         state.counters.turns += 1;
         state.now = Instant::now();
@@ -156,8 +158,8 @@ impl<D: Driver> Pump<'_, D> {
         watch.lap(&turns, Phase::Mailbox, taken.count > 0 || has_done);
         let has_ticked = self.run_timers();
         watch.lap(&turns, Phase::Timers, has_ticked);
-        // The stores come between, so that messages of peers are written together with those of
-        // clients, and answers that are durable by then leave in the same frame.
+        // The stores run between the two cluster phases, so that peer writes are committed together
+        // with client writes, and replies that are durable by then are sent in the same frame.
         let has_turned = self.driver.serve_peers();
         watch.lap(&turns, Phase::Cluster, has_turned);
         let has_run = self.run_stores();
@@ -167,7 +169,8 @@ impl<D: Driver> Pump<'_, D> {
         self.start_io();
         self.driver.parts().0.show_changes();
         let is_behind = self.send();
-        // Clients that have got room meanwhile may have written, and no further turn need follow.
+        // Clients unblocked during the send may have written, and no further iteration is
+        // guaranteed to follow.
         self.driver.parts().0.show_changes();
         self.ended_at = watch.end(&turns, Phase::Replies);
         self.driver.handle(DriverEvent::IterationEnd(self.ended_at));
@@ -197,7 +200,7 @@ impl<D: Driver> Pump<'_, D> {
             || self.has_more_for_subscribers()
     }
 
-    /// Sends mail to other cores, and replies to clients. Returns whether a mailbox had no room.
+    /// Sends batches to other cores and replies to clients. Returns true if a mailbox was full.
     fn send(&mut self) -> bool {
         routing::route(self.driver);
         self.driver.handle(DriverEvent::BeforePost);
@@ -238,8 +241,8 @@ impl<D: Driver> Pump<'_, D> {
             || self.driver.state().has_more_to_route()
     }
 
-    /// Ends the core in order: messages posted before the node quit are still handled, and answered
-    /// when their writes are durable; then the stores are closed.
+    /// Shuts the core down cleanly. Messages posted before the node quit are still handled, and are
+    /// replied to once their writes are durable. Then the stores are closed.
     fn finish(&mut self) {
         while self.take_messages().count > 0 {}
         let deadline = Instant::now() + FINISH_LIMIT;
@@ -256,10 +259,10 @@ impl<D: Driver> Pump<'_, D> {
         self.driver.parts().0.show_changes();
         self.driver.handle(DriverEvent::Flush);
         let (_, ring) = self.driver.parts();
-        ring.turn(Wait::No).expect("the kernel knows the ring");
+        ring.turn(Wait::No).expect("the data ring is valid");
     }
 
-    /// How the next turn may wait. Announces that the core sleeps, if it may.
+    /// Decides how the next iteration waits. If the core may sleep, marks its doorbell as sleeping.
     fn choose_wait(&mut self, is_busy: bool) -> Wait {
         if is_busy || self.has_mail() {
             self.idle_since = None;
@@ -295,7 +298,7 @@ impl<D: Driver> Pump<'_, D> {
         }
         let (state, _) = self.driver.parts();
         state.counters.sleeps += 1;
-        // The end of a commit is what many clients wait for.
+        // Do not batch while disk I/O is pending, because many clients are waiting for that commit.
         if let Idle::Batch(within) = state.settings.idle
             && state.io.in_flight() == 0
             && !state.io.has_submissions()
@@ -306,7 +309,8 @@ impl<D: Driver> Pump<'_, D> {
         Wait::AtMost(limit)
     }
 
-    /// Whether to spin for the next call of a thread that was just answered, rather than to sleep.
+    /// Returns true if the core should spin, instead of sleeping, for the next call of a thread
+    /// that it just served.
     fn should_spin(&mut self) -> bool {
         let now = self.driver.state().now;
         if std::mem::take(&mut self.has_called) {
@@ -324,12 +328,13 @@ impl<D: Driver> Pump<'_, D> {
         false
     }
 
-    /// While keys are locked, the message that makes room may be behind any number of others.
+    /// Returns true if the mailbox may be read. While keys are locked it always may, because the
+    /// message that unlocks them can be behind any number of others.
     fn may_read_mail(&self) -> bool {
         self.put_off.len() < PUT_OFF_COUNT_MAX || self.driver.state().core.has_locks()
     }
 
-    /// Whether there are messages that may be read, or something to send to subscribers.
+    /// Returns true if there are messages to handle or data to send to subscribers.
     fn has_mail(&self) -> bool {
         let may_go_on = !self.put_off.is_empty() && !self.driver.state().core.is_full();
         may_go_on
@@ -337,8 +342,8 @@ impl<D: Driver> Pump<'_, D> {
             || (!self.mailbox.receiver.is_empty() && self.may_read_mail())
     }
 
-    /// The longest time that the core may sleep without an event, counted from the start of the
-    /// turn.
+    /// Returns the maximum time that the core may sleep without an event, measured from the start
+    /// of the iteration.
     fn sleep_max(&self) -> Duration {
         let state = self.driver.state();
         let until_tick = self.next_tick.saturating_duration_since(state.now);
@@ -346,13 +351,13 @@ impl<D: Driver> Pump<'_, D> {
         due_at.map_or(until_tick, |at| at.saturating_since(state.instant()).min(until_tick))
     }
 
-    /// Lets tasks run, and sleeps in the executor if there is no other work.
+    /// Yields to tasks, and sleeps in the executor if there is no other work.
     async fn run_tasks(&mut self, is_busy: bool) {
         let limit = self.sleep_max();
         let (state, ring) = self.driver.parts();
         state.submit_io(ring);
-        // The output of this turn leaves before the core sleeps.
-        ring.turn(Wait::No).expect("the kernel knows the ring");
+        // Submit this iteration's output before the core sleeps.
+        ring.turn(Wait::No).expect("the data ring is valid");
         ring.notify(true);
         state.node.ports[state.id].bell().fall_asleep();
         let has_mail = self.has_mail();
@@ -380,7 +385,7 @@ impl<D: Driver> Pump<'_, D> {
         self.activity.reset();
     }
 
-    /// Handles messages, a bounded number with a bounded number of requests.
+    /// Handles a bounded number of messages, containing a bounded number of requests.
     fn take_messages(&mut self) -> Taken {
         let (mut taken, mut requests) = (0, 0);
         let effort = self.driver.state().core.effort().clone();
@@ -432,7 +437,8 @@ impl<D: Driver> Pump<'_, D> {
             Message::Mail(Mail::Requests(mut batch)) => {
                 state.core.serve(&mut batch);
                 if batch.count() > 0 {
-                    // Later work on keys waits behind the rest, which goes on in the next turn.
+                    // The rest of the batch continues in the next iteration, ahead of later key
+                    // operations.
                     self.put_off.push_front(Message::Mail(Mail::Requests(batch)));
                 }
             }
@@ -446,7 +452,7 @@ impl<D: Driver> Pump<'_, D> {
             Message::Plugin(message) => self.driver.handle(DriverEvent::Message(message)),
             Message::CoreStopped(core) => {
                 state.core.on_stopped(core);
-                // Its share of new clients is left to the others.
+                // Accept the connections that were waiting for the stopped core.
                 ring.accept_waiting();
                 self.driver.handle(DriverEvent::SpaceFreed);
             }
@@ -458,7 +464,7 @@ impl<D: Driver> Pump<'_, D> {
         }
     }
 
-    /// Hands out the replies of tasks that have ended. Returns whether there were any.
+    /// Delivers the replies of completed tasks. Returns true if there were any.
     fn take_done(&mut self) -> bool {
         let has_done = self.driver.state().tasks.have_done();
         if has_done {
@@ -467,7 +473,7 @@ impl<D: Driver> Pump<'_, D> {
         has_done
     }
 
-    /// Does the periodic work. Returns whether there was any.
+    /// Runs the periodic work. Returns true if there was any.
     fn run_timers(&mut self) -> bool {
         let (state, _) = self.driver.parts();
         if state.now >= self.next_tick {
@@ -483,13 +489,13 @@ impl<D: Driver> Pump<'_, D> {
             true
         } else if self.expiry_left > 0 {
             self.many_expired = false;
-            // Most slots have nothing to collect, and a search of all of them takes less time than a
-            // turn may.
+            // Most slots have nothing to collect, so the whole budget usually fits in one
+            // iteration.
             loop {
                 self.expiry_left = self.expiry_left.saturating_sub(EXPIRY_BUDGET_PIECE);
                 let collected = state.core.collect_expired(state.time(), EXPIRY_BUDGET_PIECE);
                 self.many_expired |= collected >= EXPIRY_BUDGET_PIECE / 16;
-                // A busy core searches one piece per turn, so that the search comes to its end.
+                // Even a busy core scans one chunk per iteration, so the scan always completes.
                 if self.expiry_left == 0 || state.now.elapsed() >= EXPIRY_TIME_TURN {
                     break true;
                 }
@@ -504,11 +510,12 @@ impl<D: Driver> Pump<'_, D> {
     }
 }
 
-/// One step of a core that has no work and does not sleep.
+/// Spins once on a core that is idle but does not sleep.
 fn spin_once(state: &CoreState) -> Wait {
     if state.io.in_flight() > 0 {
-        // The kernel finishes a durable write in a thread on the processor of the disk's interrupt. If that is this
-        // one, the thread would wait for the end of the core's time slice: 4 ms, for a write of 0.15 ms.
+        // The kernel completes a durable write in a thread on the CPU that handles the disk's
+        // interrupt. If that is this CPU, the thread would wait for the end of the core's time
+        // slice: 4 ms for a 0.15 ms write.
         std::thread::yield_now();
     } else {
         std::hint::spin_loop();
@@ -516,13 +523,13 @@ fn spin_once(state: &CoreState) -> Wait {
     Wait::No
 }
 
-/// The messages taken out of the mailbox.
+/// The result of reading the mailbox.
 struct Taken {
     count: usize,
     has_more: bool,
 }
 
-/// The number of requests in a message.
+/// Returns the number of requests in a message.
 fn request_count(message: &Message) -> usize {
     match message {
         Message::Mail(Mail::Requests(batch)) => batch.count(),
@@ -530,7 +537,7 @@ fn request_count(message: &Message) -> usize {
     }
 }
 
-/// Whether the work of a message may have to be parked.
+/// Returns true if the message accesses keys, so that its work may have to be parked.
 fn is_about_keys(message: &Message) -> bool {
     match message {
         Message::Job(job) => job.token().is_some(),

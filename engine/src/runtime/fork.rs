@@ -1,13 +1,14 @@
-//! Notices that the process has forked. A child has the memory of an engine, but none of its threads.
+//! Detects that the process has forked. A child has the memory of an engine but none of its
+//! threads.
 //!
-//! Asking the kernel for the process id would cost more than a read of a key.
+//! Calling `getpid` on every request would cost more than reading a key.
 
 use std::sync::Once;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 static FORK_COUNT: AtomicU64 = AtomicU64::new(0);
 
-/// The process in which something was made.
+/// Identifies the process in which a value was created.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Process(u64);
 
@@ -18,7 +19,8 @@ impl Process {
         }
         static REGISTERED: Once = Once::new();
         REGISTERED.call_once(|| {
-            // SAFETY: the handler only changes an atomic, which is allowed between a fork and an exec.
+            // SAFETY: the handler only updates an atomic, which is allowed between `fork` and
+            // `exec`.
             unsafe { libc::pthread_atfork(None, None, Some(in_child)) };
         });
         Self(FORK_COUNT.load(Ordering::Relaxed))

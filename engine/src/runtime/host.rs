@@ -1,12 +1,13 @@
-//! A core on a thread of the embedding service, which decides when the core runs. Between two turns the thread
-//! does its own work, and may use the shards.
+//! A core hosted on an application thread, which decides when the core runs. Between event loop
+//! iterations the thread does its own work and may access the shards.
 //!
 //! ```text
-//!   thread     turn ------.                .---> other work ---> turn ---
-//!   core                   `-> one turn ->'   (its shards are lent)
+//!   thread     poll ------.                     .---> other work ---> poll ---
+//!   core                   `-> one iteration ->'   (its shards are lent)
 //! ```
 //!
-//! While the thread waits for something ([`Host::run_beside`]), the core runs like one with its own thread.
+//! While the thread blocks on a future ([`Host::run_beside`]), the core runs as if it had its own
+//! thread.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::io;
@@ -27,26 +28,26 @@ use crate::runtime::plugin::Driver;
 use crate::runtime::spin;
 use crate::runtime::startup::{Seat, leave, note_end};
 
-/// How the thread wants the core to run.
+/// How the host thread lets the core run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RunMode {
     Rest,
     Turn,
-    /// As many turns as it needs.
+    /// The core runs as many iterations as it needs.
     Free,
 }
 
-/// State shared by a core and the thread of the service that it runs on.
+/// State shared by a core and the application thread that hosts it.
 pub(crate) struct Host {
     mode: Cell<RunMode>,
-    /// How long the core may rest after its last turn.
+    /// How long the core may stay idle after its last iteration.
     rest: Cell<Option<Duration>>,
     has_ended: Cell<bool>,
     core: RefCell<Option<Waker>>,
     thread: RefCell<Option<Waker>>,
-    /// Readable when the core has something to do.
+    /// Readable when the core has work.
     alarm: OnceCell<OwnedFd>,
-    /// The thread's access to the shards, until it takes it.
+    /// The host thread's access to the shards, until it is taken.
     shard_access: Cell<Option<ShardAccess>>,
 }
 
@@ -63,11 +64,12 @@ impl Host {
         }
     }
 
-    /// Called when the core starts. Joins the descriptors that wake the core into one.
+    /// Called when the core starts. Combines the descriptors that wake the core into one epoll
+    /// descriptor.
     ///
     /// # Errors
     ///
-    /// When the process has no descriptor left.
+    /// Fails if the process is out of file descriptors.
     pub(crate) fn start(&self, shard_access: ShardAccess, alarms: &Alarms) -> io::Result<()> {
         self.shard_access.set(Some(shard_access));
         let both = epoll::create(epoll::CreateFlags::CLOEXEC)?;
@@ -78,8 +80,8 @@ impl Host {
         Ok(())
     }
 
-    /// Called after each turn of the core. Returns when the thread gives it the next turn, or, while
-    /// the core runs freely, when `by_itself` ends.
+    /// Called after each event loop iteration. Returns when the thread grants the next one or, in
+    /// continuous mode, when `by_itself` completes.
     pub(crate) async fn pause(&self, rest: Duration, by_itself: impl Future<Output = ()>) {
         self.rest.set(Some(rest));
         wake(&self.thread);
@@ -98,7 +100,8 @@ impl Host {
         .await;
     }
 
-    /// Gives the core one turn. Returns how long it may rest; `None` when it has ended.
+    /// Runs one event loop iteration. Returns how long the core may stay idle, or `None` if it has
+    /// stopped.
     async fn turn(&self) -> Option<Duration> {
         self.rest.set(None);
         self.mode.set(RunMode::Turn);
@@ -106,7 +109,7 @@ impl Host {
         self.wait(|| self.rest.get()).await
     }
 
-    /// Lets the core run freely while the thread waits.
+    /// Runs the core continuously until the future completes.
     async fn run_beside<T>(&self, thread: impl Future<Output = T>) -> T {
         self.mode.set(RunMode::Free);
         wake(&self.core);
@@ -115,13 +118,13 @@ impl Host {
         result
     }
 
-    /// Waits until the core has ended.
+    /// Waits until the core has stopped.
     async fn ended(&self) {
         let never = self.wait(|| None::<()>).await;
         assert!(never.is_none());
     }
 
-    /// Waits until `told` returns a value, or the core has ended.
+    /// Waits until `told` returns a value or the core has stopped.
     async fn wait<T>(&self, told: impl Fn() -> Option<T>) -> Option<T> {
         std::future::poll_fn(|context| {
             if self.has_ended.get() {
@@ -133,7 +136,7 @@ impl Host {
         .await
     }
 
-    /// Called when the core has ended.
+    /// Called when the core has stopped.
     fn end(&self) {
         self.has_ended.set(true);
         wake(&self.thread);
@@ -146,7 +149,7 @@ fn wake(waker: &RefCell<Option<Waker>>) {
     }
 }
 
-/// A core that runs on a thread of the service.
+/// A core that runs on an application thread.
 pub(crate) struct Hosted {
     id: usize,
     node: Arc<Node>,
@@ -155,11 +158,11 @@ pub(crate) struct Hosted {
 }
 
 impl Hosted {
-    /// Starts a core on the present thread; `None` if that failed, which was reported.
+    /// Starts a core on the current thread. Returns `None` after reporting a startup error.
     pub(crate) fn start<D: Driver>(seat: Seat) -> Option<Self> {
         let (id, node, host) = (seat.id, Arc::clone(&seat.node), Rc::new(Host::new()));
         spin::set_core(true);
-        // Not pinned, as threads that this one starts would inherit its processor.
+        // Do not pin the thread, because threads that it spawns would inherit the affinity.
         let Some((executor, core)) = seat.build::<D>(None, Some(Rc::clone(&host))) else {
             leave(id, &node);
             spin::set_core(false);
@@ -188,25 +191,26 @@ impl Hosted {
     }
 
     pub(crate) fn take_shard_access(&self) -> ShardAccess {
-        self.host.shard_access.take().expect("a core that has started has a place for its thread")
+        self.host.shard_access.take().expect("a started core provides shard access once")
     }
 
-    /// Readable while the core has something to do.
+    /// Returns a descriptor that is readable while the core has work.
     pub(crate) fn alarm(&self) -> BorrowedFd<'_> {
         self.host.alarm.get().expect("the core has started").as_fd()
     }
 
-    /// Gives the core one turn. Returns how long it may rest; `None` when it has ended.
+    /// Runs one event loop iteration. Returns how long the core may stay idle, or `None` if it has
+    /// stopped.
     pub(crate) fn turn(&self) -> Option<Duration> {
         self.run(self.host.turn())
     }
 
-    /// Runs a future to its end with the core beside it.
+    /// Runs a future to completion while driving the core.
     pub(crate) fn run_beside<T>(&self, future: impl Future<Output = T>) -> T {
         self.run(self.host.run_beside(future))
     }
 
-    /// Runs the executor until `future` has ended.
+    /// Runs the executor until `future` completes.
     fn run<T>(&self, future: impl Future<Output = T>) -> T {
         self.executor.run(future)
     }

@@ -1,8 +1,8 @@
-//! A core's mailbox, for everything that reaches it from other threads: calls, requests of other
-//! cores and their answers, sockets.
+//! A core's mailbox, which carries everything that reaches it from other threads: API calls,
+//! requests and replies of other cores, and sockets.
 //!
-//! A mailbox is a bounded channel and a doorbell. If it is full, callers of the API wait for room,
-//! and a core keeps its batch and stops reading the connections from which the requests came.
+//! A mailbox is a bounded channel and a doorbell. A full mailbox applies backpressure: API callers
+//! wait, and a core holds its batch and stops reading the connections that the requests came from.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use gridkv_net::ring::Doorbell;
 
 use super::state::{CoreState, Snapshot};
 
-/// Largest number of messages in a mailbox. A message between cores is a whole batch.
+/// Capacity of a mailbox. A message between cores carries an entire batch.
 const MESSAGE_COUNT_MAX: usize = 1_024;
 
 /// Work for a core, from any thread with a handle.
@@ -41,42 +41,42 @@ impl CallTarget for Snapshot {
     }
 }
 
-/// What a core can find in its mailbox.
+/// A message to a core.
 pub(crate) enum Message {
-    /// Run this, and send its result.
+    /// A job to run, which sends its own result.
     Job(Box<dyn Job>),
-    /// Run this.
+    /// A closure to run.
     Call(Call),
-    /// Run this, which uses keys.
+    /// A closure that accesses keys.
     Items(Call),
-    /// Requests, answers or transactions of another core.
+    /// Requests, replies or transaction steps from another core.
     Mail(Mail),
     /// Runs a closure on the core's current statistics.
     Stats(Call<Snapshot>),
     /// A message whose type only the plugin knows.
     #[cfg_attr(not(feature = "node"), expect(dead_code, reason = "only a plugin uses it"))]
     Plugin(Box<dyn Any + Send>),
-    /// That core has stopped, and will not answer its requests.
+    /// The core with this index has stopped and will not reply to outstanding requests.
     CoreStopped(usize),
-    /// Stop: close the clients once their answers are out, then leave the loop.
+    /// Shut down: close the clients once their replies are sent, then leave the event loop.
     Stop,
 }
 
 /// The sending end of a core's mailbox.
 pub(crate) struct Port {
     sender: Sender<Message>,
-    /// Used to drop messages that will never be taken out: a bounded channel keeps its messages for
-    /// as long as there is a sender, and with them the senders of their answers.
+    /// Used to drop messages that will never be received. A bounded channel otherwise keeps them,
+    /// and their reply channels, for as long as a sender exists.
     receiver: Receiver<Message>,
     bell: Arc<Doorbell>,
-    /// Notified when a full mailbox has room again.
+    /// Notified when a full mailbox has free capacity again.
     room: Event,
     stopped: AtomicBool,
     drained: AtomicBool,
     closing: AtomicBool,
 }
 
-/// The core's end of its mailbox.
+/// The receiving end of a core's mailbox.
 pub(crate) struct Mailbox {
     pub(crate) receiver: Receiver<Message>,
 }
@@ -100,17 +100,18 @@ impl Port {
         &self.bell
     }
 
-    /// Posts a message if there is room.
+    /// Posts a message without waiting.
     ///
     /// # Errors
     ///
-    /// The message comes back when the mailbox is full or its core has stopped.
+    /// Returns the message if the mailbox is full or its core has stopped.
     pub(crate) fn try_post(&self, message: Message) -> Result<(), TrySendError<Message>> {
         if self.is_stopped() {
             return Err(TrySendError::Disconnected(message));
         }
         self.sender.try_send(message)?;
-        // Rings with a fence between the sending above and the check below; see `set_stopped`.
+        // Ringing the bell includes a fence between the send above and the check below. See
+        // `set_stopped`.
         self.bell.ring();
         if self.is_stopped() {
             self.discard();
@@ -118,8 +119,9 @@ impl Port {
         Ok(())
     }
 
-    /// Posts a batch of another core, or returns it if there is no room. One for a core that has stopped is dropped:
-    /// all cores are told, and give up their requests to it.
+    /// Posts a batch from another core, or returns it if the mailbox is full. A batch for a stopped
+    /// core is dropped, because all cores are notified of the stop and abandon their requests to
+    /// it.
     pub(crate) fn offer(&self, mail: Mail) -> Option<Mail> {
         match self.try_post(Message::Mail(mail)) {
             Err(TrySendError::Full(Message::Mail(mail))) => Some(mail),
@@ -127,11 +129,11 @@ impl Port {
         }
     }
 
-    /// Posts a message, waiting for room.
+    /// Posts a message, waiting while the mailbox is full.
     ///
     /// # Errors
     ///
-    /// [`Error::Closed`] when the core has stopped.
+    /// [`Error::Closed`] if the core has stopped.
     pub(crate) async fn post(&self, mut message: Message) -> Result<(), Error> {
         loop {
             match self.try_post(message) {
@@ -139,7 +141,7 @@ impl Port {
                 Err(TrySendError::Disconnected(_)) => return Err(Error::Closed),
                 Err(TrySendError::Full(back)) => message = back,
             }
-            // Listen first, then try again, so that room made in between is not missed.
+            // Register and then retry, so that capacity freed in between is not missed.
             let room = self.room.listen();
             match self.try_post(message) {
                 Ok(()) => return Ok(()),
@@ -150,22 +152,22 @@ impl Port {
         }
     }
 
-    /// Wakes threads that wait for room, after the core has taken messages out.
+    /// Wakes the senders waiting for capacity, after the core has received messages.
     pub(crate) fn made_room(&self) {
         self.room.notify(usize::MAX);
     }
 
-    /// Whether the core has left its loop.
+    /// Returns true if the core has stopped.
     pub(crate) fn is_stopped(&self) -> bool {
         self.stopped.load(Ordering::Acquire)
     }
 
-    /// Called when the core stops reading its mailbox. Later posts are refused; earlier messages
-    /// are dropped, which tells their callers.
+    /// Called when the core stops reading its mailbox. Later posts are rejected. Queued messages
+    /// are dropped, which notifies their callers.
     ///
-    /// A message posted at the same time is dropped either here or by its sender: the core first
-    /// marks itself as stopped and *then* empties the mailbox, and the sender first posts and
-    /// *then* checks for the mark.
+    /// A message posted concurrently is dropped either here or by its sender: the core first marks
+    /// itself as stopped and *then* empties the mailbox, and the sender first posts and *then*
+    /// checks the mark.
     pub(crate) fn set_stopped(&self) {
         self.stopped.store(true, Ordering::Release);
         fence(Ordering::SeqCst);
@@ -177,7 +179,7 @@ impl Port {
         while self.receiver.try_recv().is_ok() {}
     }
 
-    /// Whether the core, after it was told to stop, has sent its clients their replies.
+    /// Returns true if the core has sent all outstanding replies after being asked to stop.
     pub(crate) fn is_drained(&self) -> bool {
         self.drained.load(Ordering::Acquire)
     }
@@ -186,7 +188,7 @@ impl Port {
         self.drained.store(true, Ordering::Release);
     }
 
-    /// Whether the core has left its loop, and finishes the work in progress.
+    /// Returns true if the core has left its event loop and is finishing work in progress.
     pub(crate) fn is_closing(&self) -> bool {
         self.closing.load(Ordering::Acquire)
     }

@@ -1,36 +1,37 @@
-//! One core: a thread, its shards, its clients.
+//! The runtime of one core: its thread, shards and clients.
 //!
 //! ```text
-//!            +--------------------------- turn ---------------------------+
+//!            +------------------ event loop iteration --------------------+
 //!            |                                                            |
 //!   sockets -> data ring -> sessions: parse, prefetch, execute -> replies -> data ring -> sockets
 //!            |                   |            ^                           |
 //!   mailbox -> calls, requests   |            |                           |
 //!            |  of other cores --+-> shards --+   links -> other cores' mailboxes
 //!            |                                                            |
-//!            +--> timers: expiry, time-outs --> yield to tasks, or sleep -+
+//!            +--> timers: expiry, timeouts ---> yield to tasks, or sleep -+
 //! ```
 //!
-//! [`state`] has what commands use, [`event_loop`] drives it, and [`plugin`] is the interface through which clients and
-//! peers take part. [`node`] has what all cores share.
+//! [`state`] holds what one core owns and [`node`] what all cores share. [`event_loop`] runs a core.
+//! Sessions and peer links take part through the traits in [`plugin`].
 //!
 //! # Invariants
 //!
-//! - Everything in here belongs to one thread. Other threads reach it only through a
+//! - The state of a core is owned by one thread. Other threads reach it only through a
 //!   [`Message`](mailbox::Message).
-//! - Decisions about keys are made by the [`Core`](gridkv_core::machine::Core). This room gives it events, and carries out its outputs.
-//! - A panic ends only the core that it happened on: its clients are disconnected, calls for its
-//!   shards fail with an error that says so, and the other cores go on.
+//! - All decisions about keys are made by the [`Core`](gridkv_core::machine::Core) state machine.
+//!   This module feeds it events and executes its outputs.
+//! - A panic stops only the core on which it occurs. Its clients are disconnected, calls for its
+//!   shards fail with an error that says so, and the other cores keep running.
 
 pub(crate) mod build;
 pub(crate) mod clock;
 pub(crate) mod cpus;
 pub(crate) mod data;
-#[expect(unsafe_code, reason = "the kernel is handed buffers that the stores own")]
+#[expect(unsafe_code, reason = "passes buffers that the stores own to the kernel")]
 mod disk;
 pub(crate) mod event_loop;
 pub(crate) mod executor;
-#[expect(unsafe_code, reason = "the C library is handed a function")]
+#[expect(unsafe_code, reason = "registers a callback with the C library")]
 pub(crate) mod fork;
 pub(crate) mod host;
 pub(crate) mod mailbox;

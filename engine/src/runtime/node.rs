@@ -24,12 +24,12 @@ use crate::runtime::plugin::{Cluster, Plugin};
 use crate::runtime::routing::PubSub;
 use crate::runtime::token_keys::TokenKeys;
 
-/// Each core has 128 receive buffers of 16 KiB: a pipeline of small requests fits into one, and a
-/// client that is silent holds none.
+/// Each core has 128 receive buffers of 16 KiB. A pipeline of small requests fits in one, and an
+/// idle client holds none.
 pub(super) const RING: RingConfig =
     RingConfig { submission_count: 1_024, buffer_count: 128, buffer_bytes: 16 << 10 };
 
-/// The number of the control core, which represents the node in the cluster.
+/// The index of the control core, which represents the node in the cluster.
 pub(crate) const CONTROL_CORE: usize = 0;
 
 /// State shared by all cores of a node and all handles to it.
@@ -44,24 +44,23 @@ pub(crate) struct Node {
     pub(crate) cluster: Option<&'static dyn Cluster>,
     pub(crate) ports: Vec<Port>,
     pub(crate) layout: Layout,
-    /// The keys that tokens are computed with.
+    /// The hash keys from which tokens are computed.
     pub(crate) token_keys: TokenKeys,
-    /// The processor of each core, by its number.
+    /// The CPU of each core, by core index.
     pub(crate) places: Places,
     pub(crate) started_at: Instant,
-    /// Resident bytes of the process when all cores had started, without those of recovered
-    /// records.
+    /// Resident set size in bytes once all cores had started, excluding recovered records.
     pub(crate) startup_bytes: AtomicU64,
-    /// Memory of the stores after they had been opened, in bytes.
+    /// Memory used by the stores right after recovery, in bytes.
     pub(crate) recovered_bytes: AtomicU64,
     pub(crate) started_wall: WallTime,
     pub(crate) run_id: String,
-    /// Length of the longest value that any shard was ever given, unless all were small.
+    /// Length of the longest value written to any shard, but at least the small-value threshold.
     pub(crate) longest_value: Arc<AtomicUsize>,
     pub(crate) snapshots: Snapshots,
-    /// The latest changes, if the engine keeps them.
+    /// The change logs, if the change stream is enabled.
     pub(crate) followed: Option<Followed>,
-    /// By shard; empty without `shared_reads`.
+    /// Read index readers by shard. Empty without `shared_reads`.
     pub(crate) index_readers: Vec<OnceLock<IndexReader>>,
     pub(crate) pubsub: PubSub,
     pub(crate) on_removal: Option<OnRemoval>,
@@ -69,13 +68,13 @@ pub(crate) struct Node {
     pub(crate) keyspaces: Keyspaces,
     /// Notified when a core stops.
     pub(crate) core_stops: Event,
-    /// Calls are refused once this is set.
+    /// Once set, new calls are rejected.
     pub(crate) closed: AtomicBool,
-    /// The cores leave their loops once this is set.
+    /// Once set, the cores leave their event loops.
     pub(crate) quit: AtomicBool,
-    /// Whether some core does without io_uring.
+    /// True if any core runs without io_uring.
     pub(crate) is_portable: AtomicBool,
-    /// Clients are sent to other nodes, because this one is about to stop.
+    /// True while clients are directed to other nodes in preparation for shutdown.
     pub(crate) draining: AtomicBool,
     pub(crate) shutdown_requested: AtomicBool,
     /// The filter for log messages.
@@ -83,24 +82,24 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Whether keys have copies on other nodes.
+    /// Returns true if the node is configured for a cluster.
     #[inline]
     pub(crate) const fn is_replicated(&self) -> bool {
         self.cluster.is_some()
     }
 
-    /// Wakes the core that tells other nodes of new subscriptions.
+    /// Wakes the core that announces new subscriptions to other nodes.
     pub(crate) fn announce_interest(&self) {
         self.ports[CONTROL_CORE].bell().ring();
     }
 
-    /// Whether a client of this node or another can have a near cache.
+    /// Returns true if a client of this or another node can use client-side caching.
     pub(crate) const fn may_have_near_caches(&self) -> bool {
         self.is_replicated() || !self.config.listen.is_empty() || self.config.tls.address.is_some()
     }
 }
 
-/// Memory of one core's receive buffers, in bytes.
+/// Returns the size of one core's receive buffers, in bytes.
 pub(crate) const fn ring_bytes() -> u64 {
     RING.buffer_count as u64 * RING.buffer_bytes as u64
 }

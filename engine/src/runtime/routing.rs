@@ -1,4 +1,4 @@
-//! Gives a core's [`Router`] its turn, and carries out what it sends.
+//! Drives a core's pub/sub [`Router`] and delivers its output.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -14,10 +14,10 @@ use super::mailbox::{Call, CallTarget, Message};
 use super::plugin::{Driver, DriverEvent};
 use super::state::CoreState;
 
-/// What the routers of a node share.
+/// Pub/sub state shared by the routers of a node.
 pub(crate) struct PubSub {
     pub(crate) directory: Arc<Directory>,
-    /// By core.
+    /// Indexed by core.
     pub(crate) backlogs: Vec<Arc<Backlog>>,
 }
 
@@ -34,16 +34,17 @@ impl PubSub {
     }
 }
 
-/// A core's router, and what waits for it.
+/// A core's router and the calls waiting on it.
 pub(crate) struct Routing {
     pub(crate) router: Router,
-    /// The wall clock at the start of the turn.
+    /// The wall clock time at the start of the iteration.
     pub(crate) wall: WallTime,
-    /// Set by each tick.
+    /// Set on every tick.
     pub(crate) is_due: bool,
-    /// Answers to publishers of the embedded API, which wait for room.
+    /// Completions of embedded API publishers that are held back by congestion.
     pub(crate) held: Vec<Call>,
-    /// Answers to subscribers, each with the version of the interest that it waits for, and until when.
+    /// Completions of subscribe calls, each with the interest version that it waits for and a
+    /// deadline.
     unconfirmed: VecDeque<(u64, Instant, Message)>,
 }
 
@@ -74,7 +75,8 @@ impl CoreState {
         self.routing.router.has_work(self.routing.wall) || self.routing.has_confirmed(self.now)
     }
 
-    /// Makes a call once the other nodes know all present subscriptions, or after `request_timeout`.
+    /// Runs `call` once the other nodes know of all current subscriptions, or after
+    /// `request_timeout`.
     pub(crate) fn when_confirmed<C: CallTarget>(&mut self, call: Call<C>) {
         let until = self.now + self.settings.cluster.request_timeout;
         self.routing.unconfirmed.push_back((

@@ -1,4 +1,4 @@
-//! The end of a node: its clients get their replies, and its cluster is told.
+//! Graceful shutdown: sends outstanding replies to clients and notifies the cluster.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -8,23 +8,23 @@ use crossbeam_channel::TrySendError;
 use crate::runtime::mailbox::{Message, Port};
 use crate::runtime::startup::{LOOK, Threads};
 
-/// Time that clients have to read their replies when the node stops. A core that cannot be reached
-/// delays the end no longer than this.
+/// Time allowed for clients to read their replies at shutdown. It also bounds the delay caused by
+/// an unresponsive core.
 const DRAIN_LIMIT: Duration = Duration::from_secs(5);
 
 impl Threads {
-    /// Tells the cores to stop, and waits a bounded time until they have sent the clients their
+    /// Signals the cores to stop, and waits a bounded time for them to send their outstanding
     /// replies.
     pub(super) fn drain(&self) {
         let deadline = Instant::now() + DRAIN_LIMIT;
-        // Messages are handled in order, and a core has to leave its cluster before it stops.
+        // Messages are handled in order, and a core must leave the cluster before it stops.
         if let Some(cluster) = self.node.cluster {
             cluster.leave(&self.node, deadline);
         }
         let mut stale_cores: Vec<&Port> = self.node.ports.iter().collect();
         let is_over = |port: &Port| port.is_drained() || port.is_stopped();
         loop {
-            // A full mailbox only delays the message, and a core that has stopped needs none.
+            // Retry while a mailbox is full. A stopped core needs no message.
             stale_cores.retain(|port| is_full(&port.try_post(Message::Stop)));
             if self.node.ports.iter().all(is_over) || Instant::now() >= deadline {
                 return;
@@ -34,7 +34,7 @@ impl Threads {
     }
 }
 
-/// Whether a message came back because there was no room for it.
+/// Returns true if a post failed because the mailbox was full.
 pub(crate) fn is_full(posted: &Result<(), TrySendError<Message>>) -> bool {
     matches!(posted, Err(TrySendError::Full(_)))
 }

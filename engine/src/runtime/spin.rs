@@ -1,8 +1,10 @@
-//! Decides whether to spin for an answer that is about to come, rather than to sleep at once.
+//! Adaptive spinning: decides whether to busy-wait for an imminent reply instead of sleeping
+//! immediately.
 //!
-//! Being woken takes 5 to 50 microseconds, on virtual machines mostly the latter. An answer from a core that is
-//! awake comes within one or two, and so does the next call of a thread that calls back to back. So a thread
-//! spins for as long as that pays, and then only now and then.
+//! Waking a thread takes 5 to 50 microseconds, and mostly 50 on virtual machines. A reply from a
+//! core that is awake arrives within one or two microseconds, and so does the next call from a
+//! thread that calls back to back. A thread therefore spins as long as spinning succeeds, and only
+//! occasionally otherwise.
 
 use std::cell::Cell;
 use std::pin::Pin;
@@ -11,14 +13,14 @@ use std::time::{Duration, Instant};
 
 use crate::config::Idle;
 
-/// The longest time to spin.
+/// The maximum time to spin.
 pub(crate) const LOOK: Duration = Duration::from_micros(20);
 
-/// Once spinning has not paid, it is skipped this many times.
+/// While spinning is unsuccessful, it is attempted only once in this many waits.
 const PASS_COUNT: u8 = 64;
 const SCORE_MAX: i8 = 8;
 
-/// A score of whether spinning has paid.
+/// Tracks how often recent spins have succeeded.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct AdaptiveSpin {
     score: i8,
@@ -26,7 +28,7 @@ pub(crate) struct AdaptiveSpin {
 }
 
 impl AdaptiveSpin {
-    /// Whether to spin this time.
+    /// Returns whether to spin for this wait.
     pub(crate) const fn may_look(&mut self) -> bool {
         if self.score >= 0 {
             return true;
@@ -35,12 +37,12 @@ impl AdaptiveSpin {
         self.passed_count == 0
     }
 
-    /// The answer came while spinning.
+    /// Records that the reply arrived while spinning.
     pub(crate) fn won(&mut self) {
         self.score = (self.score.max(0) + 1).min(SCORE_MAX);
     }
 
-    /// The answer did not come in time.
+    /// Records that the reply did not arrive in time.
     pub(crate) fn lost(&mut self) {
         self.score = (self.score - 3).max(-1);
     }
@@ -48,26 +50,27 @@ impl AdaptiveSpin {
 
 thread_local! {
     static SPIN: Cell<AdaptiveSpin> = const { Cell::new(AdaptiveSpin { score: 0, passed_count: 0 }) };
-    /// Whether this thread blocks until its one call is answered.
+    /// True if this thread blocks until its single call completes.
     static IS_BLOCKED: Cell<bool> = const { Cell::new(false) };
-    /// Number of calls that this thread has begun to wait for.
+    /// The number of calls that this thread has started to wait for.
     static CALL_COUNT: Cell<u64> = const { Cell::new(0) };
-    /// Whether this thread is a core's: a wait here keeps the core from answering.
+    /// True if this thread runs a core. Waiting on such a thread would prevent the core from
+    /// replying.
     static IS_CORE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Marks whether this thread is a core's.
+/// Records whether this thread runs a core.
 pub(crate) fn set_core(is_core: bool) {
     IS_CORE.set(is_core);
 }
 
-/// Whether this thread is a core's.
+/// Returns whether this thread runs a core.
 #[inline]
 pub(crate) fn is_core() -> bool {
     IS_CORE.get()
 }
 
-/// Runs a call of a thread that does nothing else meanwhile.
+/// Runs a blocking call, during which the thread does no other work.
 #[inline]
 pub(crate) fn blocked<T>(call: impl FnOnce() -> T) -> T {
     struct Reset(bool);
@@ -81,10 +84,10 @@ pub(crate) fn blocked<T>(call: impl FnOnce() -> T) -> T {
     call()
 }
 
-/// Waits for an answer of a core, and spins for it first where that pays.
+/// Waits for a reply from a core, spinning first if that is likely to succeed.
 ///
-/// The thread's other tasks run before that. If they call, too, nobody spins: their requests are answered
-/// together.
+/// The thread's other tasks run before it spins. If any of them also makes a call, no task spins,
+/// because their requests are answered as a batch.
 pub(crate) fn wait_for<F: Future + Unpin>(
     idle: Idle,
     mut answer: F,
@@ -107,7 +110,7 @@ pub(crate) fn wait_for<F: Future + Unpin>(
         let is_alone = CALL_COUNT.get() == number;
         match is_alone.then(|| look(idle, &mut answer)).flatten() {
             Some(output) => Poll::Ready(output),
-            // Looking has replaced the waker.
+            // Spinning replaced the waker, so register it again.
             None => Pin::new(&mut answer).poll(context),
         }
     })
@@ -136,7 +139,7 @@ fn look<F: Future + Unpin>(idle: Idle, answer: &mut F) -> Option<F::Output> {
 mod tests {
     use super::*;
 
-    /// Who looks in vain tries again only now and then until it pays.
+    /// After repeated failures, spinning is attempted only occasionally until it succeeds again.
     #[test]
     fn useless_spinning_backs_off_until_it_pays() {
         let mut spin = AdaptiveSpin::default();

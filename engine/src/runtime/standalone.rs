@@ -73,7 +73,10 @@ impl Driver for StandaloneCore {
     }
 
     fn drain(&mut self, _: Now) {
-        assert!(self.state.core.poll_output().is_none(), "outputs are for clients and peers");
+        assert!(
+            self.state.core.poll_output().is_none(),
+            "the core has no outputs without clients or peers"
+        );
     }
 
     fn has_work(&self) -> bool {

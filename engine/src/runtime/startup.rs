@@ -1,4 +1,4 @@
-//! Starts the cores of a node, and stops them in order.
+//! Starts the cores of a node and shuts them down in order.
 
 use std::io;
 use std::mem::take;
@@ -45,16 +45,17 @@ use crate::runtime::state::CoreState;
 use crate::runtime::token_keys::TokenKeys;
 use crate::telemetry::metrics::resident_bytes;
 
-/// Time that a core may take to leave its loop after the node has quit. A core checks in each turn.
+/// Time allowed for a core to leave its event loop after `quit` is set. A core checks the flag in
+/// every iteration.
 const QUIT_LIMIT: Duration = Duration::from_secs(5);
 
-/// Time that a core may then take to close its stores, whose disks may be slow.
+/// Time then allowed for a core to close its stores, since disks may be slow.
 const CLOSE_LIMIT: Duration = Duration::from_secs(60);
 
-/// Interval between two checks whether something has ended.
+/// Polling interval during shutdown.
 pub(crate) const LOOK: Duration = Duration::from_millis(1);
 
-/// The code that the embedding service adds to a node.
+/// The components that the embedding application adds to a node.
 #[derive(Default)]
 pub(crate) struct Extensions {
     pub(crate) registry: Registry,
@@ -65,19 +66,19 @@ pub(crate) struct Extensions {
 pub(crate) struct Threads {
     pub(crate) node: Arc<Node>,
     threads: Vec<JoinHandle<()>>,
-    /// The core that runs on a thread of the service, if one does.
+    /// The core that runs on an application thread, if any.
     hosted: Option<usize>,
-    /// Removed when no core listens any more.
+    /// Removed once no core is listening.
     socket_files: Option<Guard>,
-    /// Dropped last, so that the data directory stays in use while a core runs.
+    /// Dropped last, so that the data directory stays locked while a core runs.
     data: Option<Arc<Data>>,
 }
 
-/// Descriptors opened by a core's rings, bell and executor, with a margin.
+/// File descriptors used by a core's rings, doorbell and executor, with a margin.
 const DESCRIPTORS_PER_CORE: u64 = 20;
 
-/// Refuses to start cores that would run out of descriptors half way: some of their parts cannot
-/// handle that.
+/// Fails early if the cores would run out of file descriptors during startup, which some of their
+/// components cannot handle.
 fn check_descriptors(core_count: usize) -> Result<(), OpenError> {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let open = std::fs::read_dir("/proc/self/fd").map_or(0, Iterator::count) as u64;
@@ -86,32 +87,32 @@ fn check_descriptors(core_count: usize) -> Result<(), OpenError> {
     if left < needed { Err(OpenError::Descriptors { needed, left }) } else { Ok(()) }
 }
 
-/// The ports through which the cores are reached, and the mailbox of each core.
+/// Creates the port and the mailbox of each core.
 fn ports(core_count: usize) -> Result<(Vec<Port>, Vec<Mailbox>), OpenError> {
     let bells = (0..core_count).map(|_| Doorbell::new());
     let bells = bells.collect::<Result<Vec<_>, _>>().map_err(|error| core_error(0, &error))?;
     Ok(bells.into_iter().map(|bell| Port::new(Arc::new(bell))).unzip())
 }
 
-/// The data directory, if the node needs one, and the number of shards.
+/// Opens the data directory if the node needs one. Also returns the number of shards.
 fn open_data(config: &Config, core_count: usize) -> Result<(Option<Arc<Data>>, u16), OpenError> {
     let shard_count = config
         .shards
-        .unwrap_or_else(|| u16::try_from(core_count).expect("a mask has fewer processors"));
+        .unwrap_or_else(|| u16::try_from(core_count).expect("the CPU count fits in 16 bits"));
     let needs_data = config.is_on_disk() || config.cluster.address.is_some();
     let data = needs_data.then(|| Data::open(config, shard_count)).transpose()?;
     let shard_count = data.as_ref().map_or(shard_count, Data::shard_count);
     Ok((data.map(Arc::new), shard_count))
 }
 
-/// The key for computing tokens: the cluster's, or the data directory's, or a random one.
+/// Returns the token hash key: the cluster's, else the data directory's, else a random one.
 fn token_key(of_cluster: Option<[u8; TokenKey::BYTES]>, data: Option<&Data>) -> TokenKey {
     let kept = of_cluster.map(TokenKey::new);
     let own = || data.map(|data| data.directory().token_key());
     kept.or_else(own).unwrap_or_else(|| TokenKey::new(random_secret()))
 }
 
-/// Everything that a core's thread starts with.
+/// The arguments for starting a core.
 pub(crate) struct Seat {
     pub(crate) id: usize,
     cpu: usize,
@@ -125,8 +126,8 @@ pub(crate) struct Seat {
 }
 
 impl Threads {
-    /// Starts a node. All its cores run when this returns, the last one on the present thread if
-    /// `is_host`.
+    /// Starts a node. All its cores are running when this returns. If `is_host` is true, the last
+    /// one runs on the current thread.
     ///
     /// # Errors
     ///
@@ -242,21 +243,21 @@ impl Threads {
         started.map(|()| hosted)
     }
 
-    /// Makes the cores leave their loops.
+    /// Signals the cores to leave their event loops.
     fn quit(&self) {
         self.node.quit.store(true, Ordering::Release);
         self.node.ports.iter().for_each(|port| port.bell().ring());
     }
 
-    /// Stops accepting, sends the clients their replies, and ends the cores.
+    /// Stops accepting requests, sends outstanding replies, and stops the cores.
     ///
     /// # Errors
     ///
-    /// [`ShutdownError`] names the cores that have panicked and those that do not end. The threads
-    /// of the latter are left behind.
+    /// [`ShutdownError`] lists the cores that panicked and those that did not stop. The threads of
+    /// the latter are left running.
     pub(crate) fn stop(&mut self) -> Result<(), ShutdownError> {
         if !self.node.process.is_current() {
-            // The threads, the files of sockets and the directory's lock stay the parent's.
+            // In a forked child, the threads, socket files and directory lock belong to the parent.
             std::mem::forget((
                 take(&mut self.threads),
                 take(&mut self.socket_files),
@@ -282,12 +283,12 @@ impl Threads {
         if let Some(core) = self.hosted.take()
             && !wait_for(core, &|| self.node.ports[core].is_stopped())
         {
-            tracing::error!(core, "the thread that a core runs on gives it no time");
+            tracing::error!(core, "the application thread is not polling its core");
             hung.push(core);
         }
         for (core, thread) in take(&mut self.threads).into_iter().enumerate() {
             if !wait_for(core, &|| thread.is_finished()) {
-                tracing::error!(core, "a core does not end: its thread is left behind");
+                tracing::error!(core, "a core did not stop; abandoning its thread");
                 hung.push(core);
             } else if thread.join().is_err() {
                 panicked.push(core);
@@ -298,7 +299,7 @@ impl Threads {
         }
         self.node.snapshots.finish_uploads();
         if hung.is_empty() {
-            // A snapshot in progress could wait for a core that hangs.
+            // A snapshot in progress could wait forever for a hung core.
             self.node.snapshots.finish();
         }
         panicked.sort_unstable();
@@ -314,7 +315,7 @@ impl Threads {
 impl Drop for Threads {
     fn drop(&mut self) {
         if !self.threads.is_empty() || self.hosted.is_some() {
-            // Errors were logged.
+            // Errors have already been logged.
             let _ = self.stop();
         }
     }
@@ -331,16 +332,16 @@ fn run_core<D: Driver>(seat: Seat) {
     leave(id, &node);
 }
 
-/// Logs how a core has ended, if it has panicked.
+/// Logs an error if a core ended with a panic.
 pub(crate) fn note_end(core: usize, ended: &std::thread::Result<()>) {
     if ended.is_err() {
-        tracing::error!(core, "a core has panicked and is stopped; the others go on");
+        tracing::error!(core, "a core panicked and has stopped; the other cores keep running");
     }
 }
 
 impl Seat {
-    /// Builds a core, on its own thread. The returned future runs the core to its end, on the returned executor.
-    /// `None` when the core could not be built, which was reported.
+    /// Builds a core on the current thread. Returns an executor and a future that runs the core to
+    /// completion on it, or `None` after reporting a startup error.
     pub(crate) fn build<D: Driver>(
         self,
         cpu: Option<usize>,
@@ -370,20 +371,20 @@ impl Seat {
     }
 }
 
-/// Starts the tasks of the embedding service on a core.
+/// Spawns the application's tasks on a core.
 fn start_services(state: &CoreState, node: &Arc<Node>, services: &[Service]) {
     for service in services {
         let task = service(Local::new(Handle::of_command(node), state.shard_access()));
         let id = state.id;
         state.tasks.spawn_service(async move {
             if AssertUnwindSafe(task).catch_unwind().await.is_err() {
-                tracing::error!(core = id, "a task of the service has panicked, and is over");
+                tracing::error!(core = id, "an application task panicked");
             }
         });
     }
 }
 
-/// Runs a core to its end, and reports how it ended.
+/// Runs a core to completion and returns its panic, if any.
 async fn seat_core(
     mut core: impl Driver,
     mailbox: Mailbox,
@@ -407,19 +408,18 @@ async fn seat_core(
             return Ok(());
         }
     };
-    // The tasks begin when the loop lets them.
+    // The tasks first run when the event loop yields to them.
     start_services(core.state(), &node, &services);
     let _ = started.send(Ok(()));
     drop(started);
     let run = event_loop::run(&mut core, &mailbox, alarms, host);
     let result = AssertUnwindSafe(run).catch_unwind().await;
-    // Its clients are disconnected before other threads learn that it has stopped.
+    // Disconnect the core's clients before other threads learn that it has stopped.
     drop(core);
     result
 }
 
-/// Announces that a core has stopped. Cores with full mailboxes are told again for as long as the
-/// node runs.
+/// Announces that a core has stopped. Retries for cores with full mailboxes until the node quits.
 pub(crate) fn leave(id: usize, node: &Node) {
     node.ports[id].set_stopped();
     node.core_stops.notify(usize::MAX);
@@ -433,7 +433,7 @@ pub(crate) fn leave(id: usize, node: &Node) {
     }
 }
 
-/// Looks up the configured backend.
+/// Looks up the configured backend and applies its retention to `config`.
 fn know_backend(config: &mut Config, registry: &Registry) -> Result<(), OpenError> {
     let retention = registry.retention(&config.storage);
     config.set_retention(retention.map_err(|error| OpenError::Storage(describe(&error)))?)
@@ -452,10 +452,10 @@ impl Node {
     }
 }
 
-/// Forty hexadecimal digits that tell one run from another, like Redis' run id.
+/// Returns 40 hexadecimal digits that identify this run, like the Redis run ID.
 fn run_id() -> String {
     let mut bytes = [0_u8; 20];
-    // Without randomness from the kernel the id is merely more likely to repeat.
+    // If `getrandom` fails, the ID is only more likely to repeat.
     let _ = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::NONBLOCK);
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -18,15 +18,14 @@ use crate::telemetry::rates::{PerSecond, Rates};
 use crate::telemetry::turns::{Longest, Turns};
 use crate::telemetry::waits::Queues;
 
-/// All that a core has besides its connections: its keys ([`Core`]), its links to other nodes, its settings and its
-/// figures. It is apart from the sessions, so that a session can use it while the session is borrowed.
+/// The state of one core that exists with every plugin.
 pub(crate) struct CoreState {
     pub(crate) id: usize,
     pub(crate) node: Arc<Node>,
     pub(crate) core: Core,
     /// Runs the stores' disk operations.
     pub(crate) io: IoPort,
-    /// The options, as changed by `CONFIG SET` on all cores.
+    /// The configuration, including changes made by `CONFIG SET` on all cores.
     pub(crate) settings: Config,
     pub(crate) routing: Routing,
     pub(crate) counters: Counters,
@@ -35,17 +34,18 @@ pub(crate) struct CoreState {
     pub(crate) tasks: Rc<Tasks>,
     pub(crate) turns: Rc<Turns>,
     pub(crate) now: Instant,
-    /// With read leases, when the latest mail was read: it may be younger than the turn, and than the end of a lease.
+    /// With read leases, the time at which the latest message was received. It may be later than
+    /// the start of the iteration, and than the expiry of a lease.
     pub(crate) mail_at: Instant,
 }
 
 impl CoreState {
-    /// Access to the shards for a task of the embedding service.
+    /// Returns shard access for an application task.
     pub(crate) fn shard_access(&self) -> ShardAccess {
         ShardAccess::new(&self.tasks, self.id)
     }
 
-    /// Counts the requests that wait at the end of a turn.
+    /// Counts the requests that are waiting at the end of an iteration.
     pub(crate) fn count_waits(&mut self, now: Instant) {
         let QueueLengths { cores, disk, log, replicas } = self.core.queue_lengths();
         let counts = [cores, disk, log, replicas];
@@ -53,22 +53,23 @@ impl CoreState {
     }
 }
 
-/// A core's state, for `INFO` and the metrics.
+/// A snapshot of a core's metrics, for `INFO` and Prometheus.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Snapshot {
     pub(crate) counters: Counters,
     pub(crate) per_second: PerSecond,
     pub(crate) store: Stats,
-    /// `None` if the stores have no logs.
+    /// `None` if the stores have no WAL.
     pub(crate) log: Option<LogStats>,
     pub(crate) client_count: u64,
-    /// Clients with subscriptions; and clients with near caches, the keys that they have read, and their prefixes.
+    /// The number of subscribed clients; then the numbers of tracking clients, tracked keys and
+    /// tracked prefixes.
     pub(crate) subscriber_count: usize,
     pub(crate) tracking_counts: [usize; 3],
-    /// Bytes of buffers that belong to clients.
+    /// Bytes of client buffers.
     pub(crate) client_bytes: u64,
-    /// Bytes of requests that wait. Some may be counted twice: on the core that has asked, and on the
-    /// one where they wait.
+    /// Bytes of waiting requests. A request may be counted both on the core that sent it and on the
+    /// core where it waits.
     pub(crate) waiting_bytes: u64,
     /// The part of `waiting_bytes` that was copied on this core.
     pub(crate) copied_bytes: u64,

@@ -6,28 +6,29 @@ use super::clock::{since_epoch, wall_time};
 use super::state::CoreState;
 
 impl CoreState {
-    /// The time of the present turn, as stores count it.
+    /// Returns the monotonic time of the current iteration, on the stores' clock.
     pub(crate) fn instant(&self) -> Instant {
         let since_start =
             self.now.max(self.mail_at).saturating_duration_since(self.node.started_at);
         Instant::ZERO + since_start
     }
 
-    /// The time of the present turn, for state machines; the wall clock is read anew.
+    /// Returns the time of the current iteration for state machines, with a fresh wall clock
+    /// reading.
     pub(crate) fn time(&self) -> Now {
         Now::precise(self.instant(), since_epoch())
     }
 
-    /// Tells shards and router the time of the present turn.
+    /// Updates the wall clock time of the shards and the router for this iteration.
     pub(super) fn read_wall_clock(&mut self) {
         self.routing.wall = wall_time();
         self.core.shards.set_now(self.routing.wall);
     }
 
-    /// Shows followers the new changes that a crash cannot take back.
+    /// Publishes to the change stream the new changes that a crash can no longer undo.
     pub(crate) fn show_changes(&mut self) {
         if let Some(followed) = &self.node.followed {
-            // Each shard has its own.
+            // Visit every shard, because each has its own change log.
             let shown =
                 self.core.shards.iter_mut().filter_map(|it| it.show_changes().then_some(()));
             if shown.count() > 0 {

@@ -1,8 +1,8 @@
-//! Commands that need several steps or several cores run as tasks of the core's executor, beside
-//! the loop. Their client waits; other clients do not.
+//! Commands that need multiple steps or cores run as tasks on the core's executor, concurrently
+//! with the event loop. Only their own client waits.
 //!
-//! The embedding service's own tasks run here, too, and use the shards directly: while the executor runs, the
-//! loop stands still, and lends the shards.
+//! Application tasks also run here and access the shards directly: while the executor runs, the
+//! event loop is suspended and lends out its shards.
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -22,30 +22,30 @@ use gridkv_net::ring::Doorbell;
 use super::executor::{self, Urgency};
 use crate::telemetry::turns::{Phase, Turns};
 
-/// The reply of a task, piece after piece.
+/// The reply of a task, as a sequence of buffers.
 pub(crate) type Pieces = Vec<Vec<u8>>;
 
-/// Interval at which a thread of the service runs the executor while there are tasks.
+/// Maximum interval at which a host thread must run the executor while there are tasks.
 const REST_MAX: Duration = Duration::from_millis(5);
 
-/// Steps that take longer are logged.
+/// Task steps that take longer than this are logged.
 const STEP_MAX: Duration = Duration::from_millis(2);
 
-/// A task that polls one call for this long, without a break, does not yield.
+/// A task that polls one call for this long without yielding is considered blocked.
 const BLOCKED_AFTER: Duration = Duration::from_millis(200);
 
 thread_local! {
-    /// The number of steps that tasks of the service have begun on this thread.
+    /// Number of application task steps started on this thread.
     static STEP_COUNT: Cell<u64> = const { Cell::new(0) };
     static IS_IN_STEP: Cell<bool> = const { Cell::new(false) };
 }
 
-/// In a task of the service: yields once, to find out whether the task does. A `block_on` in it would keep the core from
-/// ever answering.
+/// Inside an application task, yields once to verify that the task really yields. A `block_on` in
+/// the task would prevent the core from ever replying.
 ///
 /// # Errors
 ///
-/// [`Error::OnCore`] when the task does not yield.
+/// [`Error::OnCore`] if the task does not yield.
 pub(crate) fn check_yielding() -> impl Future<Output = Result<(), Error>> {
     let (step, mut is_polled, mut since) = (STEP_COUNT.get(), false, None);
     std::future::poll_fn(move |context| {
@@ -76,11 +76,7 @@ fn timed<T>(
         turns.note(Phase::Tasks, took);
         if took > STEP_MAX {
             let name = name.unwrap_or("background");
-            tracing::warn!(
-                name,
-                ?took,
-                "a task did not yield, and has delayed all clients of its core"
-            );
+            tracing::warn!(name, ?took, "a task did not yield and delayed all clients of its core");
         }
         if let Some(name) = name {
             turns.note_command(name, took);
@@ -97,7 +93,7 @@ pub(crate) struct Tasks {
     turns: Rc<Turns>,
     /// The core's shards, while tasks run.
     lent: RefCell<LentShards>,
-    /// Whether the node stops, and the tasks to tell.
+    /// The shutdown flag, and the wakers of the tasks waiting for it.
     is_stopping: Cell<bool>,
     wakers: RefCell<Vec<Waker>>,
 }
@@ -124,8 +120,8 @@ impl Tasks {
         }
     }
 
-    /// Starts a task of the embedding service. The executor runs until the task has ended, whether it keeps its
-    /// [`ShardAccess`] or not.
+    /// Spawns an application task. The executor runs until the task completes, even if the task
+    /// drops its [`ShardAccess`].
     pub(crate) fn spawn_service(self: &Rc<Self>, work: impl Future<Output = ()> + 'static) {
         let running = Running::new(self);
         let work = async move {
@@ -144,29 +140,30 @@ impl Tasks {
         executor::spawn(Urgency::Service, work);
     }
 
-    /// Lends the shards to tasks, or takes them back. No task holds them, since none keeps them while it waits.
+    /// Lends the shards to tasks, or takes them back. No task is borrowing them, because none holds
+    /// them across an await.
     pub(crate) fn swap_shards(&self, core: &mut Core) {
         core.swap_lent(&mut self.lent.borrow_mut());
     }
 
-    /// Tells tasks that the node stops.
+    /// Notifies tasks of shutdown.
     pub(crate) fn stop(&self) {
         self.is_stopping.set(true);
         self.wakers.take().into_iter().for_each(Waker::wake);
     }
 
-    /// Whether any task needs the executor.
+    /// Returns true if any task needs the executor.
     pub(crate) fn are_running(&self) -> bool {
         self.running.get() > 0
     }
 
-    /// The longest time that running tasks can wait for the executor, if one of them is a thread of the
-    /// service.
+    /// Returns the maximum time that a host thread may go without running the executor. The host
+    /// thread itself counts as one task.
     pub(crate) fn rest_max(&self) -> Duration {
         if self.running.get() > 1 { REST_MAX } else { Duration::MAX }
     }
 
-    /// Whether there are replies to take.
+    /// Returns true if a completed task has a reply or has panicked.
     pub(crate) fn have_done(&self) -> bool {
         !self.done.borrow().is_empty() || self.panicked.get()
     }
@@ -178,8 +175,8 @@ impl Tasks {
         futures_lite::FutureExt::catch_unwind(std::panic::AssertUnwindSafe(task))
     }
 
-    /// Runs `command`; its reply goes to `reply_slot`. Call it on the core's own thread, from within
-    /// its loop.
+    /// Spawns `command` and delivers its reply to `reply_slot`. Must be called from the core's
+    /// event loop.
     pub(crate) fn spawn(
         self: &Rc<Self>,
         reply_slot: ReplySlot,
@@ -193,7 +190,7 @@ impl Tasks {
         let task = async move {
             match Self::catch_panic(command).await {
                 Ok(reply) => tasks.done.borrow_mut().push((reply_slot, reply)),
-                // The loop sees it and ends the core.
+                // The event loop sees the flag and stops the core.
                 Err(_) => tasks.panicked.set(true),
             }
             tasks.running.set(tasks.running.get() - 1);
@@ -202,7 +199,7 @@ impl Tasks {
         executor::spawn(urgency, task);
     }
 
-    /// Runs a task that no client waits for.
+    /// Spawns a task that no client is waiting for.
     pub(crate) fn spawn_quietly(
         self: &Rc<Self>,
         urgency: Urgency,
@@ -221,11 +218,11 @@ impl Tasks {
         executor::spawn(urgency, task);
     }
 
-    /// The replies of tasks that have ended.
+    /// Takes the replies of completed tasks.
     ///
     /// # Panics
     ///
-    /// When a task has panicked, so that the core ends as after a panic of its own.
+    /// Panics if a task has panicked, so that the core stops as it would after its own panic.
     pub(crate) fn take_done(&self) -> Vec<(ReplySlot, Pieces)> {
         assert!(!self.panicked.get(), "a command panicked");
         self.done.take()
@@ -249,7 +246,7 @@ impl Drop for Running {
     }
 }
 
-/// Access to a core's shards for a task of the embedding service.
+/// An application task's access to a core's shards.
 pub(crate) struct ShardAccess {
     running: Running,
     core: usize,
@@ -264,33 +261,33 @@ impl ShardAccess {
         self.core
     }
 
-    /// True when work on a key of this core need not wait for its turn.
+    /// Returns true if work on a key of this core need not queue behind other requests.
     pub(crate) fn is_free(&self, token: Token, access: Access) -> bool {
-        let lent = self.running.0.lent.try_borrow().expect("a shard is used by one at a time");
+        let lent = self.running.0.lent.try_borrow().expect("shard access is not reentrant");
         lent.is_free(token, access)
     }
 
-    /// Runs `work` with the shard of a token of this core.
+    /// Runs `work` with the shard of a token that this core owns.
     ///
     /// # Errors
     ///
-    /// [`Error::Closed`] when the core has stopped.
+    /// [`Error::Closed`] if the core has stopped.
     ///
     /// # Panics
     ///
-    /// When `work` calls `with_shard` again.
+    /// Panics if `work` calls `with_shard` again.
     pub(crate) fn with_shard<T>(
         &self,
         token: Token,
         work: impl FnOnce(&mut Shard) -> T,
     ) -> Result<T, Error> {
         let tasks = &self.running.0;
-        let mut lent = tasks.lent.try_borrow_mut().expect("a shard is used by one at a time");
+        let mut lent = tasks.lent.try_borrow_mut().expect("shard access is not reentrant");
         let shard = lent.shard_of(token).ok_or(Error::Closed)?;
         let shard = Used(shard);
         let result = work(shard.0);
         if shard.0.needs_turns() {
-            // The loop writes the changes to disk and shows them in its next turn.
+            // Wake the event loop to write the changes to disk and publish them.
             tasks.bell.ring();
         }
         Ok(result)
@@ -305,7 +302,7 @@ impl ShardAccess {
     }
 }
 
-/// A shard in use by a task. If the task panics, its unfinished work is dropped.
+/// A guard for a shard in use by a task. If the task panics, its unfinished work is discarded.
 struct Used<'a>(&'a mut Shard);
 
 impl Drop for Used<'_> {
@@ -316,7 +313,7 @@ impl Drop for Used<'_> {
     }
 }
 
-/// A future that ends when the engine is about to stop: see
+/// A future that completes when the engine starts to shut down. See
 /// [`Local::stopping`](crate::Local::stopping).
 pub struct Stopping {
     tasks: Rc<Tasks>,

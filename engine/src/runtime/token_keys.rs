@@ -1,8 +1,9 @@
-//! The keys with which a node computes tokens.
+//! The keys that a node uses to compute tokens.
 //!
-//! A single node uses the key of its data directory; a member of a cluster uses that of the topology,
-//! which is kept beside the data. So the key is known before a store is opened, except on a node that
-//! joins: until it gets the topology it has its own key and serves no keys, and then changes once.
+//! A standalone node uses the key of its data directory. A cluster member uses the key of the
+//! topology, which is stored with the data. The key is therefore known before a store is opened,
+//! except on a joining node: that node uses its own key and serves no data until it receives the
+//! topology, and then switches once.
 
 use std::sync::OnceLock;
 
@@ -14,12 +15,12 @@ pub(crate) struct TokenKeys {
 }
 
 impl TokenKeys {
-    /// The keys of a node that starts with `first`.
+    /// Creates the keys for a node that starts with `first`.
     pub(crate) const fn new(first: TokenKey) -> Self {
         Self { first, joined: OnceLock::new() }
     }
 
-    /// The key in use.
+    /// Returns the key in use.
     #[inline]
     pub(crate) fn current(&self) -> &TokenKey {
         self.joined.get().unwrap_or(&self.first)
@@ -32,7 +33,7 @@ impl TokenKeys {
     pub(crate) fn join(&self, key: &TokenKey) {
         if *key != self.first {
             let joined = self.joined.get_or_init(|| key.clone());
-            assert!(joined == key, "a node joins one cluster in its life");
+            assert!(joined == key, "a node joins only one cluster in its lifetime");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! New clients: which are let in, and which core serves them.
+//! Admits new client connections and assigns them to cores.
 
 use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering;
@@ -16,12 +16,12 @@ use crate::config::{ClientAddress, ClientCertificates};
 use crate::runtime::mailbox::{Message, Port};
 use crate::server::state::ServerState;
 
-/// Sent to clients of other machines if the node has no password.
+/// The reply to remote clients in protected mode.
 const PROTECTED: &[u8] =
-    b"-DENIED this node has no password, and so serves clients of its own machine only: set one \
-    (--password, GRIDKV_PASSWORD), or say --protected-mode no\r\n";
+    b"-DENIED this node has no password, so it serves only local clients; set a password \
+    (--password, GRIDKV_PASSWORD) or use --protected-mode no\r\n";
 
-/// An accepted connection, and whether it begins with TLS.
+/// An accepted connection, with a flag that is set if it uses TLS.
 pub(crate) struct ClientSocket {
     pub(crate) socket: OwnedFd,
     pub(crate) is_secure: bool,
@@ -29,8 +29,8 @@ pub(crate) struct ClientSocket {
 }
 
 impl Server {
-    /// Lets a client in, or tells it the reason why not. A client that uses TLS could not read the
-    /// text.
+    /// Admits a client or replies with the reason for rejecting it. A TLS client gets no reply,
+    /// because it could not read plain text.
     pub(super) fn on_accepted(
         &mut self,
         state: &mut ServerState,
@@ -40,8 +40,8 @@ impl Server {
         let listener = &state.shared.client_listeners[listener];
         let is_secure = listener.is_secure;
         let say = |text: &[u8]| {
-            // A new socket has room for a line; if it cannot be sent, the client only sees the
-            // connection close.
+            // A new socket has buffer space for one line. If the write fails, the client just sees
+            // the connection close.
             let _ = if is_secure { Ok(0) } else { rustix::io::write(&socket, text) };
         };
         state.base.counters.connections_received += 1;
@@ -64,7 +64,8 @@ impl Server {
         if core == state.id {
             return self.adopt(state, client);
         }
-        // Calls of the embedded API can keep a mailbox full, and any core can serve any client.
+        // Embedded API calls can keep a mailbox full. Any core can serve any client, so keep this
+        // one here.
         if let Some(client) = post_or_return(&state.node.ports[core], client) {
             loads[core].remove_client();
             loads[state.id].add_client();
@@ -72,7 +73,7 @@ impl Server {
         }
     }
 
-    /// Serves a client that was already counted.
+    /// Starts serving a client that has already been counted.
     pub(crate) fn adopt(
         &mut self,
         state: &ServerState,
@@ -125,7 +126,7 @@ impl Server {
         self.session_count += 1;
     }
 
-    /// Tries to accept clients again after an accept has failed.
+    /// Resumes accepting clients after an accept has failed.
     pub(crate) fn accept_again(&mut self) {
         self.ring.accept_again();
     }
@@ -139,11 +140,12 @@ pub(super) fn post_or_return<T: Send + 'static>(port: &Port, message: T) -> Opti
     }
 }
 
-/// The core that serves one more client. The kernel gives it to any core, so the least busy core serves it.
-/// When all places are taken, one with strangers does, of which one goes; `None` if there are none.
+/// Selects the core for a new client. The kernel may deliver a connection to any core, so this
+/// picks the one with the fewest clients. At the client limit it picks the core with the most
+/// unauthenticated clients, which evicts one of them, or returns `None` if there are none.
 fn core_for_newcomer(state: &ServerState) -> Option<usize> {
     let (ports, loads) = (&state.node.ports, &state.shared.loads);
-    // A core that has stopped has disconnected its clients.
+    // A stopped core has disconnected its clients.
     let running = (0..ports.len()).filter(|core| !ports[*core].is_stopped());
     let total: usize = running.clone().map(|core| loads[core].client_count()).sum();
     if total < state.settings.max_clients {
@@ -154,10 +156,10 @@ fn core_for_newcomer(state: &ServerState) -> Option<usize> {
     strangers.filter(|(count, _)| *count > 0).map(|(_, core)| core)
 }
 
-/// The address of a client that has connected at `listener`; `None` if it is gone.
+/// Returns the address of a client that connected to `listener`, or `None` if it has disconnected.
 fn peer_address(socket: &OwnedFd, listener: &ClientAddress) -> Option<ClientAddress> {
     match listener {
-        // Clients seldom give their sockets names.
+        // Unix-domain clients rarely bind a name.
         ClientAddress::Unix(_) => Some(listener.clone()),
         ClientAddress::Tcp(_) => {
             let address = rustix::net::getpeername(socket).ok().flatten()?;

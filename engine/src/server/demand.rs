@@ -1,23 +1,24 @@
-//! How many requests are worth waiting for, with [`Idle::Batch`](crate::Idle::Batch).
+//! Estimates how many requests to wait for with [`Idle::Batch`](crate::Idle::Batch).
 //!
-//! A core that is faster than its clients wakes up for every few requests, and that costs more than serving them.
-//! To wait for several pays only if they come soon, and from many clients: one that waits for its reply sends no more.
+//! A core that is faster than its clients wakes up every few requests, which costs more than
+//! serving them. Waiting for a batch pays off only if requests arrive soon and from many clients,
+//! because a client that is waiting for a reply sends nothing more.
 
 use std::time::{Duration, Instant};
 
 /// The time over which demand is measured.
 const WINDOW: Duration = Duration::from_millis(1);
 
-/// A wait for fewer requests saves less than its timer costs.
+/// Waiting for fewer requests saves less than the timer costs.
 const COUNT_MIN: u32 = 4;
 
-/// The clients that have sent something lately, and how often.
+/// The number of recently active clients and their request rate.
 pub(crate) struct Demand {
     begun_at: Instant,
-    /// A bit for each client; more than 64 share them.
+    /// One bit per active client. With more than 64 clients, bits are shared.
     clients: u64,
     receive_count: u32,
-    /// The result of the window before.
+    /// The batch size computed from the previous window.
     batch_count: u32,
 }
 
@@ -32,12 +33,13 @@ impl Demand {
         self.receive_count = self.receive_count.saturating_add(1);
     }
 
-    /// The number of receives to wait for during `within`; `None` if the first one should end the wait.
+    /// Returns the number of receives to wait for within `within`, or `None` to wake on the first.
     pub(crate) fn batch_count(&mut self, now: Instant, within: Duration) -> Option<u32> {
         let took = now.saturating_duration_since(self.begun_at);
         if took >= WINDOW {
             let expected = within.div_duration_f32(took) * self.receive_count as f32;
-            // Requests come in bursts, so twice the mean is often reached; and half of the clients go on meanwhile.
+            // Requests arrive in bursts, so twice the mean is often reached. Wait for at most half
+            // of the clients, so the others keep going.
             let batch_count = ((2.0 * expected) as u32).min(self.clients.count_ones() / 2);
             *self = Self { batch_count, ..Self::new(now) };
         }

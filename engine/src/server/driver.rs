@@ -32,8 +32,8 @@ use crate::telemetry::requests::slowlog::Slowlog;
 
 /// One core's state and its connections.
 pub(crate) struct ServerCore {
-    // Dropped before the stores in the state: the kernel must release their memory before it is
-    // freed.
+    // Dropped before the stores in `state`, because the kernel must be done with their memory
+    // before it is freed.
     pub(crate) server: Server,
     pub(crate) state: ServerState,
 }

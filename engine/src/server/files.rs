@@ -1,4 +1,4 @@
-//! The files that options name.
+//! Validation of the files that options refer to.
 
 use crate::config::Config;
 use crate::error::OpenError;
@@ -6,17 +6,17 @@ use crate::runtime::sockets::tls::identify;
 use crate::server::users::Users;
 
 impl Config {
-    /// The users of an engine that starts.
+    /// Loads the initial users of an engine.
     pub(crate) fn users(&self) -> Result<Users, OpenError> {
         let users = Users::new(&self.password, self.acl_file.as_deref());
         users.map_err(|problem| OpenError::Option { option: "acl_file", problem })
     }
 
-    /// Reads the files with users and certificates, as an engine does at its start. Changes nothing.
+    /// Reads the ACL file and the certificates as an engine does at startup, without side effects.
     ///
     /// # Errors
     ///
-    /// [`OpenError`], which names the option and the problem with its file.
+    /// Returns an [`OpenError`] that names the option and the problem with its file.
     pub fn check_files(&self) -> Result<(), OpenError> {
         self.users()?;
         if self.tls.address.is_some() || self.admin_tls {

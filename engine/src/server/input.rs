@@ -1,16 +1,19 @@
-//! The input of a connection that could not be served at once: mostly a request that has arrived in part.
+//! Buffers connection input that cannot be served immediately, usually a partially received
+//! request.
 
-/// Room behind a long request for the beginning of the next one, which may arrive with its end.
+/// Spare capacity after a large request for the start of the next one, which may arrive with its
+/// end.
 const SLACK_BYTES: usize = 64 << 10;
 
 /// mimalloc keeps separate pages, of up to 4 MiB, for each size class up to this size.
 const SIZE_CLASS_BYTES_MAX: usize = 512 << 10;
 
-/// Appends to a request that will have `announced_len` bytes at least.
+/// Appends to a request whose total length will be at least `announced_len` bytes.
 ///
-/// Each growth copies all that has arrived. Doubling would copy a long request once or twice over, so the room grows
-/// fourfold, in steps that end at its length. A client gets no more than that for announcing much. The first steps are
-/// powers of four, so that requests of all lengths share few size classes of the allocator.
+/// Each reallocation copies all data received so far. Doubling would copy a large request once or
+/// twice over, so the capacity grows fourfold, in steps chosen to end at the request's length.
+/// Announcing a large request therefore reserves no more than the next step. The first steps are
+/// powers of four, so that requests of all lengths share few allocator size classes.
 pub(super) fn append(input: &mut Vec<u8>, bytes: &[u8], announced_len: usize) {
     let len = input.len() + bytes.len();
     if len > input.capacity() && announced_len.max(len) > SLACK_BYTES {
@@ -26,8 +29,8 @@ pub(super) fn append(input: &mut Vec<u8>, bytes: &[u8], announced_len: usize) {
     input.extend_from_slice(bytes);
 }
 
-/// The bytes from `consumed` on. The room of a long request is not kept for the beginning of the next one, as only the
-/// bytes are counted.
+/// Returns the bytes from `consumed` on. Does not keep the capacity of a large request for the
+/// start of the next one, because only the length counts towards `input_limit`.
 pub(super) fn rest_of(mut input: Vec<u8>, consumed: usize) -> Vec<u8> {
     let rest = &input[consumed..];
     if consumed > 0 && rest.len() < input.capacity() / 4 {
@@ -43,7 +46,7 @@ mod tests {
 
     const CHUNK: [u8; 16 << 10] = [0; _];
 
-    /// The bytes that are copied while `len` of them arrive.
+    /// Returns the number of bytes copied while `len` bytes arrive.
     fn copied(len: usize, announced_len: impl Fn(usize) -> usize) -> usize {
         let (mut input, mut copied) = (CHUNK.to_vec(), 0);
         while input.len() < len {

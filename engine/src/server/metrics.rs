@@ -27,24 +27,24 @@ pub(super) async fn collect(handle: &Handle) -> Result<String, Error> {
     Ok(text)
 }
 
-/// Writes whom the node has refused, and when its certificate ends.
+/// Writes the counts of denied requests and the expiry time of the TLS certificate.
 fn write_access(out: &mut String, handle: &Handle) {
     let refused = |reason| handle.node().server().users.refusals.count(reason);
-    let (help, count) = ("Wrong passwords.", refused(Reason::Login));
+    let (help, count) = ("Failed authentication attempts.", refused(Reason::Login));
     metric(out, "logins_denied_total", "counter", help, count);
-    let help = "Requests that their users had no right to send.";
+    let help = "Requests denied for lack of permission.";
     let count = refused(Reason::Command) + refused(Reason::Key);
     metric(out, "requests_denied_total", "counter", help, count);
     if let Some(tls_listener) = &handle.node().server().tls_listener {
-        let help = "When the certificate for clients ends, in seconds since 1970.";
+        let help = "Expiry of the certificate on the client port, in Unix seconds.";
         let name = "tls_certificate_end_timestamp_seconds";
         metric(out, name, "gauge", help, tls_listener.certificate_ends_at());
     }
 }
 
-/// Writes the metrics of the cluster, as this node sees it.
+/// Writes this node's view of the cluster metrics.
 fn write_cluster(out: &mut String, status: &Status, is_serving: bool) {
-    let help = "Whether all keys are served at quorum.";
+    let help = "1 if all keys are available at quorum.";
     metric(out, "cluster_serving", "gauge", help, u8::from(is_serving));
     for (name, kind, help, value) in status.rows() {
         metric(out, &format!("cluster_{name}"), kind, help, value);
@@ -52,13 +52,13 @@ fn write_cluster(out: &mut String, status: &Status, is_serving: bool) {
     write_peers(out, &status.peers);
 }
 
-/// Largest number of members with series of their own.
+/// Maximum number of members that get their own series.
 const PEER_COUNT_MAX: usize = 256;
 
-/// Writes what this node and each member say to each other.
+/// Writes the connection and traffic metrics of each member.
 fn write_peers(out: &mut String, peers: &[PeerStatus]) {
     type Value = fn(&PeerStatus) -> Option<f64>;
-    #[expect(clippy::cast_precision_loss, reason = "as the reader of the metrics has them")]
+    #[expect(clippy::cast_precision_loss, reason = "Prometheus samples are f64")]
     const fn count(value: u64) -> Option<f64> {
         Some(value as f64)
     }
@@ -72,8 +72,8 @@ fn write_peers(out: &mut String, peers: &[PeerStatus]) {
         ("messages_out_total", "counter", "Messages to a member.", |it| {
             count(it.traffic.messages_out)
         }),
-        ("queued_bytes", "gauge", "Bytes that wait to be sent to it.", |it| count(it.queued_bytes)),
-        ("round_trip_seconds", "gauge", "Longest smoothed round trip of its connections.", |it| {
+        ("queued_bytes", "gauge", "Bytes queued for a member.", |it| count(it.queued_bytes)),
+        ("round_trip_seconds", "gauge", "Highest smoothed round-trip time to a member.", |it| {
             it.round_trip_us.map(|micros| Duration::from_micros(micros).as_secs_f64())
         }),
     ];
@@ -89,13 +89,13 @@ fn write_peers(out: &mut String, peers: &[PeerStatus]) {
     }
 }
 
-/// Upper bounds of the histogram buckets for the time of requests, in microseconds.
+/// Upper bounds of the request latency histogram buckets, in microseconds.
 const BUCKETS_MICROS: [u32; 16] = [
     10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000,
     500_000, 1_000_000,
 ];
 
-/// Writes histograms of the time and size of requests, by kind of command.
+/// Writes histograms of request latency by command family, and of request and reply sizes.
 fn write_taken(out: &mut String, taken: &Taken) {
     let name = "gridkv_request_seconds";
     let help = "Time from reading a request to sending its reply.";
@@ -120,7 +120,7 @@ fn write_sizes(out: &mut String, name: &str, help: &str, sizes: &Sizes) {
     let mut count = 0;
     for (bits, own) in sizes.counts.iter().enumerate() {
         count += own;
-        // From 64 bytes to 16 MiB, each four times the one before.
+        // Buckets from 64 bytes to 16 MiB, in steps of a factor of four.
         if (6..=24).contains(&bits) && bits % 2 == 0 {
             let bound = (1_u64 << bits) - 1;
             let _ = writeln!(out, "gridkv_{name}_bucket{{le=\"{bound}\"}} {count}");
@@ -130,17 +130,17 @@ fn write_sizes(out: &mut String, name: &str, help: &str, sizes: &Sizes) {
     let _ = writeln!(out, "gridkv_{name}_sum {}\ngridkv_{name}_count {count}", sizes.bytes);
 }
 
-/// The largest resident set of the process so far in bytes; 0 where it cannot be read.
+/// Returns the peak resident set size of the process in bytes, or 0 if it is unavailable.
 pub(crate) fn peak_resident_bytes() -> u64 {
     kibibytes("/proc/self/status", "VmHWM:")
 }
 
-/// The memory of the machine in bytes; 0 where it cannot be read.
+/// Returns the machine's total memory in bytes, or 0 if it is unavailable.
 pub(crate) fn total_memory_bytes() -> u64 {
     kibibytes("/proc/meminfo", "MemTotal:")
 }
 
-/// A number of kibibytes that the kernel tells in a line of a file, in bytes.
+/// Reads the KiB value of the line `name` in a `/proc` file, and returns it in bytes.
 fn kibibytes(file: &str, name: &str) -> u64 {
     let text = std::fs::read_to_string(file).unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix(name));
@@ -148,13 +148,13 @@ fn kibibytes(file: &str, name: &str) -> u64 {
     number.unwrap_or(0) * 1_024
 }
 
-/// Processor time of the process, in seconds.
+/// CPU time of the process, in seconds.
 pub(crate) struct CpuSeconds {
     pub(crate) user: f64,
     pub(crate) system: f64,
 }
 
-/// Processor time of the process so far.
+/// Returns the CPU time that the process has used.
 pub(crate) fn cpu_seconds() -> CpuSeconds {
     let ticks = |index: usize, stat: &str| {
         let (_, fields) = stat.rsplit_once(')')?;

@@ -1,15 +1,16 @@
-//! The clients of one core: accepts them, moves their bytes between the data ring and their
-//! [sessions](session), and bounds the memory of each.
+//! The client connections of one core. Accepts them, moves their bytes between the data ring and
+//! their [sessions](session), and limits their memory.
 //!
 //! # Invariants
 //!
 //! - A session and its connection end together: [`Event::Closed`] is the last event of both.
-//! - The unfinished requests of all clients together are bounded by `input_limit`; beyond it, the clients
-//!   with most of them are disconnected. [Strangers] have a small share of their own.
-//! - Unread replies are counted whenever a session is put back. Beyond `waiting_limit`, clients with more than
-//!   their part of them get no further requests served. Where that lasts, and beyond twice as much, the clients
-//!   that have left many replies unread for longest are disconnected: so none of them holds up another for long.
-//! - The buffer of a receive goes back to the ring before the next turn.
+//! - The incomplete requests of all clients are limited by `input_limit`. Beyond it, the clients
+//!   with the most input are disconnected. Unauthenticated clients have a small separate share.
+//! - Unread replies are counted whenever a session is put back. Above `waiting_limit`, clients with
+//!   more than their share are paused. If that persists, or above twice the limit, the clients
+//!   whose large backlogs have stalled longest are disconnected, so none delays the others for
+//!   long.
+//! - A receive buffer is returned to the ring before the next event loop iteration.
 
 pub(crate) mod accept;
 pub(crate) mod admin;
@@ -53,20 +54,20 @@ use crate::server::state::ServerState;
 use crate::telemetry::requests::latencies::HeldRequests;
 use crate::telemetry::waits::Reason;
 
-/// Time for which a closed connection may still send before it is cut off.
+/// Time for which a closing connection may keep sending before it is cut off.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// Largest number of clients accepted in a turn; a full backlog takes several turns.
+/// Maximum number of clients accepted per iteration. A full backlog takes several.
 const ACCEPT_COUNT_TURN: usize = 64;
 
-/// Largest number of receives of a turn whose records are prefetched together.
+/// Maximum number of receives per iteration whose records are prefetched together.
 const PEEK_COUNT_MAX: usize = 64;
 
-/// Up to this many connections are answered by a system call each. The end of a send through the ring takes another
-/// turn before the core can sleep, which costs more than a few calls.
+/// Up to this many connections are written with one system call each. A send through the ring needs
+/// another iteration to complete before the core can sleep, which costs more.
 const DIRECT_COUNT_MAX: usize = 8;
 
-/// Number and size of the empty output buffers that are kept for later replies.
+/// Maximum number and size of the empty output buffers pooled for later replies.
 const POOL_COUNT: usize = 64;
 const POOL_BYTES: usize = 64 << 10;
 
@@ -76,35 +77,35 @@ pub(crate) struct Server {
     pub(crate) demand: Demand,
     sessions: Vec<Option<Box<Session>>>,
     session_count: usize,
-    /// Connections whose output or end is checked before the turn ends.
+    /// Connections to flush or close at the end of the iteration.
     queue: Vec<ConnectionId>,
-    /// Connections with input that waits for room in the links to other cores, or in parking.
+    /// Connections whose input waits for capacity on the links to other cores or in this core.
     stalled: Vec<ConnectionId>,
-    /// Connections that have more to do, after others had their turn.
+    /// Connections that have yielded and have more to do.
     ready: Vec<ConnectionId>,
-    /// Accepted clients that are not served yet, and the entrances at which they have arrived.
+    /// Accepted clients that are not served yet, with the index of their listener.
     accepted: VecDeque<(OwnedFd, usize)>,
-    /// Connections in the TLS handshake that have sent data, which is handled one at a time.
+    /// Connections with pending TLS handshake data, handled one per iteration.
     beginning: VecDeque<ConnectionId>,
     input_bytes: usize,
-    /// Clients that have not logged in, where a password is needed, and their part of `input_bytes`.
-    strangers: UnidentifiedPeers<ConnectionId, Instant>,
+    /// Clients that have yet to authenticate, and their share of `input_bytes`.
+    unauthenticated: UnidentifiedPeers<ConnectionId, Instant>,
     stranger_bytes: usize,
-    /// Bytes of unread replies, of all clients.
+    /// Bytes of unread replies of all clients.
     unread: Unread,
-    /// Whether a connection waits because too much was waiting in the core, or too much was unread.
+    /// Set if a connection is paused by too many waiting requests, or by unread replies.
     was_full: bool,
     is_crowded: bool,
-    /// The start of the present turn.
+    /// The start of the current iteration.
     turn_at: Instant,
     pool: Vec<Vec<u8>>,
     is_stopping: bool,
-    /// The version of the users that all clients follow.
+    /// The version of the user table that has been applied to all clients.
     users_version: u64,
 }
 
 impl Server {
-    /// Unread replies are counted in `unread`.
+    /// Creates a server that accounts for unread replies in `unread`.
     pub(crate) fn new(ring: DataRing, unread: Unread) -> Self {
         Self {
             ring,
@@ -117,7 +118,7 @@ impl Server {
             accepted: VecDeque::new(),
             beginning: VecDeque::new(),
             input_bytes: 0,
-            strangers: strangers::none(),
+            unauthenticated: strangers::none(),
             stranger_bytes: 0,
             unread,
             was_full: false,
@@ -141,7 +142,7 @@ impl Server {
         self.sessions.iter().filter_map(Option::as_deref)
     }
 
-    /// Whether some connection has more to do without new events.
+    /// Returns true if any connection has work that needs no new event.
     pub(crate) fn has_work(&self) -> bool {
         !self.ready.is_empty()
             || !self.queue.is_empty()
@@ -150,8 +151,7 @@ impl Server {
             || self.ring.has_events()
     }
 
-    /// Handles the events of the latest turn of the ring, as many as one turn may. Returns whether
-    /// there were any.
+    /// Handles ring events, up to the budget of one iteration. Returns true if there were any.
     pub(crate) fn handle_events(&mut self, state: &mut ServerState) -> bool {
         let mut has_served = !self.accepted.is_empty();
         state.core.effort().renew();
@@ -171,7 +171,7 @@ impl Server {
                 Event::Ready(token) => state.cluster.iter_mut().for_each(|it| it.ready.push(token)),
                 Event::Accepted { socket, listener } => self.accepted.push_back((socket, listener)),
                 Event::AcceptFailed(error) => {
-                    tracing::warn!(%error, "a client could not be accepted: out of descriptors?");
+                    tracing::warn!(%error, "cannot accept a client; check the open file limit");
                 }
             }
         }
@@ -182,8 +182,8 @@ impl Server {
         self.begin_one(state) || has_served
     }
 
-    /// Prefetches the record of the first request of each client, so that clients without a pipeline wait for memory
-    /// together.
+    /// Prefetches the record for the first request of each client, so that the cache misses of
+    /// clients without pipelining overlap.
     fn prefetch_received(&self, state: &ServerState) {
         let shards = &state.core.shards;
         let mut keys = self.ring.peek_received().take(PEEK_COUNT_MAX).filter_map(peek_key);
@@ -194,7 +194,7 @@ impl Server {
         shards.prefetch(&tokens);
     }
 
-    /// Passes events on connections to peers to the cluster, and returns all others.
+    /// Forwards events on peer connections to the cluster, and returns all others.
     fn pass_on(state: &mut ServerState, event: Event) -> Option<Event> {
         let Some(cluster) = &mut state.cluster else { return Some(event) };
         let connection = match &event {
@@ -213,11 +213,11 @@ impl Server {
         None
     }
 
-    /// Serves connections that have more to do. Returns whether there were any.
+    /// Serves the connections that have yielded. Returns true if there were any.
     pub(crate) fn serve_ready(&mut self, state: &mut ServerState) -> bool {
         let has_served = !self.ready.is_empty();
         let mut ready = std::mem::take(&mut self.ready).into_iter();
-        // New input has not taken the time of what has waited already.
+        // Renew the budget, so that new input cannot starve connections that already waited.
         state.core.effort().renew();
         while !state.core.effort().is_spent()
             && let Some(id) = ready.next()
@@ -227,13 +227,13 @@ impl Server {
             }
             self.serve(state, id);
         }
-        // Connections that were not served come before those that were.
+        // Connections that were not served go ahead of those that were.
         let served = std::mem::replace(&mut self.ready, ready.collect());
         self.ready.extend(served);
         has_served
     }
 
-    /// Serves a connection from the input that was left over.
+    /// Serves a connection from its buffered input.
     fn serve(&mut self, state: &mut ServerState, id: ConnectionId) {
         let Some(mut session) = self.take(id) else { return };
         if session.is_beginning() {
@@ -270,7 +270,7 @@ impl Server {
         self.end_intake(session, before, pause);
     }
 
-    /// Counts the remaining input of a session after new input, and puts the session back.
+    /// Accounts for a session's buffered input after a receive, and puts the session back.
     fn end_intake(&mut self, mut session: Box<Session>, before: usize, pause: Pause) {
         self.input_bytes = self.input_bytes - before + session.input.len();
         self.note_beginning(&mut session);
@@ -281,17 +281,16 @@ impl Server {
         }
     }
 
-    /// Puts a session back after it was served, and queues the next step, which depends on the
-    /// reason for the pause.
+    /// Puts a session back after serving it, and queues its next step according to `pause`.
     fn settle(&mut self, mut session: Box<Session>, pause: Pause) {
         let id = session.connection;
         let is_served = pause == Pause::Input;
         if is_served && session.input_ended {
-            // The rest of a request whose end will not come is dropped.
+            // Drop an incomplete request whose end will never arrive.
             self.input_bytes -= session.input.len();
             session.input = Vec::new();
         }
-        // In the TLS handshake, what has come is handled later.
+        // During the TLS handshake, received data is handled later.
         if session.is_paused == is_served && !session.is_beginning() {
             session.is_paused = !is_served;
             if is_served { self.ring.resume(id) } else { self.ring.pause(id) }
@@ -318,18 +317,19 @@ impl Server {
         self.put(session);
     }
 
-    /// Sends all output that is ready, and closes finished connections. Called once a turn, after
-    /// all other work.
+    /// Sends all ready output and closes finished connections. Called once per iteration, last.
     pub(crate) fn flush(&mut self, state: &mut ServerState) {
-        // Once for replies up to the limit, and once for requests that were begun before it was reached.
+        // Allow the limit once for replies, and once more for requests that started before it was
+        // reached.
         let unread_max = state.settings.waiting_limit.saturating_mul(2);
         if self.unread.bytes() > unread_max {
             self.cut_unread(state, unread_max, state.now);
         }
         self.cut_unfinished(state);
-        state.shared.loads[state.id].set_stranger_count(self.strangers.len());
-        state.counters.stranger_disconnects = self.strangers.turned_away_count();
-        // Connections that wait for output to leave go on when the ring reports that, which begins another turn.
+        state.shared.loads[state.id].set_stranger_count(self.unauthenticated.len());
+        state.counters.stranger_disconnects = self.unauthenticated.turned_away_count();
+        // Connections waiting for a send resume on its ring completion, which starts another
+        // iteration.
         let may_be_direct = self.queue.len() <= DIRECT_COUNT_MAX && self.stalled.is_empty();
         for id in std::mem::take(&mut self.queue) {
             let Some(mut session) = self.take(id) else { continue };
@@ -373,7 +373,7 @@ impl Server {
         session.output_moved_at = state.now;
         let output = session.seal(output);
         if output.is_empty() {
-            // The client is refused before it could be sent a reason.
+            // The TLS handshake failed, so the client cannot be sent a reason.
             self.ring.close(id);
             return None;
         }
@@ -381,7 +381,7 @@ impl Server {
         Some(output)
     }
 
-    /// Takes the next step to the end of a connection that has all its replies, if it is to end.
+    /// Advances the shutdown of a closing connection whose replies have all been sent.
     fn wind_down(&mut self, state: &ServerState, session: &mut Session) {
         let id = session.connection;
         match session.phase {
@@ -405,7 +405,7 @@ impl Server {
         }
     }
 
-    /// Serves a connection again after the log that its output has waited for is decided.
+    /// Resumes a connection once the WAL sync that held its output has succeeded or failed.
     pub(crate) fn release(&mut self, id: ConnectionId) {
         let Some(mut session) = self.take(id) else { return };
         session.held_for = None;
@@ -428,7 +428,7 @@ impl Server {
         self.proceed(state, id);
     }
 
-    /// Serves a connection that may have been waiting for its replies.
+    /// Resumes a connection that may have been waiting for its replies.
     fn proceed(&mut self, state: &mut ServerState, id: ConnectionId) {
         let Some(mut session) = self.take(id) else { return };
         if session.is_paused {
@@ -448,7 +448,7 @@ impl Server {
         let Some(mut session) = self.take(id) else { return };
         session.input_ended = true;
         session.client.presence.fall_silent(self.turn_at);
-        // A session that waits for replies, or for its next turn, may have whole requests left.
+        // A session that is waiting for replies or has yielded may still have complete requests.
         if !session.is_paused {
             self.input_bytes -= session.input.len();
             session.input = Vec::new();
@@ -466,13 +466,13 @@ impl Server {
         state.feed.remove(session.client.id);
         self.input_bytes -= session.input.len();
         self.stranger_bytes -= session.stranger_bytes;
-        self.strangers.remove(id);
+        self.unauthenticated.remove(id);
         self.unread.replace(session.counted_bytes, 0);
         self.session_count -= 1;
         state.shared.loads[state.id].remove_client();
     }
 
-    /// Handles the complete reply of a task, in pieces.
+    /// Delivers the complete reply of a task.
     pub(crate) fn deliver_pieces(
         &mut self,
         state: &mut ServerState,
@@ -486,8 +486,8 @@ impl Server {
         self.put_bounded(state, session, reply_bytes);
     }
 
-    /// Handles a piece of a reply that goes on. Returns the number of bytes that the client has not read; `None` if it
-    /// is gone.
+    /// Delivers a chunk of a streamed reply. Returns the number of bytes that the client has not
+    /// read, or `None` if it has disconnected.
     pub(crate) fn stream(
         &mut self,
         state: &mut ServerState,
@@ -502,7 +502,7 @@ impl Server {
         Some(unread_bytes)
     }
 
-    /// Handles a part of a reply from another core or a disk.
+    /// Delivers part of a reply from another core or from disk.
     pub(crate) fn deliver(
         &mut self,
         state: &mut ServerState,
@@ -527,14 +527,14 @@ impl Server {
         self.put_bounded(state, session, bytes.len());
     }
 
-    /// Puts back a session that was given a reply or messages, and closes it if those have too many `bytes`.
+    /// Puts back a session that received output, closing it if `bytes` exceeds `output_limit`.
     fn put_bounded(&mut self, state: &mut ServerState, mut session: Box<Session>, bytes: usize) {
         let id = session.connection;
         let is_over = bytes > state.settings.output_limit;
         if is_over && !matches!(session.phase, Phase::Lingering(_)) {
             state.counters.output_disconnects += 1;
             let client = &session.client.address;
-            tracing::warn!(%client, "output_limit reached: disconnecting");
+            tracing::warn!(%client, "output_limit reached; disconnecting");
             session.abort(state.now);
             self.ring.close(id);
         }
@@ -542,7 +542,7 @@ impl Server {
         self.proceed_if_idle(state, id);
     }
 
-    /// Serves reads again that could not run as one transaction.
+    /// Reruns reads that could not run as one transaction.
     pub(crate) fn on_declined(
         &mut self,
         state: &mut ServerState,
@@ -555,7 +555,7 @@ impl Server {
         self.serve(state, id);
     }
 
-    /// Like [`Server::proceed`], unless the next completion of a send will do it.
+    /// Like [`Server::proceed`], unless the completion of a pending send will do it.
     fn proceed_if_idle(&mut self, state: &mut ServerState, id: ConnectionId) {
         if !self.ring.is_sending(id) {
             return self.proceed(state, id);
@@ -568,7 +568,7 @@ impl Server {
         }
     }
 
-    /// Closes the client with that number. Returns whether it was on this core.
+    /// Closes the client with this ID. Returns true if it was on this core.
     pub(crate) fn kill(&mut self, client_id: u64) -> bool {
         let found = self.sessions().find(|session| session.client.id == client_id);
         let Some(id) = found.map(|session| session.connection) else { return false };
@@ -576,7 +576,7 @@ impl Server {
         true
     }
 
-    /// Closes the client with that number once its replies are sent. Returns whether it was on this
+    /// Closes the client with this ID once its replies are sent. Returns true if it was on this
     /// core.
     pub(crate) fn finish(&mut self, client_id: u64) -> bool {
         let mut sessions = self.sessions.iter_mut().flatten();
@@ -600,18 +600,18 @@ impl Server {
         }
     }
 
-    /// Whether all clients are gone, or have all their replies.
+    /// Returns true if every client has disconnected or received all its replies.
     pub(crate) fn is_drained(&mut self) -> bool {
         let Self { sessions, ring, .. } = self;
         let mut left = sessions.iter().flatten();
         left.all(|session| session.is_finished() && !ring.is_sending(session.connection))
     }
 
-    /// Puts back a session that was taken, and counts its unread replies.
+    /// Puts back a session that was taken, and accounts for its unread replies.
     fn put(&mut self, mut session: Box<Session>) {
         let unread_bytes = session.private_bytes();
         if session.counted_bytes == 0 && unread_bytes > 0 {
-            // Without output before, the client has left nothing unread.
+            // The client had no unread output until now, so its stall timer starts here.
             session.output_moved_at = self.turn_at;
         }
         self.unread.replace(session.counted_bytes, unread_bytes);
@@ -636,7 +636,7 @@ impl Server {
     }
 }
 
-/// Serves a session from the rest of its input, and from `bytes`, which follow it.
+/// Serves a session from its buffered input followed by `bytes`.
 fn feed(state: &mut ServerState, session: &mut Session, bytes: &[u8]) -> Pause {
     if session.input.is_empty() {
         let (consumed, pause) = session.advance(state, bytes);
@@ -652,8 +652,7 @@ fn feed(state: &mut ServerState, session: &mut Session, bytes: &[u8]) -> Pause {
     pause
 }
 
-/// Takes the output that a session's client can be sent. Requests whose replies were held for long
-/// are logged.
+/// Takes the output that is ready to send, and logs requests whose replies were held for long.
 fn take_output(state: &mut ServerState, session: &mut Session) -> Vec<u8> {
     session.replies.fill_output(|| state.feed.fanout.piece_bytes());
     let ServerState { base: CoreState { core, counters, now, .. }, latencies, .. } = state;
@@ -669,7 +668,7 @@ fn take_output(state: &mut ServerState, session: &mut Session) -> Vec<u8> {
     output
 }
 
-/// Registers the hold that a connection's output waits for.
+/// Registers the WAL sync that a connection's output is waiting for.
 fn hold_back(state: &mut ServerState, session: &mut Session) {
     let hold = session.replies.first_hold();
     if session.held_for != hold

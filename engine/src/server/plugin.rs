@@ -48,7 +48,7 @@ impl Plugin for ServerPlugin {
         let (tls_listener, secure) = TlsListener::open(&config.tls)?.unzip();
         let secure = tls_listener.as_ref().map(|it| it.address).zip(secure);
         let (client_listeners, Listeners { sockets, files }) = Listeners::open(config, secure)?;
-        // The address that other nodes send clients to: rather one without TLS.
+        // The client address advertised by other nodes. Prefer one without TLS.
         let served = client_listeners.iter().find_map(|it| it.address.tcp());
         let cluster = match data {
             None => check_alone(config).map(|()| None)?,
@@ -133,8 +133,8 @@ async fn reconfigure(
     if place("password").is_some() {
         if node.cluster_node().is_some_and(|it| it.shares_password(&settings.cluster)) {
             tracing::warn!(
-                "the nodes of this cluster know each other by the old password until all have started anew: set \
-                     cluster-secret to the new and the old one at all nodes before you restart any"
+                "cluster nodes authenticate each other with the old password until all have restarted: set \
+                     cluster-secret to the new and the old one on all nodes before you restart any"
             );
         }
         node.server().users.set_password(&settings.password);
@@ -144,7 +144,7 @@ async fn reconfigure(
         && let Some(cluster) = node.cluster_node()
         && let Err(error) = cluster.note_unsettled()
     {
-        tracing::error!(%error, "a kill of this node would not be found");
+        tracing::error!(%error, "a crash of this node would not be detected");
     }
     Ok(())
 }

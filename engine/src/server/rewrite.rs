@@ -1,5 +1,5 @@
-//! `CONFIG REWRITE`: options that were changed while the node ran are written to its configuration file, and stay in
-//! force after the next start.
+//! `CONFIG REWRITE`: writes the options changed at run time to the configuration file, so that they
+//! survive a restart.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -8,7 +8,7 @@ use std::sync::{Mutex, PoisonError};
 
 use toml_edit::{DocumentMut, Value};
 
-/// Options that were changed since the start, with the text of their values.
+/// The options changed since startup, with their values as text.
 #[derive(Debug, Default)]
 pub(crate) struct Changed(Mutex<BTreeMap<&'static str, String>>);
 
@@ -18,12 +18,11 @@ impl Changed {
         changed.extend(changes.iter().cloned());
     }
 
-    /// Writes the changed options into a file. Everything else in it stays: comments, order, and other
-    /// options.
+    /// Writes the changed options to `file`, preserving its comments, order and other options.
     ///
     /// # Errors
     ///
-    /// One line with the reason why the file is unchanged.
+    /// Returns a one-line message. The file is unchanged.
     pub(crate) fn write(&self, file: &Path) -> Result<(), String> {
         let changed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
@@ -38,7 +37,7 @@ impl Changed {
         }
         let new = file.with_extension("new");
         let write = || {
-            // As readable as the old file is: it may hold a password.
+            // Copy first to inherit the old file's permissions, because it may contain a password.
             std::fs::copy(file, &new)?;
             std::fs::write(&new, document.to_string())?;
             File::open(&new)?.sync_all()?;

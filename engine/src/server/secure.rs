@@ -1,7 +1,7 @@
-//! Clients that use TLS: the layer between their sockets and their sessions.
+//! TLS for client connections: the layer between their sockets and their sessions.
 //!
-//! A TLS handshake costs as much as thousands of requests. So each turn handles one, after all other
-//! clients were served.
+//! A TLS handshake costs as much as thousands of requests, so each event loop iteration advances
+//! only one, after serving all other clients.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -17,14 +17,14 @@ use crate::error::OpenError;
 use crate::runtime::sockets::tls::{Identity, Secure, identify, names};
 use crate::server::state::ServerState;
 
-/// Time limit for the handshake.
+/// Timeout of the TLS handshake.
 pub(super) const BEGINNING_MAX: Duration = Duration::from_secs(10);
 
-/// The listener for clients that use TLS.
+/// The listener for TLS clients.
 #[derive(Debug)]
 pub(crate) struct TlsListener {
     identity: Identity,
-    /// The address, with the port that was chosen.
+    /// The listening address, with its assigned port.
     pub(crate) address: SocketAddr,
 }
 
@@ -33,17 +33,18 @@ pub(crate) struct TlsListener {
 pub(super) struct Seal(Secure);
 
 impl TlsListener {
-    /// The time when the node's certificate expires, in seconds since 1970.
+    /// Returns the expiry of the node's certificate as a Unix time in seconds.
     pub(crate) fn certificate_ends_at(&self) -> u64 {
         let since = self.identity.ends_at().duration_since(SystemTime::UNIX_EPOCH);
         since.unwrap_or_default().as_secs()
     }
 
-    /// Reads the node's certificate, and listens; `None` if no address is configured.
+    /// Loads the node's certificate and starts listening. Returns `None` if no address is
+    /// configured.
     ///
     /// # Errors
     ///
-    /// [`OpenError`], when the files are invalid or the address cannot be used.
+    /// Returns an [`OpenError`] if the files are invalid or the address cannot be used.
     pub(crate) fn open(config: &TlsConfig) -> Result<Option<(Self, OwnedFd)>, OpenError> {
         let Some(address) = config.address else { return Ok(None) };
         let option = "tls_listen";
@@ -54,15 +55,15 @@ impl TlsListener {
         Ok(Some((Self { identity, address }, listener.into())))
     }
 
-    #[cfg_attr(not(feature = "tls"), expect(unreachable_code, reason = "there is none"))]
-    /// The TLS state for a new client.
+    #[cfg_attr(not(feature = "tls"), expect(unreachable_code, reason = "there is no TLS listener"))]
+    /// Creates the TLS state for a new client.
     pub(super) fn seal(&self, now: Instant) -> Box<Seal> {
         Box::new(Seal(self.identity.accept(now)))
     }
 }
 
 impl Server {
-    /// Continues the handshake of one client. Returns whether there was any.
+    /// Advances the handshake of one client. Returns true if there was one.
     pub(super) fn begin_one(&mut self, state: &mut ServerState) -> bool {
         let Some(id) = self.beginning.pop_front() else { return false };
         let Some(mut session) = self.take(id) else { return true };
@@ -80,8 +81,8 @@ impl Server {
         true
     }
 
-    /// Queues a client whose handshake has new data, which is kept as the session's input. Until it is handled,
-    /// nothing more is read.
+    /// Queues a client that has new handshake data in its input buffer, and stops reading from it
+    /// until that is handled.
     pub(super) fn note_beginning(&mut self, session: &mut Session) {
         if !session.is_beginning() || session.input.is_empty() {
             return;
@@ -97,7 +98,7 @@ impl Server {
 }
 
 impl Session {
-    /// Authenticates a client as the user that its certificate names.
+    /// Authenticates a client as the user named in its certificate.
     fn know_by_certificate(&mut self, state: &ServerState) {
         let wanted = state.settings.tls.user;
         let names = self.seal.as_ref().map_or_else(Vec::new, |seal| names(&seal.0, wanted));
@@ -122,12 +123,12 @@ impl Session {
         Cow::Owned(plain)
     }
 
-    /// Whether the handshake is not complete yet.
+    /// Returns true while the TLS handshake is in progress.
     pub(super) fn is_beginning(&self) -> bool {
         self.seal.as_ref().is_some_and(|seal| seal.0.is_beginning())
     }
 
-    /// Whether the client has announced that nothing more follows.
+    /// Returns true if the client has sent a TLS close notification.
     pub(super) fn has_hung_up(&self) -> bool {
         self.seal.as_ref().is_some_and(|seal| seal.0.has_ended())
     }
@@ -140,13 +141,13 @@ impl Session {
         }
     }
 
-    /// Whether TLS has output of its own to send.
+    /// Returns true if TLS has protocol data of its own to send.
     pub(super) fn has_sealed_output(&self) -> bool {
         self.seal.as_ref().is_some_and(|seal| seal.0.has_output())
     }
 
-    /// TLS output that belongs to no reply: that of the handshake, and the final notice, which is
-    /// sent once.
+    /// Takes the TLS output that is not part of a reply: handshake messages and the final close
+    /// notification, which is sent once.
     pub(super) fn sealed_output(&mut self) -> Option<Vec<u8>> {
         let is_over = self.is_finished()
             && (self.phase != Phase::Serving || (self.input_ended && self.input.is_empty()));

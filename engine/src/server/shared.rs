@@ -14,12 +14,12 @@ use crate::runtime::sockets::listen::ClientListener;
 use crate::server::rewrite::Changed;
 
 pub(crate) struct ServerNode {
-    /// By core.
+    /// Indexed by core.
     pub(crate) loads: Vec<CoreLoad>,
     pub(crate) changed: Changed,
-    /// Where clients connect, in the order of each data ring's listeners.
+    /// The client listeners, in the same order as on each data ring.
     pub(crate) client_listeners: Vec<ClientListener>,
-    /// The listener for clients that use TLS.
+    /// The listener for TLS clients.
     pub(crate) tls_listener: Option<TlsListener>,
     /// The address of the admin port, once it is open.
     pub(crate) admin_address: OnceLock<SocketAddr>,
@@ -27,13 +27,13 @@ pub(crate) struct ServerNode {
     /// The handlers of commands, by their positions in the command table.
     pub(crate) handlers: Vec<Option<Handler>>,
     pub(crate) scripts: ScriptRegistry,
-    /// The users with their passwords and rights, and the log of refused commands. A change applies to all cores at
-    /// once.
+    /// The users with their passwords and permissions, and the log of denied commands. Changes
+    /// apply to all cores immediately.
     pub(crate) users: Users,
 }
 
 impl ServerNode {
-    /// The first address for clients without TLS, with the port that was chosen.
+    /// Returns the first non-TLS TCP address for clients, with its assigned port.
     pub(crate) fn tcp_address(&self) -> Option<SocketAddr> {
         self.client_listeners.iter().filter(|it| !it.is_secure).find_map(|it| it.address.tcp())
     }
@@ -54,13 +54,13 @@ pub(crate) struct CoreLoad {
 }
 
 impl CoreLoad {
-    /// The number of clients that the core serves.
+    /// Returns the number of clients that the core serves.
     pub(crate) fn client_count(&self) -> usize {
         self.client_count.load(Ordering::Relaxed)
     }
 
-    /// Counts a new client. Called when the socket is handed over, so that a burst of connections
-    /// is spread evenly, too.
+    /// Counts a new client. Called when the socket is assigned to the core, so that a burst of
+    /// connections is also spread evenly.
     pub(crate) fn add_client(&self) {
         self.client_count.fetch_add(1, Ordering::Relaxed);
     }
@@ -69,7 +69,8 @@ impl CoreLoad {
         self.client_count.fetch_sub(1, Ordering::Relaxed);
     }
 
-    /// The number of those clients that have to log in, and have not, as of the core's last turn.
+    /// Returns the number of clients that have yet to authenticate, as of the core's last
+    /// iteration.
     pub(crate) fn stranger_count(&self) -> usize {
         self.stranger_count.load(Ordering::Relaxed)
     }

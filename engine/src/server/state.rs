@@ -30,11 +30,11 @@ pub(crate) struct Sizes {
     pub(crate) reply_bytes: usize,
 }
 
-/// A time in which clients wait.
+/// An active `CLIENT PAUSE`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Paused {
     pub(crate) until: Instant,
-    /// Whether requests that only read wait, too.
+    /// True if read-only requests are also paused.
     pub(crate) all: bool,
 }
 
@@ -47,7 +47,8 @@ fn micros(time: Duration) -> u64 {
 pub(crate) struct ServerState {
     pub(crate) base: CoreState,
     pub(crate) shared: Arc<ServerNode>,
-    /// Bytes that clients keep here between their requests, such as those queued for EXEC.
+    /// Accounts for the memory that clients hold between requests, such as commands queued for
+    /// `EXEC`.
     pub(crate) kept: Kept,
     /// Bytes of replies that clients have not read.
     pub(crate) unread: Unread,
@@ -55,13 +56,13 @@ pub(crate) struct ServerState {
     pub(crate) cluster: Option<Box<Cluster>>,
     /// Set while clients are paused.
     pub(crate) paused: Option<Paused>,
-    /// Clients with subscriptions or near caches.
+    /// Clients with subscriptions or client-side caching.
     pub(crate) feed: Feed,
     pub(crate) scripts: ScriptCache,
     pub(crate) latencies: Latencies,
     pub(crate) hot_keys: HotKeys,
     pub(crate) slowlog: Slowlog,
-    /// The start of the latest turn in which a reply arrived that had taken too long.
+    /// The start of the latest iteration in which a slow deferred reply was logged.
     pub(crate) slow_at: Option<Instant>,
     /// Buffer for the requests that are parsed together.
     pub(crate) batch: ParsedRequests,
@@ -84,7 +85,7 @@ impl DerefMut for ServerState {
 }
 
 impl ServerState {
-    /// Lets eviction and the report of hot keys know of reads in other threads.
+    /// Feeds the sampled reads of other threads to eviction and hot key tracking.
     pub(crate) fn take_samples(&mut self) {
         for shard in self.base.core.shards.iter_mut() {
             shard.take_samples(|key| {
@@ -93,19 +94,19 @@ impl ServerState {
         }
     }
 
-    /// Whether the node is to be in a cluster, and is no member of one yet.
+    /// Returns true if the node is configured for a cluster but is not a member yet.
     pub(crate) fn is_joining(&self) -> bool {
         let replication = self.core.replication.as_ref();
         replication.is_some_and(|it| it.state().is_none_or(|state| state.own.is_none()))
     }
 
-    /// The accounts for what is kept for a client between its requests.
+    /// Returns the accounts that are charged for memory a client holds between requests.
     pub(crate) fn owner(&mut self, user: &User) -> Owner {
         let name = (!user.is_free()).then_some(&user.name[..]);
         self.kept.owner(name, self.settings.input_limit)
     }
 
-    /// Logs a request that was slow or large, with these arguments.
+    /// Adds a slow or large request to the slow log.
     #[cold]
     fn remember(&mut self, kind: LogKind, amount: u64, arguments: &[&[u8]], client: &Client) {
         let client = (client.address.to_string(), client.name.clone());
@@ -113,14 +114,14 @@ impl ServerState {
         self.slowlog.note(kind, amount, len, wall_time(), arguments, client);
     }
 
-    /// Logs a request if it took too long.
+    /// Logs a request if it exceeded the slow log threshold.
     pub(crate) fn note_time(&mut self, took: Duration, arguments: &[&[u8]], client: &Client) {
         if self.settings.slowlog_threshold.is_some_and(|threshold| took > threshold) {
             self.remember(LogKind::Slow, micros(took), &shown_words(arguments), client);
         }
     }
 
-    /// Logs a request if it, or its reply, is large.
+    /// Logs a request if it or its reply is large.
     #[inline]
     pub(crate) fn note_sizes(
         &mut self,
@@ -141,14 +142,14 @@ impl ServerState {
         }
     }
 
-    /// Whether a request has waited too long, and is the first in this turn: one cause often delays many requests, and
-    /// the first represents them.
+    /// Returns true if a request waited too long and is the first such request in this iteration.
+    /// One cause often delays many requests, and the first represents them all.
     fn has_waited_long(&self, took: Duration) -> bool {
         self.slow_at != Some(self.now)
             && self.settings.slowlog_threshold.is_some_and(|threshold| took > threshold)
     }
 
-    /// Logs a request if it has waited too long, and is the first in this turn.
+    /// Logs a request if it waited too long and is the first such request in this iteration.
     pub(crate) fn note_wait(&mut self, took: Duration, arguments: &[&[u8]], client: &Client) {
         if self.has_waited_long(took) {
             self.slow_at = Some(self.now);
@@ -156,7 +157,7 @@ impl ServerState {
         }
     }
 
-    /// Called when a reply that has come later is complete.
+    /// Called when a deferred reply is complete.
     pub(crate) fn complete(&mut self, begun: Begun, reply_bytes: usize, client: &Client) {
         let Some(command) = begun.command else { return };
         if self.hot_keys.is_large(reply_bytes)
@@ -182,19 +183,21 @@ impl ServerState {
         }
     }
 
-    /// Whether so many requests wait that no further one is begun.
+    /// Returns true if so many requests are waiting that no new one may start.
     #[inline]
     pub(crate) fn is_full(&self) -> bool {
         self.core.is_full() || self.core.waiting_bytes() >= self.settings.waiting_limit
     }
 
-    /// Whether all clients together have left so many replies unread that some of them have to wait.
+    /// Returns true if the unread replies of all clients exceed the limit, so that some clients
+    /// must wait.
     #[inline]
     pub(crate) fn is_unread(&self) -> bool {
         self.unread.bytes() >= self.settings.waiting_limit
     }
 
-    /// The most bytes that `count` outstanding values can have: each may be as long as the longest value so far.
+    /// Returns an upper bound on the size of `count` outstanding values, assuming that each is as
+    /// long as the longest value so far.
     #[inline]
     pub(crate) fn bytes_of_values(&self, count: usize) -> usize {
         if count == 0 {
@@ -203,7 +206,7 @@ impl ServerState {
         count.saturating_mul(self.node.longest_value.load(Ordering::Relaxed))
     }
 
-    /// Sends the messages that have come with the reply of a transaction, and returns the reply.
+    /// Publishes the messages attached to a transaction's reply, and returns the reply itself.
     #[inline]
     pub(crate) fn publish_attached<'b>(
         &mut self,

@@ -1,12 +1,13 @@
 //! Clients that have not logged in, where a password is needed: [strangers](crate::runtime::sockets::strangers).
 //!
-//! - They may take half of the places for clients (`max_clients`), and a newcomer that finds all taken gets the
-//!   place of a stranger.
-//! - They have [`BEGINNING_MAX`] to log in.
-//! - What they have sent of their requests is bounded for all together, apart from that of other clients.
+//! - They may use half of the client connections (`max_clients`). When the node is at
+//!   `max_clients`, a new connection evicts an unauthenticated one.
+//! - They must authenticate within [`BEGINNING_MAX`].
+//! - Their incomplete requests share one size limit, separate from the limit for authenticated
+//!   clients.
 //!
-//! Where unfinished requests have reached a bound, those clients are disconnected that have sent most of
-//! them, not those that send next.
+//! When incomplete requests exceed a limit, the clients with the most buffered input are
+//! disconnected, not the clients that happen to send next.
 
 use std::time::Instant;
 
@@ -21,19 +22,19 @@ use crate::config::ClientAddress;
 use crate::runtime::sockets::strangers::{Origin, Rules, UnidentifiedPeers};
 use crate::server::state::ServerState;
 
-/// Most bytes of unfinished requests of all strangers of a core.
+/// Maximum total size of the incomplete requests of all unauthenticated clients of a core.
 const STRANGER_BYTES_MAX: usize = 4 << 20;
 
-/// The strangers of one core.
+/// Creates the empty set of unauthenticated clients for one core.
 pub(super) fn none() -> UnidentifiedPeers<ConnectionId, Instant> {
-    // The numbers follow from `max_clients`, with each newcomer.
+    // The count limits are derived from `max_clients` each time a client connects.
     let (count_max, patience) = (usize::MAX, BEGINNING_MAX);
     let rules = Rules { count_max, count_per_address: count_max, silence_max: patience, patience };
     UnidentifiedPeers::new(rules)
 }
 
 impl Server {
-    /// Counts a session as a stranger, or not any more, after it was served.
+    /// Updates the accounting of unauthenticated clients after a session has been served.
     pub(super) fn count_stranger(&mut self, session: &mut Session) {
         let is_stranger = !session.client.is_authenticated;
         let bytes = if is_stranger { session.input.len() } else { 0 };
@@ -45,7 +46,7 @@ impl Server {
         session.is_stranger = is_stranger;
         let id = session.connection;
         if !is_stranger {
-            self.strangers.remove(id);
+            self.unauthenticated.remove(id);
             return;
         }
         let address = match &session.client.address {
@@ -53,57 +54,58 @@ impl Server {
             ClientAddress::Unix(_) => None,
         };
         let origin = Origin { address, is_known: false };
-        for gone in self.strangers.admit(self.turn_at, id, origin) {
+        for gone in self.unauthenticated.admit(self.turn_at, id, origin) {
             self.ring.close(gone);
         }
     }
 
-    /// Makes room for a newcomer that the node counts already.
+    /// Evicts an unauthenticated client if a new connection, which is already counted, exceeds
+    /// `max_clients`.
     pub(super) fn make_room(&mut self, state: &ServerState) {
         let (ports, max_clients) = (&state.node.ports, state.settings.max_clients);
         let count_max = (max_clients / 2 / ports.len()).max(1);
-        self.strangers.rules.count_max = count_max;
-        self.strangers.rules.count_per_address = count_max;
+        self.unauthenticated.rules.count_max = count_max;
+        self.unauthenticated.rules.count_per_address = count_max;
         let count: usize = state.shared.loads.iter().map(CoreLoad::client_count).sum();
         if count > max_clients
-            && let Some(gone) = self.strangers.give_up()
+            && let Some(gone) = self.unauthenticated.give_up()
         {
             self.ring.close(gone);
         }
     }
 
-    /// Disconnects strangers that have had time enough to log in.
+    /// Disconnects clients that have not authenticated in time.
     pub(super) fn expire_strangers(&mut self, now: Instant) {
-        for id in self.strangers.expire(now) {
+        for id in self.unauthenticated.expire(now) {
             self.ring.close(id);
         }
-        if let Some(count) = self.strangers.report(now) {
-            tracing::warn!(count, "clients were disconnected that had not logged in");
+        if let Some(count) = self.unauthenticated.report(now) {
+            tracing::warn!(count, "disconnected clients that had not authenticated");
         }
     }
 
-    /// Disconnects the clients with most bytes of unfinished requests while there are too many of them.
+    /// Disconnects the clients with the largest incomplete requests while the total exceeds its
+    /// limit.
     pub(super) fn cut_unfinished(&mut self, state: &ServerState) {
         let limit = state.settings.input_limit;
         if self.stranger_bytes > STRANGER_BYTES_MAX {
-            let why = "ERR too many bytes are held for clients that have not logged in";
+            let why = "ERR too many bytes are buffered for unauthenticated clients";
             let count = self.cut_largest(self.stranger_bytes, STRANGER_BYTES_MAX, why, |session| {
                 !session.client.is_authenticated
             });
-            self.strangers.turn_away(count);
+            self.unauthenticated.turn_away(count);
         }
         let bytes = self.input_bytes - self.stranger_bytes;
         if bytes > limit {
-            let why =
-                "ERR too many bytes of unfinished requests are held for all clients (input_limit)";
+            let why = "ERR too many bytes of incomplete requests are buffered for all clients (input_limit)";
             let count =
                 self.cut_largest(bytes, limit, why, |session| session.client.is_authenticated);
-            tracing::warn!(count, "input_limit reached by unfinished requests: disconnecting");
+            tracing::warn!(count, "input_limit reached by incomplete requests: disconnecting");
         }
     }
 
-    /// Disconnects the largest of some sessions until an eighth of `limit` is free, so that the search pays
-    /// for many bytes. Returns their number.
+    /// Disconnects the selected sessions with the most buffered input until an eighth of `limit` is
+    /// free, which amortizes the cost of the search. Returns the number of disconnected sessions.
     fn cut_largest(
         &mut self,
         mut bytes: usize,

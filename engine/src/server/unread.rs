@@ -1,4 +1,5 @@
-//! Clients that do not read their replies, or are silent: how long others wait for them, and when they are disconnected.
+//! Handling of slow readers and idle clients: how long they may block other clients, and when they
+//! are disconnected.
 
 use std::time::{Duration, Instant};
 
@@ -6,14 +7,17 @@ use super::session::{Phase, Session};
 use super::{Server, secure};
 use crate::server::state::ServerState;
 
-/// Time after which a client that neither reads nor sends is disconnected, if another one has to wait because of the
-/// unread replies of all.
+/// Time after which a client that neither reads nor sends is disconnected, if the total size of
+/// unread replies is blocking another client.
 const CROWDED_MAX: Duration = Duration::from_secs(2);
 
 impl Server {
-    /// Disconnects clients that were still since `since`, while the unread replies of all exceed `limit`. Of those with
-    /// at least the average, it takes the one that was still for longest. A client that reads always has a few replies
-    /// on their way, and one that is being disconnected may still get its own.
+    /// Disconnects clients that have been inactive since `since`, while the total size of unread
+    /// replies exceeds `limit`.
+    ///
+    /// Among the clients with at least the average backlog, the longest inactive one is
+    /// disconnected first. A client that does read always has a few replies in flight, and a client
+    /// that is already closing may still receive its replies.
     pub(super) fn cut_unread(&mut self, state: &mut ServerState, limit: usize, since: Instant) {
         let is_leaving = |it: &Session| matches!(it.phase, Phase::Lingering(_));
         let mut staying: Vec<_> = self.sessions.iter_mut().flatten().collect();
@@ -38,8 +42,8 @@ impl Server {
         }
     }
 
-    /// Serves connections again that have waited because too much was waiting in the core, if there
-    /// is room.
+    /// Resumes the connections that stalled because the core was at its limit, once there is
+    /// capacity again.
     pub(crate) fn wake_if_room(&mut self, state: &mut ServerState) {
         if self.was_full && !state.is_full() && !state.is_unread() {
             self.was_full = false;
@@ -48,7 +52,7 @@ impl Server {
         }
     }
 
-    /// Serves connections again that have waited for room in the links, or for waiting work.
+    /// Resumes the connections that stalled on link capacity or on the limit for pending work.
     pub(crate) fn wake_stalled(&mut self, state: &mut ServerState) {
         for id in std::mem::take(&mut self.stalled) {
             let Some(session) = self.session_mut(id) else { continue };
@@ -62,7 +66,7 @@ impl Server {
         }
     }
 
-    /// Closes clients that have been silent, or have not read, for too long.
+    /// Closes clients that have been idle, or have not read their replies, for too long.
     pub(crate) fn check_timeouts(&mut self, state: &mut ServerState) {
         if self.is_crowded
             && let Some(since) = state.now.checked_sub(CROWDED_MAX)
@@ -82,7 +86,7 @@ impl Server {
                 session.unsent_bytes = unsent;
                 session.output_moved_at = now;
             }
-            // A client that reads is not silent.
+            // A client that reads is not idle.
             let still = now.saturating_duration_since(session.still_since());
             let is_silent =
                 !silence.is_zero() && still > silence && !session.client.is_subscribed();

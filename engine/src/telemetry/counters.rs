@@ -14,18 +14,18 @@ pub(crate) struct Counters {
     pub(crate) input_bytes: u64,
     pub(crate) output_bytes: u64,
     pub(crate) protocol_errors: u64,
-    /// Transactions of several keys that did not run atomically.
+    /// Multi-key transactions that ran without isolation.
     pub(crate) unisolated: u64,
     pub(crate) output_disconnects: u64,
-    /// Clients that were closed before they had logged in.
+    /// Clients disconnected before they authenticated.
     pub(crate) stranger_disconnects: u64,
-    /// Batches of messages for which a link to another node had no room, or was lost.
+    /// Batches of pub/sub messages dropped because a peer link was full or lost.
     pub(crate) unsent_messages: u64,
     pub(crate) turns: u64,
     pub(crate) sleeps: u64,
-    /// Time of turns with work to do, in nanoseconds.
+    /// Time spent in event loop iterations that had work, in nanoseconds.
     pub(crate) busy_nanos: u64,
-    /// Time that requests have waited.
+    /// Time that requests spent waiting.
     pub(crate) waits: Waits,
 }
 

@@ -1,6 +1,8 @@
-//! Counts of error replies by their first word, for `INFO errorstats`. Errors within the reply to `EXEC` do not count.
+//! Counts of error replies by error code, for `INFO errorstats`. Errors nested in an `EXEC` reply
+//! are not counted.
 
-/// The codes of the node. The last one stands for all that scripts make up, so that these take no memory.
+/// The node's error codes. The last one covers all codes invented by scripts, so they need no
+/// memory.
 const CODES: [&str; 15] = [
     "BUSYKEY",
     "DISKFULL",
@@ -34,7 +36,7 @@ impl ErrorCounts {
 
 #[cfg(feature = "node")]
 impl ErrorCounts {
-    /// Counts an error by its text.
+    /// Counts an error by the first word of its text.
     #[cold]
     pub(crate) fn count(&mut self, text: impl AsRef<[u8]>) {
         let code = text.as_ref().split(u8::is_ascii_whitespace).next();
@@ -43,14 +45,14 @@ impl ErrorCounts {
         self.total += 1;
     }
 
-    /// Counts an encoded reply, if it is an error.
+    /// Counts an encoded reply if it is an error.
     pub(crate) fn count_reply(&mut self, reply: &[u8]) {
         if let Some(text) = reply.strip_prefix(b"-") {
             self.count(text);
         }
     }
 
-    /// The codes that have occurred, with their counts.
+    /// Returns the codes that have occurred, with their counts.
     pub(crate) fn by_code(&self) -> impl Iterator<Item = (&'static str, u64)> {
         CODES.into_iter().zip(self.counts).filter(|(_, count)| *count > 0)
     }

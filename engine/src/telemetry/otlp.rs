@@ -1,8 +1,8 @@
-//! Sends traced operations to an OpenTelemetry collector, by OTLP over HTTP.
+//! Exports traced operations to an OpenTelemetry collector, using OTLP over HTTP.
 //!
-//! A core only passes a span to the thread of the [`Collector`], and drops it if that is behind. All nodes
-//! derive the same identifiers from the number of an operation, so a trace is whole though no node has told
-//! another about it.
+//! A core only queues a span for the [`Collector`] thread, and drops it if the queue is full. All
+//! nodes derive the same trace and span IDs from the operation ID, so traces are complete without
+//! propagating a trace context between nodes.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use futures_lite::future::block_on;
 use gridkv_cluster::NodeId;
-use gridkv_core::replication::traces::{Part, Span};
+use gridkv_core::replication::traces::{Span, SpanPart};
 use opentelemetry::trace::{
     SpanContext, SpanId, SpanKind, Status, TraceFlags, TraceId, TraceState,
 };
@@ -26,24 +26,24 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanExporter, SpanLinks};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-/// Spans that wait to be sent, and that are sent at a time.
+/// Capacity of the span queue, and maximum number of spans per export.
 const QUEUE_LEN: usize = 2_048;
 const BATCH_LEN: usize = 512;
-/// Longest time that a span waits for others, and that a collector may take.
+/// Maximum time that a span waits for its batch to fill, and the timeout of an export.
 const GATHERED_FOR: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Interval between messages about a collector that does not take spans.
+/// Minimum interval between warnings about failed exports.
 const TELL_AFTER: Duration = Duration::from_secs(60);
 
-/// The thread that sends spans. It ends when this is dropped.
+/// A handle to the exporter thread, which exits when this is dropped.
 pub(crate) struct Collector(Sender<SpanData>);
 
 impl Collector {
-    /// `url` is the collector's address, such as `http://127.0.0.1:4318`.
+    /// Starts the exporter for the collector at `url`, such as `http://127.0.0.1:4318`.
     ///
     /// # Errors
     ///
-    /// The problem with the address, or with the new thread.
+    /// Fails if the URL is invalid or the thread cannot be started.
     pub(crate) fn start(url: &str, node: &str) -> Result<Self, String> {
         let url = url.trim_end_matches('/');
         let exporter = opentelemetry_otlp::SpanExporter::builder()
@@ -62,24 +62,26 @@ impl Collector {
         Ok(Self(sender))
     }
 
-    /// Sends a span that began that long `ago` on node `own`.
+    /// Queues a span that started `ago` on the node `own`.
     pub(crate) fn send(&self, span: &Span, ago: Duration, own: NodeId) {
         let start_time = SystemTime::now() - ago;
         let (trace, id, parent) = identifiers(span, own);
         let flags = TraceFlags::SAMPLED;
         let (name, span_kind) = match span.part {
-            Part::Whole(_) => (span.name.to_owned(), SpanKind::Server),
-            Part::Asked(..) => (format!("{} at a replica", span.name), SpanKind::Client),
-            Part::Served(..) => (format!("{} served", span.name), SpanKind::Server),
-            Part::Handed(..) => (format!("{} handed over", span.name), SpanKind::Client),
+            SpanPart::Operation(_) => (span.name.to_owned(), SpanKind::Server),
+            SpanPart::ReplicaRequest(..) => {
+                (format!("{} at a replica", span.name), SpanKind::Client)
+            }
+            SpanPart::Served(..) => (format!("{} served", span.name), SpanKind::Server),
+            SpanPart::Forwarded(..) => (format!("{} forwarded", span.name), SpanKind::Client),
         };
         let key = KeyValue::new("db.key", span.key.escape_ascii().to_string());
         let is_known = matches!(span.end, "done" | "answered");
-        // A full queue: the collector is behind, and this span is lost.
+        // If the queue is full, the span is dropped.
         let _ = self.0.try_send(SpanData {
             span_context: SpanContext::new(trace, id, flags, false, TraceState::default()),
             parent_span_id: parent,
-            parent_span_is_remote: matches!(span.part, Part::Served(..)),
+            parent_span_is_remote: matches!(span.part, SpanPart::Served(..)),
             span_kind,
             name: Cow::Owned(name),
             start_time,
@@ -94,19 +96,19 @@ impl Collector {
     }
 }
 
-/// The identifiers of a span's trace, of the span, and of its parent.
+/// Returns the trace ID, span ID and parent span ID of a span.
 fn identifiers(span: &Span, own: NodeId) -> (TraceId, SpanId, SpanId) {
     let hash = |numbers: [u64; 3]| numbers.map(u64::to_le_bytes).concat();
     let id = |numbers| SpanId::from(xxh3_64(&hash(numbers)).max(1));
     let (operation, own) = (span.operation.0, u64::from(own.0));
-    // The numbers of commands are those of one node.
-    let sender = if matches!(span.part, Part::Handed(..)) { own + 1 } else { 0 };
+    // IDs of forwarded commands are unique only per node.
+    let sender = if matches!(span.part, SpanPart::Forwarded(..)) { own + 1 } else { 0 };
     let trace = TraceId::from(xxh3_128(&hash([operation, sender, 0])).max(1));
     let (root, none) = (id([operation, sender, 0]), SpanId::INVALID);
     let (id, parent) = match span.part {
-        Part::Whole(_) | Part::Handed(..) => (root, none),
-        Part::Asked(request, node) => (id([request, u64::from(node.0), 1]), root),
-        Part::Served(request, _) => (id([request, own, 2]), id([request, own, 1])),
+        SpanPart::Operation(_) | SpanPart::Forwarded(..) => (root, none),
+        SpanPart::ReplicaRequest(request, node) => (id([request, u64::from(node.0), 1]), root),
+        SpanPart::Served(request, _) => (id([request, own, 2]), id([request, own, 1])),
     };
     (trace, id, parent)
 }
@@ -131,7 +133,7 @@ fn send_all(exporter: &opentelemetry_otlp::SpanExporter, spans: &Receiver<SpanDa
             && told_at.is_none_or(|at| at.elapsed() > TELL_AFTER)
         {
             told_at = Some(std::time::Instant::now());
-            tracing::warn!(%error, "the collector of traces does not take them");
+            tracing::warn!(%error, "cannot export traces to the collector");
         }
         if is_over {
             return;
@@ -139,7 +141,8 @@ fn send_all(exporter: &opentelemetry_otlp::SpanExporter, spans: &Receiver<SpanDa
     }
 }
 
-/// Sends one request over a connection of its own. It blocks, as the thread has nothing else to do.
+/// A blocking HTTP client that opens one connection per request. The exporter thread has nothing
+/// else to do meanwhile.
 struct Client;
 
 impl fmt::Debug for Client {
@@ -177,12 +180,12 @@ fn post(request: &Request<Bytes>) -> io::Result<Response<Bytes>> {
     stream.write_all(head.as_bytes())?;
     stream.write_all(request.body())?;
     let mut answer = Vec::new();
-    // Nothing but the status matters.
+    // Only the status code matters.
     stream.take(4_096).read_to_end(&mut answer)?;
     let mut headers = [httparse::EMPTY_HEADER; 64];
     let mut parsed = httparse::Response::new(&mut headers);
-    parsed.parse(&answer).map_err(|_| wrong("the answer is not HTTP"))?;
-    let status = parsed.code.ok_or_else(|| wrong("the answer has no status"))?;
+    parsed.parse(&answer).map_err(|_| wrong("the response is not HTTP"))?;
+    let status = parsed.code.ok_or_else(|| wrong("the response has no status"))?;
     let answer = Response::builder().status(status).body(Bytes::new());
     answer.map_err(io::Error::other)
 }

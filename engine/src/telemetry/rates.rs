@@ -1,24 +1,24 @@
-//! The work that a core does per second, averaged over the last second and a half.
+//! A core's throughput and utilization, averaged over the last 1.5 seconds.
 
 use std::time::Instant;
 
 use super::counters::Counters;
 
-/// Number of samples that are kept, taken a tick apart.
+/// Number of samples retained, taken one tick apart.
 const SAMPLE_COUNT: usize = 16;
 
-/// The load of a core, or the sum of several cores, whose `busy` goes up to their number.
+/// The load of one core, or the sum over several, in which case `busy` ranges up to their number.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct PerSecond {
     pub(crate) commands: f64,
     pub(crate) input_bytes: f64,
     pub(crate) output_bytes: f64,
-    /// The fraction of time with work to do, 0 to 1 for each core, however the core waits.
+    /// The fraction of time spent working, from 0 to 1 per core, regardless of the idle mode.
     pub(crate) busy: f64,
 }
 
 impl PerSecond {
-    /// Adds the load of another core, also how busy it is.
+    /// Adds the load of another core, including its utilization.
     pub(crate) fn add(&mut self, other: &Self) {
         self.commands += other.commands;
         self.input_bytes += other.input_bytes;
@@ -39,13 +39,13 @@ impl Rates {
         Self { samples: [(now, Counters::default()); SAMPLE_COUNT], oldest: 0 }
     }
 
-    /// Takes a sample. Called at every tick.
+    /// Takes a sample. Called on every tick.
     pub(crate) fn look(&mut self, now: Instant, counters: &Counters) {
         self.samples[self.oldest] = (now, *counters);
         self.oldest = (self.oldest + 1) % SAMPLE_COUNT;
     }
 
-    #[expect(clippy::cast_precision_loss, reason = "a rate needs no more digits")]
+    #[expect(clippy::cast_precision_loss, reason = "f64 is precise enough")]
     pub(crate) fn per_second(&self) -> PerSecond {
         let (first_at, first) = &self.samples[self.oldest];
         let (last_at, last) = &self.samples[(self.oldest + SAMPLE_COUNT - 1) % SAMPLE_COUNT];

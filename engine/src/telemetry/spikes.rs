@@ -1,17 +1,17 @@
-//! Latency spikes: delays on a core that clients have noticed, by cause and time, for `LATENCY`.
+//! Latency spikes: delays on a core that were visible to clients, by cause and time, for `LATENCY`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use gridkv_cluster::WallTime;
 
-/// Number of spikes that are kept for each cause, as in Redis.
+/// Number of spikes retained per cause, as in Redis.
 const SPIKE_COUNT_MAX: usize = 160;
 
 /// The longest delay within one second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Spike {
-    /// Seconds since 1970.
+    /// Unix time in seconds.
     pub(crate) second: u64,
     pub(crate) took: Duration,
 }
@@ -46,12 +46,12 @@ impl Spikes {
         }
     }
 
-    /// Each cause with its spikes, the oldest first. Every cause has at least one.
+    /// Iterates over the causes and their spikes, oldest first. Every cause has at least one spike.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&'static str, &VecDeque<Spike>)> {
         self.0.iter().map(|(cause, spikes)| (*cause, spikes))
     }
 
-    /// Removes the spikes of the causes that `is_meant` selects. Returns these causes.
+    /// Removes the spikes of the causes selected by `is_meant`, and returns those causes.
     pub(crate) fn forget(&mut self, is_meant: impl Fn(&str) -> bool) -> Vec<&'static str> {
         let meant: Vec<_> = self.0.keys().copied().filter(|cause| is_meant(cause)).collect();
         meant.iter().for_each(|cause| drop(self.0.remove(cause)));

@@ -1,19 +1,20 @@
-//! The longest turns of a core's loop, by cause: the longest time that a client has waited because the
-//! core was busy.
+//! The longest event loop iterations of a core, by cause. They bound how long a client waited
+//! because the core was busy.
 //!
 //! # What is timed
 //!
-//! Reading the clock takes about 20 ns here, and a turn that serves one GET 3.6 us. So the clock is read
-//! at the beginning and at the end of a turn, and after each phase with work to do: two readings more
-//! than the loop needs anyway, in a turn that serves clients of a store in memory. A phase without work
-//! is counted with the next one. The kernel's part is timed in turns that do not wait, since a wait is
-//! no stall. Commands are timed on their own where the slow log times them, and so is each step of a
-//! task. A command is named if it once took a millisecond.
+//! Reading the clock takes about 20 ns, and an iteration that serves one GET takes 3.6 us. The
+//! clock is therefore read only at the start and end of an iteration and after each phase that did
+//! work. For an iteration that serves clients from memory, that is two more readings than the loop
+//! needs anyway. A phase without work is counted towards the next one. Kernel time is measured only
+//! in iterations that do not wait, because waiting is not a stall. Commands are timed individually
+//! whenever the slow log times them, as is each task step. A command is listed by name once it has
+//! taken a millisecond.
 //!
 //! # Windows
 //!
-//! Each figure is the highest of the present window of ten seconds and the one before. A reader
-//! that looks at least every ten seconds misses none, however many readers there are.
+//! Each value is the maximum over the current ten-second window and the previous one. Any number of
+//! readers that poll at least every ten seconds miss no peak.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -23,28 +24,28 @@ use super::spikes::Spikes;
 
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// Commands that take this long are named.
+/// Commands that take at least this long are listed by name.
 const NAMED_MIN: Duration = Duration::from_millis(1);
 
-/// The parts of a turn.
+/// The phases of an event loop iteration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// The whole turn, except for waiting.
+    /// The entire iteration, excluding the wait.
     Turn,
-    /// Submitting, and the kernel's deferred work.
+    /// Submission and the kernel's deferred work.
     Kernel,
-    /// Input from sockets: accepting, parsing, running commands.
+    /// Socket input: accepting, parsing and running commands.
     Clients,
-    /// Mail: calls, requests and answers of other cores, replies of tasks.
+    /// API calls, requests and replies of other cores, and task replies.
     Mailbox,
-    /// A step of a command with several steps, or of background work.
+    /// A step of a multi-step command or of background work.
     Tasks,
-    /// Expiry and time-outs.
+    /// Expiry and timeouts.
     Timers,
     Cluster,
-    /// The stores' logs, and work that has waited for them.
+    /// The stores' write-ahead logs, and work that was waiting for them.
     Stores,
-    /// Posting to other cores, sending.
+    /// Posting to other cores and sending to clients.
     Replies,
 }
 
@@ -66,12 +67,12 @@ struct Window {
     commands: BTreeMap<&'static str, Duration>,
 }
 
-/// The longest time of each cause, on one core or on several.
+/// The longest duration of each cause, for one or more cores.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Longest(Window);
 
 impl Longest {
-    /// Merges the times of another core.
+    /// Merges in the durations of another core.
     pub(crate) fn merge(&mut self, other: &Self) {
         for (own, others) in self.0.phases.iter_mut().zip(&other.0.phases) {
             *own = (*own).max(*others);
@@ -82,7 +83,7 @@ impl Longest {
         }
     }
 
-    /// Each cause with its longest time: all phases, and slow commands.
+    /// Iterates over each cause and its longest duration: all phases, then slow commands.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (String, Duration)> {
         let phases = PHASES.iter().zip(&self.0.phases);
         let phases = phases.map(|((_, name), took)| ((*name).to_owned(), *took));
@@ -91,7 +92,7 @@ impl Longest {
     }
 }
 
-/// The longest times of a core, also noted by its tasks.
+/// Records the longest durations of a core. Shared with its tasks.
 #[derive(Debug)]
 pub(crate) struct Turns(RefCell<Windows>);
 
@@ -101,7 +102,7 @@ struct Windows {
     before: Window,
     begun_at: Instant,
     spikes: Spikes,
-    /// Delays longer than this are spikes.
+    /// Delays of at least this duration are recorded as spikes.
     spike_min: Duration,
 }
 
@@ -113,7 +114,7 @@ impl Windows {
 }
 
 impl Turns {
-    /// Delays longer than `spike_min` are remembered as spikes.
+    /// Creates a recorder that keeps delays of at least `spike_min` as spikes.
     pub(crate) fn new(now: Instant, spike_min: Option<Duration>) -> Self {
         let (present, before) = (Window::default(), Window::default());
         let spike_min = spike_min.unwrap_or(Duration::MAX);
@@ -125,7 +126,7 @@ impl Turns {
         self.0.borrow_mut().spike_min = spike_min.unwrap_or(Duration::MAX);
     }
 
-    /// Begins a new window when it is time. Called at every tick.
+    /// Starts a new window if the current one has elapsed. Called on every tick.
     pub(crate) fn tick(&self, now: Instant) {
         let mut windows = self.0.borrow_mut();
         if now.saturating_duration_since(windows.begun_at) >= WINDOW {
@@ -139,13 +140,13 @@ impl Turns {
         let mut windows = self.0.borrow_mut();
         let longest = &mut windows.present.phases[phase as usize];
         *longest = (*longest).max(took);
-        // A turn is the sum of the others.
+        // The iteration is the sum of its phases, so it is not a separate spike.
         if took >= windows.spike_min && phase != Phase::Turn {
             windows.note_spike(PHASES[phase as usize].1, took);
         }
     }
 
-    /// Notes the time that a command, or a step of it, took.
+    /// Records the duration of a command or of one of its steps.
     #[inline]
     pub(crate) fn note_command(&self, name: &'static str, took: Duration) {
         if took >= NAMED_MIN {
@@ -158,7 +159,7 @@ impl Turns {
         }
     }
 
-    /// The longest times of the last ten to twenty seconds.
+    /// Returns the longest durations of the last 10 to 20 seconds.
     pub(crate) fn longest(&self) -> Longest {
         let windows = self.0.borrow();
         let mut longest = Longest(windows.before.clone());
@@ -173,12 +174,12 @@ impl Turns {
         self.0.borrow().spikes.clone()
     }
 
-    /// Removes the spikes of the causes that `is_meant` selects. Returns these causes.
+    /// Removes the spikes of the causes selected by `is_meant`, and returns those causes.
     pub(crate) fn forget_spikes(&self, is_meant: impl Fn(&str) -> bool) -> Vec<&'static str> {
         self.0.borrow_mut().spikes.forget(is_meant)
     }
 
-    /// Removes all times, and begins a new window.
+    /// Clears all durations and starts a new window.
     pub(crate) fn reset(&self, now: Instant) {
         let mut windows = self.0.borrow_mut();
         (windows.present, windows.before) = (Window::default(), Window::default());
@@ -186,7 +187,7 @@ impl Turns {
     }
 }
 
-/// Times the phases of one turn.
+/// Times the phases of one iteration.
 pub(crate) struct Watch {
     begun_at: Instant,
     last_at: Instant,
@@ -197,7 +198,7 @@ impl Watch {
         Self { begun_at: now, last_at: now }
     }
 
-    /// Ends a phase, if it has found something to do.
+    /// Ends a phase if it did any work.
     #[inline]
     pub(crate) fn lap(&mut self, turns: &Turns, phase: Phase, has_worked: bool) {
         if has_worked {
@@ -207,7 +208,7 @@ impl Watch {
         }
     }
 
-    /// Ends the last phase and the turn. Returns the time of the end.
+    /// Ends the last phase and the iteration. Returns the end time.
     pub(crate) fn end(mut self, turns: &Turns, phase: Phase) -> Instant {
         self.lap(turns, phase, true);
         turns.note(Phase::Turn, self.last_at - self.begun_at);
@@ -239,7 +240,7 @@ mod tests {
         assert_eq!(of(&turns, "stores"), Some(millis(5)));
         assert_eq!(of(&turns, "command:keys"), Some(millis(7)));
         assert_eq!(of(&turns, "command:get"), None);
-        // Reading changes nothing.
+        // Reading does not reset the values.
         assert_eq!(turns.longest(), turns.longest());
         turns.tick(start + 2 * WINDOW);
         assert_eq!(of(&turns, "stores"), Some(millis(4)));
@@ -258,7 +259,7 @@ mod tests {
         }
     }
 
-    /// The longest of several cores is the longest of each cause.
+    /// Merging cores keeps the maximum of each cause.
     #[test]
     fn longest_turns_merge_by_cause() {
         let (one, other) = (Turns::new(Instant::now(), None), Turns::new(Instant::now(), None));

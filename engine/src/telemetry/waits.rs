@@ -1,28 +1,28 @@
-//! Time that requests wait, by the reason.
+//! The time that requests spend waiting, by reason.
 //!
-//! At the end of each turn a core counts the requests that wait. Times the duration until the next
-//! turn ends, this is the time that all of them have waited (Little, "A Proof for the Queuing Formula:
-//! L = lambda W", 1961), so that no request needs timestamps of its own. Divided by the number of
-//! requests it is the mean.
+//! At the end of each event loop iteration, a core counts its waiting requests. That count
+//! multiplied by the time until the end of the next iteration is their total waiting time (Little,
+//! "A Proof for the Queuing Formula: L = lambda W", 1961), so no request needs its own timestamps.
+//! Dividing by the number of requests gives the mean.
 
 use std::time::{Duration, Instant};
 
-/// Reasons to wait.
+/// The reason why a request waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reason {
-    /// For another core's answer.
+    /// A reply from another core.
     Core,
-    /// For a value from disk, or for room in a log.
+    /// A value from disk, or free space in a WAL.
     Disk,
-    /// For a log to be durable.
+    /// A WAL sync.
     Log,
-    /// For other nodes, their disks and logs included.
+    /// Other nodes, including their disk I/O.
     Nodes,
 }
 
 const REASON_COUNT: usize = 4;
 
-/// The sums of one core, or of several.
+/// Total waiting times, for one or more cores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Waits {
     /// In nanoseconds.
@@ -41,7 +41,7 @@ impl Waits {
         Duration::from_nanos(self.nanos[reason as usize])
     }
 
-    /// Adds the time that `count` requests have waited.
+    /// Adds `took` of waiting time for each of `count` requests.
     pub(crate) fn note(&mut self, reason: Reason, count: usize, took: Duration) {
         if count > 0 {
             let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
@@ -55,7 +55,7 @@ impl Waits {
     }
 }
 
-/// The requests of one core that wait.
+/// The counts of one core's waiting requests.
 pub(crate) struct Queues {
     counts: [usize; REASON_COUNT],
     since: Instant,
@@ -66,8 +66,8 @@ impl Queues {
         Self { counts: [0; REASON_COUNT], since: now }
     }
 
-    /// Takes the counts at the end of a turn, in the order of [`Reason`], and adds the time since the
-    /// last one to `waits`.
+    /// Adds the waiting time since the previous call to `waits`, and stores the counts at the end
+    /// of this iteration, in the order of [`Reason`].
     pub(crate) fn end_turn(
         &mut self,
         now: Instant,
@@ -86,7 +86,7 @@ impl Queues {
 mod tests {
     use super::*;
 
-    /// Requests wait from the turn that begins them to the one that ends them.
+    /// A request waits from the iteration that starts it to the one that completes it.
     #[test]
     fn wait_spans_first_to_last_turn() {
         let start = Instant::now();

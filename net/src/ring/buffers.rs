@@ -1,18 +1,18 @@
-//! The receive buffers of a data ring: memory lent to the kernel, which picks a buffer when bytes
-//! arrive. A connection that waits for its client holds none.
+//! The provided buffers of a data ring. The kernel picks a buffer when bytes arrive, so an idle
+//! connection holds none.
 //!
 //! ```text
 //! shared with the kernel: entries[0..count] of 16 bytes (address u64, length u32, id u16, tail u16)
-//!                         the tail is that of entry 0, in place of its last two bytes
-//! lent:                   count buffers of `bytes` bytes, buffer i at base + i * bytes
+//!                         the ring's tail occupies the last two bytes of entry 0
+//! buffers:                count buffers of `bytes` bytes, buffer i at base + i * bytes
 //! ```
 //!
 //! # Invariants
 //!
-//! - A buffer is with the kernel or with the reader of one [`Lent`] range, never with both. A range
-//!   bears the number of its ring: no other ring reads it or takes it back.
-//! - Memory and entries live until the ring that they are registered with is gone: [`DataRing`]
-//!   drops its io_uring first.
+//! - A buffer is owned either by the kernel or by the reader of one [`Lent`] range, never by both.
+//!   A range carries the ID of its ring, and no other ring reads or recycles it.
+//! - The buffers and entries outlive the io_uring with which they are registered, because
+//!   [`DataRing`] drops its io_uring first.
 //!
 //! [`DataRing`]: super::DataRing
 
@@ -27,7 +27,7 @@ use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous, munmap};
 /// The only buffer group of a data ring.
 pub(super) const GROUP: u16 = 0;
 
-/// The number of the next ring's buffers, of all rings in the process.
+/// The next ring ID, unique in the process.
 static NEXT_OWNER: AtomicU64 = AtomicU64::new(0);
 
 /// A mapping of zeroed pages.
@@ -38,8 +38,8 @@ struct Pages {
 
 impl Pages {
     fn map(bytes: usize) -> io::Result<Self> {
-        // SAFETY: an anonymous private mapping at an address of the kernel's choice touches nothing
-        // that exists.
+        // SAFETY: an anonymous private mapping at an address chosen by the kernel does not overlap
+        // any existing memory.
         let base = unsafe {
             mmap_anonymous(
                 std::ptr::null_mut(),
@@ -57,7 +57,7 @@ impl Drop for Pages {
     fn drop(&mut self) {
         // SAFETY: `base` and `bytes` are those of our own mapping, and nothing borrows it any more.
         let unmapped = unsafe { munmap(self.base.as_ptr().cast(), self.bytes) };
-        assert!(unmapped.is_ok(), "unmapping one's own mapping does not fail");
+        assert!(unmapped.is_ok(), "munmap of an owned mapping does not fail");
     }
 }
 
@@ -75,7 +75,7 @@ pub(super) struct Buffers {
     memory: Pages,
     count: u16,
     buffer_bytes: u32,
-    /// The next entry to use, where the kernel does not keep that.
+    /// The next entry to use, if the kernel does not manage the ring.
     head: u16,
     tail: u16,
     owner: u64,
@@ -83,8 +83,9 @@ pub(super) struct Buffers {
 }
 
 impl Buffers {
-    /// Maps `count` (a power of two, at most 32,768) buffers of `buffer_bytes` bytes, registers
-    /// them and lends all of them to the kernel. Without an io_uring they are filled through [`Buffers::next_free`].
+    /// Maps `count` buffers of `buffer_bytes` bytes, registers them and provides them to the
+    /// kernel. `count` must be a power of two, at most 32,768. Without an io_uring, the buffers are
+    /// filled through [`Buffers::next_free`].
     pub(super) fn register(
         submitter: Option<Submitter<'_>>,
         count: u16,
@@ -109,15 +110,16 @@ impl Buffers {
         Ok(buffers)
     }
 
-    /// The buffer that the kernel would fill next, of buffers that were not registered.
+    /// Returns the next free buffer. Only for buffers that are not registered with an io_uring.
     pub(super) fn next_free(&mut self) -> Option<&mut [u8]> {
         let len = self.buffer_bytes as usize;
         let offset = (self.head != self.tail).then(|| usize::from(self.id_at_head()) * len)?;
-        // SAFETY: staged ids are below `count`, so the buffer lies within the mapping, and it is lent to nobody.
+        // SAFETY: staged ids are below `count`, so the buffer lies within the mapping. A staged
+        // buffer is not lent to any reader.
         Some(unsafe { std::slice::from_raw_parts_mut(self.memory.base.as_ptr().add(offset), len) })
     }
 
-    /// Returns the id of that buffer, which was filled.
+    /// Consumes the buffer that `next_free` returned, after it has been filled, and returns its id.
     pub(super) fn use_next(&mut self) -> u16 {
         assert_ne!(self.head, self.tail);
         let id = self.id_at_head();
@@ -131,11 +133,11 @@ impl Buffers {
         unsafe { &*self.entries.base.as_ptr().cast::<BufRingEntry>().add(index) }.bid()
     }
 
-    /// Takes over buffer `id`, which the kernel has filled with `len` bytes.
+    /// Takes ownership of buffer `id`, which the kernel has filled with `len` bytes.
     ///
     /// # Panics
     ///
-    /// When the kernel names a buffer that does not exist.
+    /// Panics if the buffer does not exist.
     pub(super) fn take(&mut self, id: u16, len: u32) -> Lent {
         assert!(id < self.count);
         assert!(len <= self.buffer_bytes);
@@ -144,39 +146,40 @@ impl Buffers {
         Lent { owner: self.owner, id, len }
     }
 
-    /// Number of buffers with the kernel, according to the completions handled so far.
+    /// Returns the number of buffers that the kernel owns, according to the completions handled so
+    /// far.
     pub(super) const fn free_count(&self) -> usize {
         (self.count - self.lent_count) as usize
     }
 
-    /// The received bytes.
+    /// Returns the received bytes.
     ///
     /// # Panics
     ///
-    /// When another ring has lent them.
+    /// Panics if `lent` belongs to another ring.
     pub(super) fn bytes(&self, lent: &Lent) -> &[u8] {
         assert_eq!(lent.owner, self.owner, "a buffer is read from the ring that lent it");
         // SAFETY: the kernel does not write to a buffer between its completion and `recycle`, which takes the `Lent`.
         unsafe { self.filled(lent.id, lent.len) }
     }
 
-    /// The first `len` bytes of buffer `id`.
+    /// Returns the first `len` bytes of buffer `id`.
     ///
     /// # Safety
     ///
-    /// A completion has named the buffer, and it was not recycled since.
+    /// A completion must have reported the buffer, and it must not have been recycled since.
     pub(super) unsafe fn filled(&self, id: u16, len: u32) -> &[u8] {
         assert!(id < self.count && len <= self.buffer_bytes);
         let offset = usize::from(id) * self.buffer_bytes as usize;
-        // SAFETY: the range lies within the mapping, and to recycle the buffer takes `&mut self`.
+        // SAFETY: the range lies within the mapping, and recycling the buffer requires `&mut self`.
         unsafe { std::slice::from_raw_parts(self.memory.base.as_ptr().add(offset), len as usize) }
     }
 
-    /// Gives a buffer back to the kernel.
+    /// Returns a buffer to the kernel.
     ///
     /// # Panics
     ///
-    /// When another ring has lent it.
+    /// Panics if `lent` belongs to another ring.
     #[expect(clippy::needless_pass_by_value, reason = "the buffer must not be read after this")]
     pub(super) fn recycle(&mut self, lent: Lent) {
         assert_eq!(lent.owner, self.owner, "a buffer goes back to the ring that lent it");

@@ -2,15 +2,15 @@
 //!
 //! # Invariants
 //!
-//! - A slot is free only when no completion of its connection is outstanding (`operations == 0`),
-//!   so that completions of a closed connection can never reach its successor. The generation in
-//!   [`ConnectionId`] does the same for ids that other code still holds.
-//! - At most one send of a connection is with the kernel: the order of completions is not the order
-//!   of submissions.
+//! - A slot is freed only when its connection has no outstanding completions (`operations == 0`),
+//!   so completions of a closed connection never reach its successor. The generation in
+//!   [`ConnectionId`] gives the same protection against stale ids held by other code.
+//! - A connection has at most one send in flight, because completions are not ordered like
+//!   submissions.
 
 use std::os::fd::OwnedFd;
 
-/// A connection of one ring: a slot, and the number of its earlier uses.
+/// Identifies a connection of one ring by its slot and the slot's generation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId {
     pub(super) slot: u32,
@@ -18,7 +18,7 @@ pub struct ConnectionId {
 }
 
 impl ConnectionId {
-    /// The slot: small, and unique among the open connections of a ring.
+    /// Returns the slot, which is small and unique among the ring's open connections.
     #[must_use]
     pub const fn slot(self) -> usize {
         self.slot as usize
@@ -37,16 +37,16 @@ impl From<u64> for ConnectionId {
     }
 }
 
-/// Whether the kernel delivers received data.
+/// The receive state of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Receiving {
     /// A multishot receive is armed.
     Armed,
-    /// The receive is being cancelled; after that it is paused.
+    /// The receive is being cancelled, after which it is paused.
     Cancelling,
-    /// The owner does not want to read.
+    /// The owner has paused reading.
     Paused,
-    /// No buffer was free: armed again at the next turn.
+    /// No buffer was free. The receive is rearmed in the next event loop iteration.
     Starved,
     /// The client has sent its last byte.
     Ended,
@@ -64,9 +64,9 @@ pub(super) struct Connection {
     pub(super) receiving: Receiving,
     pub(super) wants_input: bool,
     pub(super) sending: Option<Sending>,
-    /// Submissions whose last completion is outstanding.
+    /// The number of submissions whose final completion is outstanding.
     pub(super) operations: u32,
-    /// Whether the owner has closed it: it is freed when `operations` is zero.
+    /// True if the owner has closed the connection. It is freed when `operations` reaches zero.
     pub(super) closing: bool,
 }
 
@@ -108,7 +108,7 @@ impl Connections {
         ConnectionId { slot, generation }
     }
 
-    /// The connection, unless it is gone.
+    /// Returns the connection, or `None` if `id` is stale.
     pub(super) fn get(&mut self, id: ConnectionId) -> Option<&mut Connection> {
         match self.slots.get_mut(id.slot as usize) {
             Some(ConnectionSlot::Used(connection)) if connection.generation == id.generation => {
@@ -133,7 +133,7 @@ impl Connections {
         connection
     }
 
-    /// All open connections.
+    /// Returns the ids of all open connections.
     pub(super) fn ids(&self) -> Vec<ConnectionId> {
         let id = |(slot, entry): (usize, &ConnectionSlot)| match entry {
             ConnectionSlot::Free { .. } => None,
@@ -154,7 +154,7 @@ mod tests {
         std::os::unix::net::UnixStream::pair().unwrap().0.into()
     }
 
-    /// A slot used again does not answer to its old name.
+    /// A reused slot does not match the id of its previous connection.
     #[test]
     fn reused_slot_rejects_its_old_id() {
         let mut connections = Connections::default();

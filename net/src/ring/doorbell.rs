@@ -1,13 +1,14 @@
 //! Lets other threads wake a core that sleeps in its data ring.
 //!
-//! A thread that has put something into a core's mailbox calls [`Doorbell::ring`]. That costs a
-//! fence and a load while the core is awake, and a system call only when it sleeps.
+//! A thread calls [`Doorbell::ring`] after posting to a core's mailbox. This costs a fence and a
+//! load while the core is awake, and a system call only while it sleeps.
 //!
 //! # Why no wake-up is lost
 //!
-//! The core marks itself as asleep, *then* checks its mailbox once more; the thread fills the
-//! mailbox, *then* checks whether the core sleeps. With a sequentially consistent fence between the
-//! two steps on both sides, at least one of them sees the other's (Dekker's argument).
+//! The core marks itself as asleep and *then* checks its mailbox once more. The sender fills the
+//! mailbox and *then* checks whether the core is asleep. With a sequentially consistent fence
+//! between the two steps on both sides, at least one side sees the other's store, as in Dekker's
+//! algorithm.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
@@ -15,7 +16,7 @@ use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use rustix::event::{EventfdFlags, eventfd};
 
-/// A core's bell, shared by all threads that can wake the core.
+/// A core's doorbell, shared by all threads that can wake the core.
 #[derive(Debug)]
 pub struct Doorbell {
     asleep: AtomicBool,
@@ -23,49 +24,51 @@ pub struct Doorbell {
 }
 
 impl Doorbell {
-    /// A bell for a core that is awake.
+    /// Creates a doorbell for a core that is awake.
     ///
     /// # Errors
     ///
-    /// When the process has no descriptor left.
+    /// Fails if the process has run out of file descriptors.
     pub fn new() -> io::Result<Self> {
         let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         Ok(Self { asleep: AtomicBool::new(false), event })
     }
 
-    /// Wakes the core if it sleeps. Call it after the work for the core is in its place.
+    /// Wakes the core if it is asleep. Call this after posting the work.
     #[inline]
     pub fn ring(&self) {
         fence(Ordering::SeqCst);
         if self.asleep.load(Ordering::Relaxed) && self.asleep.swap(false, Ordering::AcqRel) {
-            // It only fails if the counter is full: then the core is being woken anyway.
+            // The write fails only if the counter is full, in which case the core is being woken
+            // anyway.
             let _ = rustix::io::write(&self.event, &1_u64.to_ne_bytes());
         }
     }
 
-    /// Called by the core before it sleeps. The core must look for work once more after this.
+    /// Marks the core as asleep. The core must check for work once more after this call.
     #[inline]
     pub fn fall_asleep(&self) {
         self.asleep.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
     }
 
-    /// Called by the core when it is awake.
+    /// Marks the core as awake.
     #[inline]
     pub fn wake_up(&self) {
         self.asleep.store(false, Ordering::Relaxed);
     }
 
-    /// A descriptor that is readable from when the bell was rung until the ring has noticed it, for
-    /// a core that sleeps outside its ring.
+    /// Returns a descriptor for a core that sleeps outside its ring. It is readable from the moment
+    /// the doorbell rings until the ring has consumed the signal.
     ///
-    /// The ring's own activity descriptor may report the bell late: if an event descriptor is
-    /// signalled while another one is being written, the kernel delays the signal (to the end of an
-    /// RCU grace period, tens of milliseconds), to avoid endless recursion.
+    /// The ring's own activity descriptor may report the doorbell late. To avoid unbounded
+    /// recursion, the kernel defers an eventfd signal that is raised while another eventfd is being
+    /// written. The delay lasts until the end of an RCU grace period, which is tens of
+    /// milliseconds.
     ///
     /// # Errors
     ///
-    /// When the process has no descriptor left.
+    /// Fails if the process has run out of file descriptors.
     pub fn watch(&self) -> io::Result<OwnedFd> {
         self.event.try_clone()
     }
@@ -104,8 +107,8 @@ mod tests {
     #[test]
     fn no_wake_up_is_lost_between_two_threads() {
         use std::sync::atomic::AtomicU64;
-        // One message at a time; the reader sleeps whenever it finds none. A lost wake-up would
-        // leave it in `poll` for ever, which the time-out turns into a failure.
+        // Send one message at a time, and let the reader sleep whenever it finds none. A lost
+        // wake-up would block it in `poll`, which the timeout turns into a failure.
         const MESSAGES: u64 = 20_000;
         let bell = Doorbell::new().unwrap();
         let sent = AtomicU64::new(0);

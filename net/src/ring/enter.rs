@@ -1,4 +1,4 @@
-//! Entering the kernel: the one system call of a turn.
+//! `io_uring_enter`, the single system call of an event loop iteration.
 
 use std::io;
 
@@ -17,13 +17,14 @@ impl Enter {
     pub(super) fn new(uring: &IoUring) -> Self {
         let mut waiting = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
         if uring.params().is_feature_no_iowait() {
-            // A core that waits for clients is idle, not held up by a disk.
+            // A core that waits for clients is idle and must not be accounted as iowait.
             waiting |= EnterFlags::NO_IOWAIT;
         }
         Self { waiting }
     }
 
-    /// Submits, runs deferred work, and waits for completions if asked to and none is there.
+    /// Submits the queued entries and runs deferred work. Waits for completions if `wait` allows it
+    /// and none is ready.
     pub(super) fn turn(&self, uring: &mut IoUring, wait: Wait) -> io::Result<()> {
         let queued = uring.submission().len();
         let idle = uring.completion().is_empty();
@@ -32,7 +33,7 @@ impl Enter {
                 let to_submit = u32::try_from(queued).expect("a ring has at most 32,768 entries");
                 let time = Timespec::from(limit);
                 let (mut args, mut wanted) = (SubmitArgs::new().timespec(&time), 1);
-                // To the kernel no microseconds mean no bound.
+                // The kernel treats a minimum wait of zero microseconds as unbounded.
                 if let Wait::Several { count, within, .. } = wait
                     && let Ok(micros @ 1..) = u32::try_from(within.as_micros())
                     && within < limit
@@ -41,12 +42,12 @@ impl Enter {
                     (args, wanted) = (args.min_wait_usec(micros), to_submit + count);
                 }
                 let flags = self.waiting.bits();
-                // SAFETY: `args` and the time it points to outlive the call; the flags say that it
-                // is of this type.
+                // SAFETY: `args` and the timespec that it points to outlive the call, and the flags
+                // declare an argument of this type.
                 unsafe { uring.submitter().enter(to_submit, wanted, flags, Some(&args)) }
             }
-            // With nothing queued, the kernel is only entered if it has announced deferred work, or
-            // completions for which the queue had no room.
+            // With nothing queued, enter the kernel only if it has signalled deferred work or a
+            // completion queue overflow.
             _ if queued == 0 && !is_wanted(uring) => return Ok(()),
             _ => {
                 let to_submit = u32::try_from(queued).expect("a ring has at most 32,768 entries");
@@ -62,22 +63,23 @@ impl Enter {
         }
     }
 
-    /// Submits the queued entries, so that the submission queue has room.
+    /// Submits the queued entries to free space in the submission queue.
     pub(super) fn make_room(&self, uring: &mut IoUring) {
-        // An error that keeps the kernel from taking entries is temporary; `push` tries again until
-        // it is over.
+        // Any error that keeps the kernel from accepting entries is transient, and `push` retries
+        // until it clears.
         let _ = self.turn(uring, Wait::No);
     }
 }
 
-/// Whether the kernel has work or completions that it only hands over when it is entered.
+/// Returns true if the kernel has deferred work or overflowed completions, which it delivers only
+/// on entry.
 pub(super) fn is_wanted(uring: &mut IoUring) -> bool {
     let submission = uring.submission();
     submission.taskrun() || submission.cq_overflow()
 }
 
-/// Whether the next attempt may succeed, after a signal, the end of the wait, or a lack of kernel
-/// memory or of room for completions.
+/// Returns true for a transient error: a signal, a timeout, or a shortage of kernel memory or
+/// completion queue space.
 fn is_passing(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),

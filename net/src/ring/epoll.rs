@@ -1,11 +1,12 @@
-//! Carries out the requests of a data ring with `epoll` and ordinary system calls, where io_uring is refused.
+//! Executes the requests of a data ring with `epoll` and ordinary system calls, where io_uring is
+//! unavailable.
 //!
-//! Requests complete as they do with io_uring, so the ring above is the same.
+//! Requests complete as they do with io_uring, so the ring on top is the same for both.
 //!
 //! # Invariants
 //!
-//! - A descriptor is registered exactly while requests wait for it, and is open for as long.
-//! - No call blocks, except the wait of a turn.
+//! - A descriptor is registered exactly while requests wait for it, and stays open for that time.
+//! - No call blocks, except the wait for events.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -22,17 +23,18 @@ use super::buffers::Buffers;
 use super::event::{Interest, Wait};
 use super::request::{Completion, Request};
 
-/// Most descriptors that a turn serves, and most clients or buffers that it takes from one of them.
+/// Maximum number of descriptors served per iteration. `REPEAT_COUNT_MAX` bounds the accepts or
+/// receives per descriptor.
 const EVENT_COUNT_MAX: usize = 128;
 const REPEAT_COUNT_MAX: usize = 16;
 
 pub(super) struct Epoll {
     pub(super) descriptor: OwnedFd,
-    /// By descriptor and user data.
+    /// The pending requests, by descriptor and user data.
     waiting: BTreeMap<(RawFd, u64), Request>,
-    /// The descriptors of these, by user data.
+    /// The descriptors of the pending requests, by user data.
     targets: BTreeMap<u64, RawFd>,
-    /// Those that the next turn reports.
+    /// The completions that the next iteration reports.
     pub(super) completions: VecDeque<Completion>,
 }
 
@@ -47,9 +49,12 @@ impl Epoll {
         })
     }
 
+    /// Queues a request.
+    ///
     /// # Safety
     ///
-    /// The descriptor and the bytes of the request stay valid until its last completion, or until it is cancelled.
+    /// The request's descriptor and bytes must stay valid until its final completion or its
+    /// cancellation.
     pub(super) unsafe fn push(&mut self, request: Request, user_data: u64, buffers: &mut Buffers) {
         match request {
             Request::Nop => self.end(user_data, Ok(0)),
@@ -59,7 +64,7 @@ impl Epoll {
                 }
                 self.end(user_data, Ok(0));
             }
-            // Most sockets have room.
+            // Most sockets have buffer space, so try to send immediately.
             Request::Send(..) if self.attempt(request, user_data, buffers) => {}
             Request::Accept(fd)
             | Request::Receive(fd)
@@ -75,12 +80,15 @@ impl Epoll {
 
     fn begin_waiting(&mut self, fd: RawFd, request: Request, user_data: u64) -> Result<(), Errno> {
         if let Request::Accept(_) = request {
-            // Another ring may take the client first.
+            // Another ring may accept the client first, so the accept must not block.
             rustix::io::ioctl_fionbio(borrow(fd), true)?;
         }
         let before = self.interest(fd);
         self.waiting.insert((fd, user_data), request);
-        assert!(self.targets.insert(user_data, fd).is_none(), "user data names one request");
+        assert!(
+            self.targets.insert(user_data, fd).is_none(),
+            "user data identifies a single request"
+        );
         self.register(fd, before)
     }
 
@@ -106,7 +114,7 @@ impl Epoll {
         if let Some(fd) = self.targets.remove(&user_data) {
             let before = self.interest(fd);
             self.waiting.remove(&(fd, user_data));
-            // It fails only where the descriptor could not be registered.
+            // This fails only if the descriptor was never registered.
             let _ = self.register(fd, before);
         }
         self.completions
@@ -119,7 +127,7 @@ impl Epoll {
             (wait, self.completions.is_empty())
         {
             limit = Timespec::try_from(time.min(Duration::from_secs(3_600))).expect("an hour fits");
-            // `epoll` rounds up to whole milliseconds, and a log waits for less.
+            // `epoll` rounds up to whole milliseconds, but a write-ahead log needs shorter waits.
             if time < Duration::from_millis(2) {
                 let _ = rustix::event::poll(
                     &mut [PollFd::new(&self.descriptor, PollFlags::IN)],
@@ -147,12 +155,12 @@ impl Epoll {
         Ok(())
     }
 
-    /// Carries out a request as far as that needs no wait. Returns whether it has ended.
+    /// Executes a request as far as possible without blocking. Returns true if it has completed.
     fn attempt(&mut self, request: Request, user_data: u64, buffers: &mut Buffers) -> bool {
         let mut report = |result, buffer| {
             self.completions.push_back(Completion { user_data, result, buffer, has_more: true });
         };
-        // `AGAIN` stands for each request that goes on.
+        // `AGAIN` means that the request stays pending.
         let mut once = || match request {
             Request::Accept(fd) => {
                 report(
@@ -172,7 +180,8 @@ impl Epoll {
                 if is_full { Ok(None) } else { Err(Errno::AGAIN) }
             }
             Request::Send(fd, bytes, len) => {
-                // SAFETY: the caller of `push` keeps the bytes until the request has ended.
+                // SAFETY: the caller of `push` keeps the bytes valid until the request has
+                // completed.
                 let bytes = unsafe { std::slice::from_raw_parts(bytes, len as usize) };
                 Ok(Some(rustix::net::send(
                     borrow(fd),
@@ -198,8 +207,8 @@ const fn interest(request: Request) -> EventFlags {
     }
 }
 
-/// The descriptor of a request that has not ended, for one call.
+/// Borrows the descriptor of a pending request for one call.
 const fn borrow<'a>(fd: RawFd) -> BorrowedFd<'a> {
-    // SAFETY: the caller of `push` keeps it open for as long.
+    // SAFETY: the caller of `push` keeps the descriptor open while the request is pending.
     unsafe { BorrowedFd::borrow_raw(fd) }
 }

@@ -10,18 +10,19 @@ use super::conn::ConnectionId;
 /// How long [`DataRing::turn`](super::DataRing::turn) may wait for an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// Not at all.
+    /// Do not wait.
     No,
-    /// At most this long.
+    /// Wait at most this long.
     AtMost(Duration),
-    /// At most `limit`; but at its beginning only for several events, besides the ends of what this turn submits.
-    /// Before Linux 6.12, and on `epoll`, it is [`Wait::AtMost`].
+    /// Wait at most `limit`. During the initial period `within`, wait for several events, in
+    /// addition to the completions of this iteration's submissions. Before Linux 6.12, and with
+    /// `epoll`, this is equivalent to [`Wait::AtMost`].
     Several {
-        /// The number of events that end the wait at once.
+        /// The number of events that ends the wait immediately.
         count: u32,
         /// The time after which one event is enough.
         within: Duration,
-        /// The longest wait.
+        /// The maximum wait.
         limit: Duration,
     },
 }
@@ -37,37 +38,37 @@ pub struct Received {
 /// An event of a data ring.
 #[derive(Debug)]
 pub enum Event {
-    /// A client has connected. Its data is read once the socket is adopted, by this or another
-    /// ring.
+    /// A client has connected. Its data is read once this or another ring adopts the socket.
     Accepted {
-        /// Its socket.
+        /// The accepted socket.
         socket: OwnedFd,
-        /// The listener at which it has arrived: they count from 0, in the order of
+        /// The index of the listener, counted from 0 in the order of the calls to
         /// [`DataRing::listen`](super::DataRing::listen).
         listener: usize,
     },
-    /// A client could not be accepted, mostly because descriptors have run out. No further one is accepted until
-    /// [`DataRing::accept_again`](super::DataRing::accept_again), so that the owner can wait for a while.
+    /// A client could not be accepted, usually because file descriptors have run out. Accepting
+    /// stops until [`DataRing::accept_again`](super::DataRing::accept_again), so that the owner can
+    /// back off.
     AcceptFailed(io::Error),
-    /// Data from a client has arrived. Recycle it before the next turn.
+    /// Data has arrived from a client. Recycle its buffer before the next iteration.
     Received(Received),
-    /// The kernel has taken all bytes given to [`DataRing::send`](super::DataRing::send); the empty vector is
-    /// returned.
+    /// The kernel has accepted all bytes passed to [`DataRing::send`](super::DataRing::send). The
+    /// emptied vector is returned for reuse.
     Sent(ConnectionId, Vec<u8>),
-    /// The client has closed its end, or the connection has failed. Nothing more will be received;
-    /// the owner calls [`DataRing::close`](super::DataRing::close).
+    /// The client has closed its end, or the connection has failed. No more data will arrive, and
+    /// the owner must call [`DataRing::close`](super::DataRing::close).
     Ended(ConnectionId),
-    /// The connection is gone, and its socket closed: the owner closed it, or a send failed.
+    /// The connection and its socket are closed, because the owner closed it or a send failed.
     Closed(ConnectionId),
-    /// An operation handed to [`DataRing::submit`](super::DataRing::submit) has ended.
+    /// An operation passed to [`DataRing::submit`](super::DataRing::submit) has completed.
     Completed(Completed),
-    /// A descriptor given to [`DataRing::watch`](super::DataRing::watch) is ready, or has failed: the next operation on
-    /// it shows which.
+    /// A descriptor passed to [`DataRing::watch`](super::DataRing::watch) is ready or has failed.
+    /// The next operation on it reveals which.
     Ready(u32),
 }
 
-/// The end of an operation, as reported by the kernel. Only a ring makes one, and only one for each
-/// operation: its holder may take back the memory that the operation used.
+/// The completion of an operation, as reported by the kernel. Only a ring can create one, exactly
+/// once per operation, so its holder may reclaim the memory that the operation used.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Completed {
     pub(super) token: u64,
@@ -75,13 +76,13 @@ pub struct Completed {
 }
 
 impl Completed {
-    /// The token with which the operation was submitted.
+    /// Returns the token with which the operation was submitted.
     #[must_use]
     pub const fn token(&self) -> u64 {
         self.token
     }
 
-    /// The kernel's result: a count or a descriptor, or a negative error number.
+    /// Returns the kernel's result: a count, a descriptor, or a negative error number.
     #[must_use]
     pub const fn result(&self) -> i32 {
         self.result
@@ -91,7 +92,7 @@ impl Completed {
 /// The state of a descriptor to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Interest {
-    /// Readable, or ready to be accepted from.
+    /// Readable, or ready to accept a connection.
     Readable,
     /// Writable, or connected.
     Writable,

@@ -1,4 +1,4 @@
-//! The two interfaces of the kernel that a data ring can use.
+//! The two kernel interfaces that a data ring can use: io_uring and `epoll`.
 
 use std::collections::VecDeque;
 use std::io;
@@ -26,9 +26,12 @@ impl Kernel {
         }
     }
 
+    /// Queues a request.
+    ///
     /// # Safety
     ///
-    /// What the request points to stays valid until its last completion; a listener until it is cancelled.
+    /// The memory that the request points to must stay valid until its final completion. A listener
+    /// must stay open until its request is cancelled.
     #[inline]
     pub(super) unsafe fn push(
         &mut self,
@@ -37,7 +40,7 @@ impl Kernel {
         buffers: &mut Buffers,
         completions: &mut VecDeque<Completion>,
     ) {
-        // SAFETY: as the caller vouches.
+        // SAFETY: guaranteed by the caller.
         unsafe {
             match self {
                 Self::Uring(..) => {
@@ -56,10 +59,12 @@ impl Kernel {
         entry: &squeue::Entry,
         completions: &mut VecDeque<Completion>,
     ) {
-        let Self::Uring(uring, enter) = self else { panic!("only an io_uring takes entries") };
-        // SAFETY: as the caller vouches.
+        let Self::Uring(uring, enter) = self else {
+            panic!("only an io_uring accepts raw entries")
+        };
+        // SAFETY: guaranteed by the caller.
         while unsafe { uring.submission().push(entry) }.is_err() {
-            // Completions that are not taken can keep the kernel from taking submissions.
+            // Unreaped completions can keep the kernel from accepting submissions.
             completions.extend(uring.completion().map(Completion::from));
             enter.make_room(uring);
         }

@@ -1,39 +1,41 @@
 //! The data ring: one io_uring that owns the sockets of one core.
 //!
 //! ```text
-//!   turn(wait) ---- one io_uring_enter: submits what is queued, runs the kernel's deferred work,
-//!      |            waits if asked to
+//!   turn(wait) ---- one io_uring_enter: submits the queued entries, runs the kernel's deferred
+//!      |            work, and waits if requested
 //!      v
 //!   next_event() -> Accepted | Received | Sent | Closed | Completed | Ready  (until None)
 //!      |
 //!      v
-//!   adopt, send, pause, resume, close, watch, submit ---- queue submissions for the next turn
+//!   adopt, send, pause, resume, close, watch, submit ---- queue entries for the next iteration
 //! ```
 //!
-//! Accepting and receiving are multishot: armed once, they go on until something ends them. Bytes
-//! arrive in provided buffers; the owner reads a [`Received`] event and recycles it before the next
-//! turn. Events that are not taken stay, and the buffers with them.
+//! Accepts and receives are multishot: once armed, they stay active until they are cancelled or
+//! fail. Bytes arrive in provided buffers. The owner reads a [`Received`] event and recycles it
+//! before the next event loop iteration. Events that are not taken stay queued and keep their
+//! buffers.
 //!
-//! The core's other kernel operations, such as reads and writes of its disk, go through the same
-//! ring ([`DataRing::submit`]): one system call a turn serves both, and a core that sleeps in its
-//! ring is woken by either.
+//! The core's other kernel operations, such as disk reads and writes, use the same ring
+//! ([`DataRing::submit`]). One system call per iteration serves both, and either wakes a core that
+//! sleeps in its ring.
 //!
 //! # Invariants
 //!
-//! - The kernel reads a send's bytes only while the ring owns them ([`DataRing::send`] takes the
-//!   vector, [`Event::Sent`] gives it back); a connection's slot and socket outlive every operation
+//! - The kernel reads a send's bytes only while the ring owns them: [`DataRing::send`] takes the
+//!   vector, and [`Event::Sent`] returns it. A connection's slot and socket outlive every operation
 //!   on it.
-//! - `EINTR`, `EAGAIN`, `EBUSY` and `ENOMEM` from the kernel are never fatal: queued submissions
-//!   stay queued, and the next turn tries again.
-//! - A receive that found no buffer is armed again at a later turn, after buffers have come back, and
-//!   never more of them than there are buffers. So it neither spins nor stops receiving.
-//! - A [`Received`] event is read and recycled only by the ring that has returned it.
+//! - `EINTR`, `EAGAIN`, `EBUSY` and `ENOMEM` from the kernel are never fatal. Submissions stay
+//!   queued, and the next iteration retries them.
+//! - A receive that found no buffer is rearmed in a later iteration, after buffers have been
+//!   recycled, and no more receives are rearmed than there are free buffers. The ring therefore
+//!   neither spins nor stops receiving.
+//! - A [`Received`] event is read and recycled only by the ring that returned it.
 //!
 //! # Supported kernels
 //!
-//! Linux 6.1 has all required features (multishot accept 5.19, multishot receive 6.0, deferred task
-//! running 6.1). If deferred task running is refused, cooperative running is used. Without io_uring there is
-//! [`DataRing::portable`].
+//! Linux 6.1 has all required features (multishot accept since 5.19, multishot receive since 6.0,
+//! deferred task running since 6.1). If the kernel rejects deferred task running, cooperative task
+//! running is used. Without io_uring, use [`DataRing::portable`].
 
 #[expect(unsafe_code, reason = "memory is shared with the kernel")]
 mod buffers;
@@ -41,10 +43,10 @@ mod conn;
 mod doorbell;
 #[expect(unsafe_code, reason = "the system call takes raw arguments")]
 mod enter;
-#[expect(unsafe_code, reason = "requests name descriptors and bytes by their numbers")]
+#[expect(unsafe_code, reason = "requests hold raw descriptors and pointers")]
 mod epoll;
 mod event;
-#[expect(unsafe_code, reason = "the kernel is handed pointers")]
+#[expect(unsafe_code, reason = "passes raw pointers to the kernel")]
 mod kernel;
 mod request;
 mod send;
@@ -79,17 +81,17 @@ enum Operation {
     Send = 2,
     Cancel = 3,
     Doorbell = 4,
-    /// Its completion needs no action: the cancellation of an operation without a connection.
+    /// The cancellation of an operation that has no connection. Its completion needs no action.
     Other = 5,
-    /// Submitted by the owner. Its token takes the place of slot and generation.
+    /// An operation submitted by the owner. Its token replaces the slot and generation.
     Foreign = 6,
-    /// A descriptor becomes ready. The owner's token takes the place of the slot.
+    /// A readiness poll of a descriptor. The owner's token replaces the slot.
     Watch = 7,
 }
 
-/// Bits of the user data that name the operation.
+/// The number of user data bits that identify the operation.
 const OPERATION_BITS: u32 = 8;
-/// Tokens of foreign operations are smaller than this.
+/// Exclusive upper bound on the tokens of the owner's operations.
 const TOKEN_END: u64 = 1 << (u64::BITS - OPERATION_BITS);
 
 /// slot (32 bits) | generation (24 bits) | operation (8 bits)
@@ -101,62 +103,63 @@ const NOBODY: ConnectionId = ConnectionId { slot: 0, generation: 0 };
 
 /// A socket from which clients are accepted.
 struct Listener {
-    /// `None` once no more clients are wanted.
+    /// `None` once the ring has stopped listening.
     socket: Option<OwnedFd>,
-    /// Whether the kernel holds an accept for it.
+    /// True while an accept is armed in the kernel.
     is_accepting: bool,
 }
 
-/// A listener's number, in the place of a connection's slot.
+/// Encodes a listener's index in the slot of a connection id.
 fn listener_id(number: usize) -> ConnectionId {
-    let slot = u32::try_from(number).expect("listeners are few");
+    let slot = u32::try_from(number).expect("the listener count fits into u32");
     ConnectionId { slot, generation: 0 }
 }
 
-/// One core's sockets. Belongs to the thread that made it.
+/// The sockets of one core. It must stay on the thread that created it.
 pub struct DataRing {
     // Dropped first, so that the kernel releases the memory below before it is freed.
     kernel: Kernel,
     buffers: Buffers,
     connections: Connections,
-    /// Connections whose receive found no buffer, in the order in which they are armed again.
+    /// Connections whose receive found no buffer, in the order in which they are rearmed.
     starved: VecDeque<ConnectionId>,
     listeners: Vec<Listener>,
-    /// Set after a failed accept: the owner decides when to try again.
+    /// Set after a failed accept. The owner decides when to retry.
     accept_failed: bool,
     doorbell: Arc<Doorbell>,
     doorbell_armed: bool,
     doorbell_count: Box<u64>,
     completions: VecDeque<Completion>,
-    /// Number of the owner's unfinished operations.
+    /// The number of the owner's operations in flight.
     foreign_count: usize,
     /// Watched descriptors, kept open until the kernel has released them.
     watched: BTreeMap<u32, Arc<OwnedFd>>,
 }
 
 impl DataRing {
-    /// A ring for the calling thread, with a bell for other threads to wake it.
+    /// Creates a ring for the calling thread. Other threads wake it through `doorbell`.
     ///
     /// # Errors
     ///
-    /// [`SetupError`], with a remedy for each case.
+    /// [`SetupError`], whose message includes a remedy.
     pub fn new(config: &Config, doorbell: Arc<Doorbell>) -> Result<Self, SetupError> {
         let uring = build(config)?;
         let enter = Enter::new(&uring);
         Self::on(Kernel::Uring(Box::new(uring), enter), config, doorbell).map_err(SetupError::from)
     }
 
-    /// Like [`DataRing::new`], on `epoll`: it needs neither io_uring nor locked memory, and makes a system call for each
-    /// receive and send. It cannot [`submit`](DataRing::submit).
+    /// Like [`DataRing::new`], but based on `epoll`. It needs neither io_uring nor locked memory,
+    /// and makes one system call per receive and send. It does not support
+    /// [`submit`](DataRing::submit).
     ///
     /// # Errors
     ///
-    /// When the process has no descriptor or memory left.
+    /// Fails if the process has run out of file descriptors or memory.
     pub fn portable(config: &Config, doorbell: Arc<Doorbell>) -> io::Result<Self> {
         Self::on(Kernel::Epoll(Epoll::new()?), config, doorbell)
     }
 
-    /// Whether it was made by [`DataRing::portable`].
+    /// Returns true if the ring was created by [`DataRing::portable`].
     #[must_use]
     pub const fn is_portable(&self) -> bool {
         matches!(self.kernel, Kernel::Epoll(_))
@@ -181,13 +184,13 @@ impl DataRing {
         })
     }
 
-    /// Accepts clients of `listener` from the next turn on. Several rings may listen to duplicates
-    /// of one socket: the kernel gives each client to one of them.
+    /// Accepts clients on `listener`, starting with the next iteration. Several rings may listen on
+    /// duplicates of one socket, and the kernel assigns each client to one of them.
     pub fn listen(&mut self, listener: OwnedFd) {
         self.listeners.push(Listener { socket: Some(listener), is_accepting: false });
     }
 
-    /// Accepts no more clients. Those in the backlog are accepted by other rings or refused.
+    /// Stops accepting clients. Those in the backlog are accepted by other rings or refused.
     pub fn stop_listening(&mut self) {
         self.cancel_accepts();
         self.listeners.iter_mut().for_each(|listener| listener.socket = None);
@@ -198,12 +201,12 @@ impl DataRing {
         self.accept_failed = false;
     }
 
-    /// Accepts waiting clients, even if another ring was notified of them.
+    /// Accepts the clients in the backlog, even if another ring was notified of them.
     ///
-    /// The kernel notifies one ring of a new client. If that ring is closed before it has accepted,
-    /// no other ring is notified, and the client waits until the next one comes.
+    /// The kernel notifies only one ring of a new client. If that ring closes before accepting, no
+    /// other ring is notified, and the client waits until the next one connects.
     pub fn accept_waiting(&mut self) {
-        // Armed again at the next turn, which begins with a check for clients.
+        // The next iteration rearms the accepts, which checks the backlog.
         self.cancel_accepts();
     }
 
@@ -216,21 +219,21 @@ impl DataRing {
         }
     }
 
-    /// Takes over a connected socket, and reads from it until it is paused or closed.
+    /// Takes ownership of a connected socket and reads from it until it is paused or closed.
     pub fn adopt(&mut self, socket: OwnedFd) -> ConnectionId {
         let id = self.connections.insert(socket);
         self.arm(id);
         id
     }
 
-    /// The socket of an open connection, for its figures.
+    /// Returns the socket of an open connection, for reading its statistics.
     #[must_use]
     pub fn socket(&mut self, id: ConnectionId) -> Option<BorrowedFd<'_>> {
         self.connections.get(id).map(|connection| connection.socket.as_fd())
     }
 
-    /// Stops reading from a connection. Data that the kernel has already put into buffers still
-    /// comes.
+    /// Stops reading from a connection. Data that the kernel has already placed in buffers is still
+    /// delivered.
     pub fn pause(&mut self, id: ConnectionId) {
         let Some(connection) = self.connections.get(id) else { return };
         connection.wants_input = false;
@@ -240,7 +243,7 @@ impl DataRing {
         }
     }
 
-    /// Reads from a paused connection again.
+    /// Resumes reading from a paused connection.
     pub fn resume(&mut self, id: ConnectionId) {
         let Some(connection) = self.connections.get(id) else { return };
         connection.wants_input = true;
@@ -249,57 +252,57 @@ impl DataRing {
         }
     }
 
-    /// Tells the client that nothing more will be sent, and goes on reading.
+    /// Shuts down the write side of a connection and keeps reading.
     pub fn finish_sending(&mut self, id: ConnectionId) {
         if let Some(connection) = self.connections.get(id) {
-            // Fails only when the client is gone already, which the receive reports.
+            // This fails only if the client has already disconnected, which the receive reports.
             let _ = rustix::net::shutdown(&connection.socket, rustix::net::Shutdown::Write);
         }
     }
 
-    /// Closes a connection, with any unfinished operations. [`Event::Closed`] follows.
+    /// Closes a connection and ends its pending operations. [`Event::Closed`] follows.
     pub fn close(&mut self, id: ConnectionId) {
         let Some(connection) = self.connections.get(id) else { return };
         if connection.closing {
             return;
         }
         connection.closing = true;
-        // Ends an unfinished receive and send; both report it.
+        // The shutdown ends a pending receive and send, each of which produces a completion.
         let _ = rustix::net::shutdown(&connection.socket, rustix::net::Shutdown::Both);
         if connection.operations == 0 {
-            // The end of the connection is always reported through a completion.
+            // The close is always reported through a completion, so submit a no-op.
             connection.operations = 1;
             self.push(Request::Nop, Operation::Cancel, id);
         }
     }
 
-    /// Submits an operation of the owner's to the kernel; the user data of the entry is replaced.
-    /// It is queued for the next turn, and [`Event::Completed`] reports its end, once.
+    /// Queues one of the owner's operations for the next iteration, replacing the entry's user
+    /// data. [`Event::Completed`] reports its completion exactly once.
     ///
     /// # Safety
     ///
-    /// The buffers, paths and descriptors that the entry points to stay valid and unchanged until
-    /// [`Event::Completed`] with this token has come out. If the ring is dropped before that, they
-    /// stay so for ever: dropping waits for unfinished operations, but not without end. The entry
-    /// completes once (it is not a multishot operation).
+    /// The buffers, paths and descriptors that the entry refers to must stay valid and unchanged
+    /// until [`Event::Completed`] with this token has been returned. If the ring is dropped before
+    /// that, they must stay valid forever, because dropping waits for pending operations only for a
+    /// bounded time. The entry must not be a multishot operation.
     ///
     /// # Panics
     ///
-    /// When the token has more than 56 bits, or the ring is portable.
-    #[expect(unsafe_code, reason = "what the entry points to is the caller's to keep")]
+    /// Panics if the token has more than 56 bits or the ring is portable.
+    #[expect(unsafe_code, reason = "the caller keeps the entry's memory valid")]
     pub unsafe fn submit(&mut self, entry: squeue::Entry, token: u64) {
-        assert!(token < TOKEN_END, "a token fits beside the operation's name");
+        assert!(token < TOKEN_END, "a token fits into 56 bits");
         self.foreign_count += 1;
         let data = (token << OPERATION_BITS) | Operation::Foreign as u64;
-        // SAFETY: as the caller vouches.
+        // SAFETY: guaranteed by the caller.
         unsafe { self.kernel.push_entry(&entry.user_data(data), &mut self.completions) };
     }
 
-    /// Waits for a descriptor to become ready, once: [`Event::Ready`] reports it.
+    /// Waits once for a descriptor to become ready, which [`Event::Ready`] reports.
     ///
     /// # Panics
     ///
-    /// When the token is in use by a watch that has not ended.
+    /// Panics if an active watch already uses the token.
     pub fn watch(&mut self, descriptor: Arc<OwnedFd>, interest: Interest, token: u32) {
         let poll = Request::Poll(descriptor.as_raw_fd(), interest);
         let before = self.watched.insert(token, descriptor);
@@ -307,7 +310,7 @@ impl DataRing {
         self.push(poll, Operation::Watch, ConnectionId { slot: token, generation: 0 });
     }
 
-    /// Ends a watch early; [`Event::Ready`] is still reported.
+    /// Cancels a watch. [`Event::Ready`] is still reported.
     pub fn unwatch(&mut self, token: u32) {
         if self.watched.contains_key(&token) {
             let id = ConnectionId { slot: token, generation: 0 };
@@ -316,21 +319,21 @@ impl DataRing {
         }
     }
 
-    /// All open connections, including those that are closing.
+    /// Returns all open connections, including those that are closing.
     #[must_use]
     pub fn connections(&self) -> Vec<ConnectionId> {
         self.connections.ids()
     }
 
     /// Submits the queued entries, lets the kernel run its deferred work, and waits for an event if
-    /// there is none and `wait` allows it. Events are read with [`DataRing::next_event`].
+    /// none is ready and `wait` allows it. Read the events with [`DataRing::next_event`].
     ///
     /// # Errors
     ///
-    /// Only permanent errors: a ring or a memory that the kernel does not know.
+    /// Returns only permanent errors, such as an invalid ring or memory address.
     pub fn turn(&mut self, wait: Wait) -> io::Result<()> {
         self.arm_starved();
-        // The remaining receives are armed after these.
+        // Do not sleep while more starved receives can be rearmed.
         let wait = if self.may_arm_starved() { Wait::No } else { wait };
         if !self.accept_failed {
             self.arm_accepts();
@@ -341,16 +344,16 @@ impl DataRing {
         self.kernel.turn(wait, &mut self.buffers, &mut self.completions)
     }
 
-    /// Hands the queued operations to the kernel at once, ahead of those that are queued later in this turn.
+    /// Submits the queued operations immediately, ahead of those queued later in this iteration.
     pub fn submit_queued(&mut self) {
         if let Some(uring) = self.kernel.uring() {
-            // After an error they stay queued, and the next turn reports it.
+            // After an error they stay queued, and the next iteration reports it.
             let _ = uring.submit();
         }
     }
 
-    /// Arms receives that found no buffer. It arms as many as there are buffers, since each takes one
-    /// at once if its client has sent data, and fails again if there is none.
+    /// Rearms receives that found no buffer, at most one per free buffer. Each takes a buffer
+    /// immediately if its client has sent data, and would fail again if none were left.
     fn arm_starved(&mut self) {
         let mut room = self.buffers.free_count();
         while room > 0
@@ -368,35 +371,35 @@ impl DataRing {
         }
     }
 
-    /// Whether the next turn can arm receives that found no buffer.
+    /// Returns true if the next iteration can rearm starved receives.
     fn may_arm_starved(&self) -> bool {
         !self.starved.is_empty() && self.buffers.free_count() > 0
     }
 
-    /// Whether [`DataRing::next_event`] may have one before the next turn.
+    /// Returns true if [`DataRing::next_event`] may return an event before the next iteration.
     #[must_use]
     pub fn has_events(&self) -> bool {
         !self.completions.is_empty()
     }
 
-    /// Whether a turn without waiting would find work. Costs no system call.
+    /// Returns true if an iteration would find work without waiting. Makes no system call.
     #[must_use]
     pub fn has_work(&mut self) -> bool {
         !self.completions.is_empty() || self.kernel.has_work() || self.may_arm_starved()
     }
 
-    /// An event descriptor that becomes readable when the kernel has completions or work for this
-    /// ring, for an owner that sleeps outside [`DataRing::turn`]. It may stay silent until
-    /// [`DataRing::notify`] turns it on.
+    /// Returns a descriptor that becomes readable when the kernel has completions or work for this
+    /// ring, for an owner that sleeps outside [`DataRing::turn`]. It may stay inactive until
+    /// [`DataRing::notify`] enables it.
     ///
     /// # Errors
     ///
-    /// When the process has no descriptor left.
+    /// Fails if the process has run out of file descriptors.
     pub fn activity(&mut self) -> io::Result<OwnedFd> {
         self.kernel.activity()
     }
 
-    /// Turns the [activity](DataRing::activity) descriptor on or off.
+    /// Enables or disables the [activity](DataRing::activity) descriptor.
     pub fn notify(&mut self, on: bool) {
         match self.kernel.uring() {
             Some(uring) if on => uring.completion().enable_eventfd(),
@@ -405,17 +408,18 @@ impl DataRing {
         }
     }
 
-    /// The bytes of an event.
+    /// Returns the bytes of a receive event.
     ///
     /// # Panics
     ///
-    /// When the event belongs to another ring.
+    /// Panics if the event belongs to another ring.
     #[must_use]
     pub fn bytes(&self, received: &Received) -> &[u8] {
         self.buffers.bytes(&received.lent)
     }
 
-    /// The bytes of the [`Event::Received`]s that are still to come out, oldest first.
+    /// Returns the bytes of the [`Event::Received`] events that have not been taken yet, oldest
+    /// first.
     #[expect(unsafe_code, reason = "memory is shared with the kernel")]
     pub fn peek_received(&self) -> impl Iterator<Item = &[u8]> {
         self.completions.iter().filter_map(|entry| {
@@ -425,16 +429,16 @@ impl DataRing {
         })
     }
 
-    /// Gives the buffer of an event back.
+    /// Returns the buffer of a receive event to the kernel.
     ///
     /// # Panics
     ///
-    /// When the event belongs to another ring.
+    /// Panics if the event belongs to another ring.
     pub fn recycle(&mut self, received: Received) {
         self.buffers.recycle(received.lent);
     }
 
-    /// The next event of the latest turn, oldest first.
+    /// Returns the next event, oldest first.
     pub fn next_event(&mut self) -> Option<Event> {
         while let Some(entry) = self.completions.pop_front() {
             if let Some(event) = self.take(&entry) {
@@ -444,10 +448,10 @@ impl DataRing {
         None
     }
 
-    /// Translates one completion into an event; most have none.
+    /// Translates a completion into an event. Many completions produce none.
     fn take(&mut self, entry: &Completion) -> Option<Event> {
         let data = entry.user_data;
-        #[expect(clippy::cast_possible_truncation, reason = "takes the fields apart")]
+        #[expect(clippy::cast_possible_truncation, reason = "unpacks the bit fields")]
         let id =
             ConnectionId { slot: (data >> 32) as u32, generation: (data >> 8) as u32 & 0xff_ffff };
         match data & 0xff {
@@ -472,14 +476,14 @@ impl DataRing {
         }
     }
 
-    #[expect(unsafe_code, reason = "the kernel hands out a descriptor by its number")]
+    #[expect(unsafe_code, reason = "the kernel returns a raw descriptor")]
     fn on_accept(&mut self, listener: usize, entry: &Completion) -> Option<Event> {
         if !entry.has_more {
             self.listeners[listener].is_accepting = false;
         }
         match entry.result {
             result if result >= 0 => {
-                // SAFETY: the kernel has just made this descriptor for us; so nothing else owns it.
+                // SAFETY: the kernel has just created this descriptor, so nothing else owns it.
                 let socket = unsafe { OwnedFd::from_raw_fd(result) };
                 Some(Event::Accepted { socket, listener })
             }
@@ -500,7 +504,7 @@ impl DataRing {
         if result < 0
             && let Some(unused) = received.take()
         {
-            // If the kernel names a buffer with an error, the buffer is empty.
+            // A buffer that the kernel reports together with an error is empty.
             self.recycle(unused);
         }
         let connection = self.connections.get(id).expect("a slot outlives its operations");
@@ -580,12 +584,12 @@ impl DataRing {
     }
 
     #[inline]
-    #[expect(unsafe_code, reason = "the kernel is handed pointers")]
+    #[expect(unsafe_code, reason = "passes raw pointers to the kernel")]
     fn push(&mut self, request: Request, operation: Operation, id: ConnectionId) {
         let Self { kernel, buffers, completions, .. } = self;
-        // SAFETY: everything that the request points to outlives its completion: sockets and bytes
-        // being sent belong to a slot that is kept until then, the doorbell's word and descriptor
-        // to the ring, and the ring is dropped (which ends all operations) before either.
+        // SAFETY: everything that the request points to outlives its completion. Sockets and send
+        // buffers belong to a slot that is kept until then. The doorbell's counter and descriptor
+        // belong to the ring, and the io_uring is dropped before either, which ends all operations.
         unsafe { kernel.push(request, user_data(operation, id), buffers, completions) };
     }
 }
@@ -602,7 +606,7 @@ impl Drop for DataRing {
         }
         let bell = user_data(Operation::Doorbell, NOBODY);
         self.push(Request::Cancel(bell), Operation::Other, NOBODY);
-        // Bounded: the kernel ends the remaining operations when the ring is closed.
+        // The wait is bounded. The kernel ends any remaining operations when the ring is closed.
         for _ in 0..1_000 {
             let is_accepting = self.listeners.iter().any(|listener| listener.is_accepting);
             let done = self.connections.ids().is_empty() && !is_accepting && !self.doorbell_armed;
@@ -615,7 +619,7 @@ impl Drop for DataRing {
 }
 
 impl DataRing {
-    /// One turn while the ring is dropped. Returns whether it failed.
+    /// Runs one iteration during drop. Returns true if it failed.
     fn turn_over(&mut self) -> bool {
         let wait = Wait::AtMost(Duration::from_millis(1));
         if self.kernel.turn(wait, &mut self.buffers, &mut self.completions).is_err() {
@@ -631,5 +635,5 @@ impl DataRing {
 }
 
 #[cfg(test)]
-#[expect(unsafe_code, reason = "the tests hand the ring operations of their own")]
+#[expect(unsafe_code, reason = "the tests submit raw operations")]
 mod tests;

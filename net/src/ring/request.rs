@@ -1,4 +1,4 @@
-//! The operations of a data ring and their ends, whichever interface of the kernel carries them out.
+//! The requests and completions of a data ring, independent of the kernel interface.
 
 use std::os::fd::RawFd;
 
@@ -10,15 +10,15 @@ use super::event::Interest;
 
 #[derive(Clone, Copy)]
 pub(super) enum Request {
-    /// Multishot.
+    /// A multishot accept.
     Accept(RawFd),
-    /// Multishot, into provided buffers.
+    /// A multishot receive into provided buffers.
     Receive(RawFd),
     Send(RawFd, *const u8, u32),
-    /// Reads the count of an event descriptor.
+    /// Reads the counter of an eventfd.
     ReadCount(RawFd, *mut u64),
     Poll(RawFd, Interest),
-    /// Ends the request with this user data.
+    /// Cancels the request with this user data.
     Cancel(u64),
     Nop,
 }
@@ -51,7 +51,7 @@ pub(super) struct Completion {
     pub(super) result: i32,
     /// The provided buffer that was used.
     pub(super) buffer: Option<u16>,
-    /// Whether the request goes on.
+    /// True if the request stays active.
     pub(super) has_more: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Sends, one at a time for each connection.
+//! Sending data, with at most one send in flight per connection.
 
 use std::os::fd::AsRawFd;
 
@@ -9,28 +9,28 @@ use super::request::{Completion, Request};
 use super::{ConnectionId, DataRing, Event, Operation};
 
 impl DataRing {
-    /// Sends all of `bytes`. [`Event::Sent`] reports when the kernel has taken them.
+    /// Sends all of `bytes`. [`Event::Sent`] reports when the kernel has accepted them.
     ///
     /// # Panics
     ///
-    /// When an earlier send of the connection is not finished, or `bytes` is empty.
+    /// Panics if an earlier send of the connection is still in flight, or `bytes` is empty.
     pub fn send(&mut self, id: ConnectionId, bytes: Vec<u8>) {
         let Some(connection) = self.sender(id, &bytes) else { return };
         connection.sending = Some(Sending { bytes, sent: 0 });
         self.submit_send(id);
     }
 
-    /// Sends with a system call of its own, and returns the empty vector if the kernel has taken all of it: then no
-    /// event follows. Otherwise it goes on as [`DataRing::send`].
+    /// Sends with a direct system call. If the kernel accepts all bytes, returns the emptied vector
+    /// and no event follows. Otherwise continues like [`DataRing::send`].
     ///
     /// # Panics
     ///
-    /// When an earlier send of the connection is not finished, or `bytes` is empty.
+    /// Panics if an earlier send of the connection is still in flight, or `bytes` is empty.
     #[must_use]
     pub fn send_now(&mut self, id: ConnectionId, mut bytes: Vec<u8>) -> Option<Vec<u8>> {
         let connection = self.sender(id, &bytes)?;
         let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
-        // An error that lasts is met again by the next send, which handles it.
+        // A persistent error recurs in the queued send, which handles it.
         let sent = rustix::net::send(&connection.socket, &bytes, flags).unwrap_or(0);
         if sent == bytes.len() {
             bytes.clear();
@@ -41,7 +41,7 @@ impl DataRing {
         None
     }
 
-    /// The connection, if it may still send.
+    /// Returns the connection if it may still send.
     fn sender(&mut self, id: ConnectionId, bytes: &[u8]) -> Option<&mut Connection> {
         assert!(!bytes.is_empty());
         let connection = self.connections.get(id).filter(|it| !it.closing)?;
@@ -49,13 +49,13 @@ impl DataRing {
         Some(connection)
     }
 
-    /// Whether a send of the connection is not finished.
+    /// Returns true if the connection has a send in flight.
     #[must_use]
     pub fn is_sending(&mut self, id: ConnectionId) -> bool {
         self.connections.get(id).is_some_and(|connection| connection.sending.is_some())
     }
 
-    /// Number of bytes of the current send that the kernel has not taken yet.
+    /// Returns the number of bytes of the current send that the kernel has not accepted yet.
     #[must_use]
     pub fn unsent_bytes(&mut self, id: ConnectionId) -> usize {
         let connection = self.connections.get(id);
@@ -75,7 +75,7 @@ impl DataRing {
             Ok(len) => sending.sent += len,
             Err(_) if [-libc::EINTR, -libc::EAGAIN, -libc::ENOMEM].contains(&entry.result) => {}
             Err(_) => {
-                // The unsent bytes are lost, so sending later ones would make no sense.
+                // The unsent bytes are lost, so the stream cannot continue.
                 connection.sending = None;
                 self.close(id);
                 return None;
@@ -85,18 +85,19 @@ impl DataRing {
             self.submit_send(id);
             return None;
         }
-        let mut bytes = connection.sending.take().expect("looked at above").bytes;
+        let mut bytes = connection.sending.take().expect("a send is in flight").bytes;
         bytes.clear();
         Some(Event::Sent(id, bytes))
     }
 
     fn submit_send(&mut self, id: ConnectionId) {
-        let connection = self.connections.get(id).expect("the caller has looked it up");
+        let connection =
+            self.connections.get(id).expect("the caller has checked that the connection exists");
         connection.operations += 1;
         let Connection { socket, sending, .. } = connection;
-        let sending = sending.as_ref().expect("the caller has put it there");
+        let sending = sending.as_ref().expect("the caller has set up the send");
         let rest = &sending.bytes[sending.sent..];
-        // The kernel takes at most this much at once anyway; the rest follows.
+        // The kernel limits the size of a single send anyway. The rest follows in later sends.
         let len = u32::try_from(rest.len()).unwrap_or(1 << 30);
         let send = Request::Send(socket.as_raw_fd(), rest.as_ptr(), len);
         self.push(send, Operation::Send, id);

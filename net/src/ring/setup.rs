@@ -1,4 +1,4 @@
-//! Sets a ring up with the features of the running kernel.
+//! Sets up a ring with the features that the running kernel supports.
 
 use std::io;
 
@@ -25,9 +25,9 @@ pub enum SetupError {
          container allow io_uring_setup, io_uring_enter and io_uring_register in the seccomp profile"
     )]
     Refused(#[source] io::Error),
-    /// The kernel lacks io_uring, or features that are needed.
+    /// The kernel does not support io_uring or a required feature.
     #[error(
-        "this kernel has no io_uring that GridKV can use: Linux 6.1 or later is needed, and in a container a \
+        "io_uring is not supported by this kernel: GridKV requires Linux 6.1 or later and, in a container, a \
          seccomp profile that allows it"
     )]
     Unsupported(#[source] io::Error),
@@ -38,7 +38,7 @@ pub enum SetupError {
     )]
     MemoryLocked(#[source] io::Error),
     /// Any other error.
-    #[error("io_uring could not be set up")]
+    #[error("cannot set up io_uring")]
     Other(#[source] io::Error),
 }
 
@@ -67,7 +67,9 @@ pub(super) fn build(config: &Config) -> io::Result<IoUring> {
         .build(config.submission_count);
     match deferred {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
-            tracing::warn!("no deferred task running in this kernel's io_uring: slower");
+            tracing::warn!(
+                "this kernel's io_uring does not support deferred task running; falling back to a slower mode"
+            );
             IoUring::builder()
                 .setup_coop_taskrun()
                 .setup_taskrun_flag()

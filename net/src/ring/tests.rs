@@ -57,7 +57,7 @@ impl World {
         }
     }
 
-    /// The next `count` bytes, from any client.
+    /// Receives the next `count` bytes from any client.
     fn receive(&mut self, count: usize) -> Vec<u8> {
         let mut all = Vec::new();
         while all.len() < count {
@@ -109,7 +109,7 @@ fn bytes_go_in_and_out_in_order() {
     assert_eq!(&answer, b"good bye");
 }
 
-/// Checks that a send under way ends, and that the client gets `expected`.
+/// Checks that the send in flight completes and that the client receives `expected`.
 fn assert_arrives(world: &mut World, mut client: TcpStream, id: ConnectionId, expected: Vec<u8>) {
     let reader = std::thread::spawn(move || {
         let mut got = vec![0; expected.len()];
@@ -170,7 +170,7 @@ fn peek_shows_receives_that_are_still_to_come() {
 
 #[test]
 fn wait_for_several_ends_with_one() {
-    // The kernel would take less than a microsecond for no bound.
+    // The kernel would treat less than a microsecond as unbounded.
     for within in [Duration::from_nanos(500), Duration::from_millis(20)] {
         let mut world = World::new();
         let (mut client, _) = world.connect();
@@ -236,14 +236,14 @@ fn rearmed_receives_are_bounded_by_buffers() {
     assert_eq!(world.receive(32 * 100), vec![7; 32 * 100]);
 }
 
-/// A buffer named with an error goes back and the ring goes on.
+/// A buffer that is reported with an error is recycled, and the ring keeps working.
 #[test]
 fn failed_receive_returns_its_buffer() {
     let mut world = World::new();
     let (mut client, id) = world.connect();
     client.write_all(b"first").unwrap();
-    // The kernel takes the buffers in order: this is the first. It is given back below, as if the
-    // kernel had named it with an error.
+    // The kernel uses the buffers in order, so this is buffer 0. It is recycled below, as if the
+    // kernel had reported it with an error.
     let Event::Received(_) = world.next() else { panic!("bytes") };
     let failed =
         Completion { user_data: 0, result: -libc::ECONNRESET, buffer: Some(0), has_more: true };
@@ -254,7 +254,7 @@ fn failed_receive_returns_its_buffer() {
     assert_eq!(world.receive(20_000), vec![5; 20_000]);
 }
 
-/// A buffer of one ring is not taken back by another.
+/// A ring cannot recycle another ring's buffer.
 #[test]
 #[should_panic(expected = "goes back to the ring that lent it")]
 fn foreign_ring_takes_no_buffer_back() {
@@ -265,7 +265,7 @@ fn foreign_ring_takes_no_buffer_back() {
     World::new().ring.recycle(received);
 }
 
-/// A buffer of one ring is not read from another.
+/// A ring cannot read another ring's buffer.
 #[test]
 #[should_panic(expected = "is read from the ring that lent it")]
 fn foreign_ring_reads_no_buffer() {
@@ -276,12 +276,12 @@ fn foreign_ring_reads_no_buffer() {
     let _ = World::new().ring.bytes(&received);
 }
 
-/// Completions for which the queue had no room are fetched without waiting.
+/// Completions that overflowed the queue are fetched without waiting.
 #[test]
 fn overflowed_completions_are_fetched_without_waiting() {
     let mut world = World::new();
     world.ring.turn(Wait::No).unwrap();
-    // Eight completions fit for each submission.
+    // The completion queue has eight entries per submission entry.
     let count = u64::from(CONFIG.submission_count) * 10;
     for token in 0..count {
         let data = (token << OPERATION_BITS) | Operation::Foreign as u64;
@@ -298,7 +298,7 @@ fn overflowed_completions_are_fetched_without_waiting() {
         "the test is about an overflow"
     );
     let mut tokens = Vec::new();
-    // Each turn fetches as many as fit.
+    // Each iteration fetches as many as fit.
     while world.ring.has_work() {
         world.ring.turn(Wait::No).unwrap();
         while let Some(event) = world.ring.next_event() {
@@ -315,7 +315,7 @@ fn paused_connection_is_read_after_resuming() {
     let mut world = World::new();
     let (mut client, id) = world.connect();
     world.ring.pause(id);
-    // The cancellation and the end of the receive are on their way; let them pass.
+    // Let the cancellation and the final completion of the receive drain.
     for _ in 0..3 {
         world.ring.turn(Wait::AtMost(Duration::from_millis(1))).unwrap();
         assert!(world.ring.next_event().is_none());
@@ -399,7 +399,7 @@ fn doorbell_ends_a_wait() {
         let ringer = Arc::clone(&bell);
         let ringing = std::thread::spawn(move || ringer.ring());
         let before = Instant::now();
-        // Without the bell this would last the whole limit.
+        // Without the doorbell, this would block for the full limit.
         world.ring.turn(Wait::AtMost(LIMIT)).unwrap();
         assert!(before.elapsed() < LIMIT);
         bell.wake_up();
@@ -440,7 +440,8 @@ fn many_rings_leave_no_descriptor_behind() {
         drop(world);
         drop(client);
     }
-    // Other tests of this process hold descriptors for a while; a leak of one a round stays.
+    // Other tests in this process hold descriptors temporarily, but a leak of one per round would
+    // persist.
     let begun_at = Instant::now();
     while count() >= before + 50 {
         assert!(begun_at.elapsed() < LIMIT, "{before} descriptors became {}", count());
@@ -448,7 +449,7 @@ fn many_rings_leave_no_descriptor_behind() {
     }
 }
 
-/// Bytes in a file without a name, and an operation that reads them.
+/// An anonymous file and an operation that reads it.
 struct Reading {
     file: std::fs::File,
     buffer: Vec<u8>,
@@ -474,9 +475,9 @@ fn operation_of_owners_is_carried_out_among_others() {
     let mut world = World::new();
     let (mut client, id) = world.connect();
     let mut readings: Vec<Reading> = (0..200_u8).map(|index| Reading::of(&[index; 64])).collect();
-    // More than the ring takes at once, with tokens of all 56 bits.
+    // Submit more than the ring holds at once, with tokens that use all 56 bits.
     for (reading, index) in readings.iter_mut().zip(0_u64..) {
-        // SAFETY: the readings outlive the ring's last word about them, which is waited for below.
+        // SAFETY: the buffers outlive their completions, which are awaited below.
         unsafe { world.ring.submit(reading.entry(), TOKEN_END - 1 - index) };
     }
     client.write_all(b"hello").unwrap();
@@ -527,7 +528,7 @@ fn ring_asleep_is_woken_by_operation_of_owners() {
         assert!(world.ring.next_event().is_none());
         let writing = std::thread::spawn(move || writer.write_all(b"x").unwrap());
         let before = Instant::now();
-        // Without the completion this would last the whole limit.
+        // Without the completion, this would block for the full limit.
         world.ring.turn(Wait::AtMost(LIMIT)).unwrap();
         assert!(before.elapsed() < LIMIT);
         let Event::Completed(Completed { token: of, result: 1 }) = world.next() else {
@@ -538,12 +539,12 @@ fn ring_asleep_is_woken_by_operation_of_owners() {
     }
 }
 
-/// A ring that is dropped waits for what it was handed.
+/// Dropping a ring waits for the operations submitted to it.
 #[test]
 fn dropped_ring_waits_for_its_operations() {
     let mut world = World::new();
     let mut reading = Reading::of(&[3; 4_096]);
-    // SAFETY: a read of memory ends within the time that dropping waits.
+    // SAFETY: a read from an in-memory file completes within the time that dropping waits.
     unsafe { world.ring.submit(reading.entry(), 1) };
     drop(world);
     assert_eq!(reading.buffer, [3; 4_096]);

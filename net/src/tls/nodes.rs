@@ -1,8 +1,9 @@
-//! TLS between nodes: version 1.3, where each end presents the key that identifies it (raw public keys, RFC 7250), so
-//! that no certificate can expire.
+//! TLS 1.3 between nodes. Each end presents its identity key as a raw public key (RFC 7250), so
+//! there is no certificate that can expire.
 //!
-//! Any key is accepted here. The two nodes check the keys inside the connection: a man in the middle has another key
-//! than the node whose handshake it relays ([`Secure::node_key`]).
+//! This layer accepts any key. The nodes verify the keys inside the connection, where a man in the
+//! middle is detected because its key differs from that of the node whose handshake it relays
+//! ([`Secure::node_key`]).
 
 use std::sync::Arc;
 
@@ -38,11 +39,11 @@ pub struct Nodes {
 }
 
 impl Nodes {
-    /// The configuration for the node with this Ed25519 key pair.
+    /// Creates the configuration for the node with this Ed25519 key pair.
     ///
     /// # Panics
     ///
-    /// When the two keys do not belong together.
+    /// Panics if the public key does not match the secret key.
     #[must_use]
     pub fn new(secret: &[u8; 32], public: &[u8; 32]) -> Self {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -59,14 +60,14 @@ impl Nodes {
         let any = Arc::new(AnyKey(Arc::clone(&provider)));
         let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])
-            .expect("the provider has it")
+            .expect("the crypto provider supports TLS 1.3")
             .with_client_cert_verifier(Arc::clone(&any) as Arc<dyn ClientCertVerifier>)
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::clone(&own))));
-        // Each connection proves the keys again.
+        // Disable resumption, so that every connection proves the keys again.
         server.send_tls13_tickets = 0;
         let mut client = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
-            .expect("the provider has it")
+            .expect("the crypto provider supports TLS 1.3")
             .dangerous()
             .with_custom_certificate_verifier(any)
             .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(own)));
@@ -75,34 +76,34 @@ impl Nodes {
         Self { server: Arc::new(server), client: Arc::new(client) }
     }
 
-    /// The accepting end of a connection.
+    /// Creates the accepting end of a connection.
     ///
     /// # Panics
     ///
-    /// Never: the configuration is valid.
+    /// Never, because the configuration is valid.
     #[must_use]
     pub fn accept(&self) -> Secure {
         let connection = ServerConnection::new(Arc::clone(&self.server));
-        Secure::new(connection.expect("the configuration makes them").into())
+        Secure::new(connection.expect("the TLS configuration is valid").into())
     }
 
-    /// The dialling end of a connection.
+    /// Creates the dialling end of a connection.
     ///
     /// # Panics
     ///
-    /// Never: the configuration is valid.
+    /// Never, because the configuration is valid.
     #[must_use]
     pub fn dial(&self) -> Secure {
         // The name is not sent.
         let name = ServerName::try_from("node").expect("the server name is valid");
         let connection = ClientConnection::new(Arc::clone(&self.client), name);
-        Secure::new(connection.expect("the configuration makes them").into())
+        Secure::new(connection.expect("the TLS configuration is valid").into())
     }
 }
 
 #[cfg(feature = "quic")]
 impl Nodes {
-    /// The configurations of both ends for QUIC, which wants a name for what it carries.
+    /// Returns the server and client configurations for QUIC, which requires an ALPN protocol name.
     pub(crate) fn quic(&self) -> (ServerConfig, ClientConfig) {
         let (mut server, mut client) = ((*self.server).clone(), (*self.client).clone());
         server.alpn_protocols = vec![b"gridkv".to_vec()];
@@ -111,13 +112,13 @@ impl Nodes {
     }
 }
 
-/// The key of the other end of a connection of QUIC, from what it has shown.
+/// Extracts the peer's key from the identity that it presented on a QUIC connection.
 #[cfg(feature = "quic")]
 pub(crate) fn quic_key(shown: Box<dyn std::any::Any>) -> Option<[u8; 32]> {
     key_of(shown.downcast::<Vec<CertificateDer<'static>>>().ok()?.first()?)
 }
 
-/// Accepts every key whose secret the other end has.
+/// Accepts any key for which the peer proves possession of the secret.
 #[derive(Debug)]
 struct AnyKey(Arc<CryptoProvider>);
 
@@ -135,7 +136,7 @@ impl AnyKey {
 }
 
 fn too_old() -> Error {
-    Error::General("nodes speak TLS 1.3".to_owned())
+    Error::General("connections between nodes require TLS 1.3".to_owned())
 }
 
 impl ServerCertVerifier for AnyKey {
@@ -218,7 +219,7 @@ impl ClientCertVerifier for AnyKey {
     }
 }
 
-/// The key that an end has presented in place of a certificate.
+/// Extracts the raw public key that a peer presented instead of a certificate.
 pub(super) fn key_of(shown: &[u8]) -> Option<[u8; 32]> {
     shown.strip_prefix(&PUBLIC)?.try_into().ok()
 }
@@ -254,7 +255,8 @@ mod tests {
         }
     }
 
-    /// Each end learns the others key and what was said early arrives.
+    /// Each end learns the other's key, and data written before the handshake completes is
+    /// delivered.
     #[test]
     fn handshake_exchanges_keys_and_keeps_early_data() {
         let [one, other] = KEYS.map(|(secret, public)| Nodes::new(&bytes(secret), &bytes(public)));

@@ -10,7 +10,7 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConnection, St
 
 use super::Identity;
 
-/// A connection. Dropping it announces that no more data follows.
+/// A blocking TLS connection. Dropping it sends `close_notify`.
 #[derive(Debug)]
 pub struct Stream(End);
 
@@ -21,7 +21,7 @@ enum End {
 }
 
 impl Identity {
-    /// The server's end for an accepted socket. The handshake takes place at the first read.
+    /// Creates the server end for an accepted socket. The handshake runs on the first read.
     #[must_use]
     pub fn serve(&self, socket: TcpStream) -> Stream {
         let connection = self.begin(Instant::now());
@@ -29,18 +29,18 @@ impl Identity {
     }
 }
 
-/// Begins TLS with the server `host`, whose certificate must be signed by an authority that this
-/// system trusts: `SSL_CERT_FILE` names a file with others.
+/// Starts TLS with the server `host`, whose certificate must be signed by a CA that this system
+/// trusts. Set `SSL_CERT_FILE` to use other CAs.
 ///
 /// # Errors
 ///
-/// The reason why the connection cannot begin. An invalid certificate of the server is reported by
-/// the first write or read.
+/// Fails if the connection cannot be set up. An invalid server certificate is reported by the first
+/// write or read.
 pub fn connect(host: &str, socket: TcpStream) -> Result<Stream, String> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     if roots.is_empty() {
-        return Err("there are no certificates to trust: SSL_CERT_FILE names a file".to_owned());
+        return Err("no trusted CA certificates found: set SSL_CERT_FILE to a CA file".to_owned());
     }
     let config =
         ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
@@ -85,7 +85,7 @@ impl Drop for Stream {
             End::Server(stream) => stream.conn.send_close_notify(),
             End::Client(stream) => stream.conn.send_close_notify(),
         }
-        // The other end may be gone.
+        // The peer may have disconnected.
         let _ = self.flush();
     }
 }

@@ -1,4 +1,5 @@
-//! The suite that every transport passes. A crate with its own transport runs it in a test:
+//! The contract test suite that every transport must pass. A crate with its own transport runs it
+//! in a test:
 //!
 //! ```
 //! use gridkv_net::transport::{Registry, contract};
@@ -6,8 +7,9 @@
 //! contract::check(Registry::new().get("tcp").unwrap());
 //! ```
 //!
-//! It opens two endpoints on free ports of the loopback interface. A broken promise is a panic that names it. The suite
-//! waits for events, never for time to pass; only what has hung for [`DEADLINE`] is given up.
+//! The suite opens two endpoints on free loopback ports. A violation panics with a message that
+//! names the guarantee. The suite waits for events instead of sleeping, and times out only after
+//! [`DEADLINE`].
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
@@ -22,26 +24,27 @@ use super::{DATAGRAM_BYTES_MAX, Encryption, Endpoint, Options, Transport};
 use crate::free_address;
 use crate::ring::Interest;
 
-/// Time after which something that has not happened counts as hung.
+/// Time after which a missing event counts as a hang.
 pub const DEADLINE: Duration = Duration::from_secs(30);
 
-/// Most bytes of one stream that may be under way while nobody reads them.
+/// Maximum bytes of one stream that may be in flight while the receiver does not read.
 pub const UNREAD_BYTES_MAX: usize = 64 << 20;
 
-/// Number of bytes that a stream takes at once.
+/// A number of bytes that every stream accepts without a reader.
 const SHORT: usize = 20_000;
 
-/// A writer that could not go on for this long is taken to be held back. If that is too early, the suite sees less.
+/// A writer that is blocked for this long is assumed to be under backpressure. A premature
+/// assumption only weakens the test.
 const STILL: Duration = Duration::from_millis(100);
 
-/// Time after which a datagram is sent again, since it may be lost.
-const AGAIN: Duration = Duration::from_millis(50);
+/// Interval at which a possibly lost datagram is resent.
+const RESEND_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs the suite.
 ///
 /// # Panics
 ///
-/// When the transport breaks a promise.
+/// Panics if the transport violates the contract.
 pub fn check(transport: &Transport) {
     let ends = [1, 2].map(|number| End::open(transport, number));
     nobody_waits_before_somebody_connects(&ends);
@@ -89,11 +92,15 @@ impl End {
         let streams = &self.endpoint.streams;
         let dialled = streams.dial(other.options.address).expect("dial");
         wait("dial", &dialled.socket, flags(dialled.ready));
-        streams.finish(&dialled.socket).expect("dial: nobody answers");
+        streams.finish(&dialled.socket).expect("dial: the connection attempt failed");
         let (accepted, address) = other.accept();
-        assert_eq!(address.ip(), self.options.address.ip(), "addresses: of an accepted stream");
+        assert_eq!(
+            address.ip(),
+            self.options.address.ip(),
+            "addresses: an accepted stream has the wrong peer address"
+        );
         let dialled = std::sync::Arc::into_inner(dialled.socket);
-        [dialled.expect("dial: the transport keeps the socket"), accepted]
+        [dialled.expect("dial: the transport must not keep a reference to the socket"), accepted]
     }
 }
 
@@ -104,12 +111,12 @@ const fn flags(ready: Interest) -> PollFlags {
     }
 }
 
-/// Waits until one of the descriptors is ready, and returns whether one is.
+/// Waits up to `limit` until one of the descriptors is ready. Returns true if one is.
 fn is_ready(waiting: &mut [PollFd<'_>], limit: Duration) -> bool {
     let until = Instant::now() + limit;
     loop {
         let left = until.saturating_duration_since(Instant::now());
-        let left = Timespec::try_from(left).expect("some seconds");
+        let left = Timespec::try_from(left).expect("the timeout fits into a timespec");
         match poll(waiting, Some(&left)) {
             Ok(count) => return count > 0,
             Err(Errno::INTR) => {}
@@ -120,19 +127,19 @@ fn is_ready(waiting: &mut [PollFd<'_>], limit: Duration) -> bool {
 
 fn wait(what: &str, descriptor: &impl AsFd, flags: PollFlags) {
     let is_ready = is_ready(&mut [PollFd::new(descriptor, flags)], DEADLINE);
-    assert!(is_ready, "{what}: nothing has happened for {DEADLINE:?}");
+    assert!(is_ready, "{what}: timed out after {DEADLINE:?}");
 }
 
-/// The byte at a position of every stream of the suite: two pieces never look alike.
+/// Returns the pseudo-random byte at `position` of a test stream, so that no two pieces look alike.
 const fn byte_at(position: usize) -> u8 {
     let mixed = (position as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     ((mixed ^ (mixed >> 29)) >> 24).to_le_bytes()[0]
 }
 
-/// Writes what a socket takes now of the bytes from `position` to `end`. Returns their number; `None` when the stream
-/// has ended.
+/// Writes as many of the bytes in `position..end` as the socket accepts now. Returns their number,
+/// or `None` if the stream has ended.
 fn write(socket: &OwnedFd, position: usize, end: usize) -> Option<usize> {
-    // Odd lengths, so that no border of a write falls together with one of a buffer.
+    // Use irregular lengths, so that write boundaries do not coincide with buffer boundaries.
     let len = (end - position).min(1 + position * 7 % 65_521);
     let bytes: Vec<u8> = (position..position + len).map(byte_at).collect();
     match rustix::net::send(socket, &bytes, SendFlags::DONTWAIT | SendFlags::NOSIGNAL) {
@@ -143,14 +150,15 @@ fn write(socket: &OwnedFd, position: usize, end: usize) -> Option<usize> {
     }
 }
 
-/// Reads and checks what has arrived behind `position`. Returns the number of bytes; `None` at the end of the stream.
+/// Reads and verifies the bytes that follow `position`. Returns their number, or `None` at the end
+/// of the stream.
 fn read(socket: &OwnedFd, position: usize) -> Option<usize> {
     let mut buffer = [0; 32 << 10];
     match rustix::net::recv(socket, &mut buffer, RecvFlags::DONTWAIT) {
         Ok((0, _)) => None,
         Ok((len, _)) => {
             let wrong = (0..len).find(|at| buffer[*at] != byte_at(position + at));
-            assert_eq!(wrong.map(|at| position + at), None, "order: this byte is another one");
+            assert_eq!(wrong.map(|at| position + at), None, "order: wrong byte at this position");
             Some(len)
         }
         Err(Errno::AGAIN | Errno::INTR) => Some(0),
@@ -158,7 +166,7 @@ fn read(socket: &OwnedFd, position: usize) -> Option<usize> {
     }
 }
 
-/// Writes the first `end` bytes, which a stream takes though nobody reads them yet.
+/// Writes the first `end` bytes, which the stream must accept without a reader.
 fn write_all(what: &str, writer: &OwnedFd, end: usize) {
     let mut written = 0;
     while written < end {
@@ -171,8 +179,7 @@ fn write_all(what: &str, writer: &OwnedFd, end: usize) {
     }
 }
 
-/// Moves the bytes from `written` to `end` through a stream whose reader has seen none of them, and those before, from
-/// `seen` on.
+/// Writes the bytes in `written..end`, and reads and verifies those in `seen..end`.
 fn carry([writer, reader]: [&OwnedFd; 2], mut written: usize, mut seen: usize, end: usize) {
     while seen < end {
         let wrote = if written < end { write(writer, written, end) } else { Some(0) };
@@ -187,7 +194,7 @@ fn carry([writer, reader]: [&OwnedFd; 2], mut written: usize, mut seen: usize, e
     }
 }
 
-/// Reads to the end of a stream, which has to be at `end`.
+/// Reads a stream to its end, which must be at offset `end`.
 fn read_to_end(what: &str, reader: &OwnedFd, end: usize) {
     let mut seen = 0;
     while let Some(count) = read(reader, seen) {
@@ -203,9 +210,12 @@ fn nobody_waits_before_somebody_connects(ends: &[End; 2]) {
     for end in ends {
         assert!(
             end.endpoint.streams.accept().expect("accept").is_none(),
-            "accept: nobody is there"
+            "accept: returned a stream although no peer has connected"
         );
-        assert!(end.endpoint.datagrams.receive(&mut [0; 16]).is_none(), "datagrams: none was sent");
+        assert!(
+            end.endpoint.datagrams.receive(&mut [0; 16]).is_none(),
+            "datagrams: received one although none was sent"
+        );
     }
 }
 
@@ -223,9 +233,9 @@ fn a_reader_that_stops_holds_back_its_own_writer_only([one, other]: &[End; 2]) {
     let mut written = 0;
     loop {
         let count =
-            write(&writer, written, usize::MAX).expect("back-pressure: the stream has ended");
+            write(&writer, written, usize::MAX).expect("backpressure: the stream has ended");
         written += count;
-        assert!(written <= UNREAD_BYTES_MAX, "back-pressure: nobody reads, and all is taken");
+        assert!(written <= UNREAD_BYTES_MAX, "backpressure: unread data is buffered without limit");
         if count == 0 && !is_ready(&mut [PollFd::new(&writer, PollFlags::OUT)], STILL) {
             break;
         }
@@ -252,23 +262,26 @@ fn what_was_written_before_a_close_arrives([one, other]: &[End; 2]) {
     read_to_end("close", &left, SHORT);
     let until = Instant::now() + DEADLINE;
     while write(&left, 0, 1_000).is_some() {
-        assert!(Instant::now() < until, "close: a writer never learns that nobody is there");
-        is_ready(&mut [PollFd::new(&left, PollFlags::OUT)], AGAIN);
+        assert!(Instant::now() < until, "close: writes keep succeeding after the peer has closed");
+        is_ready(&mut [PollFd::new(&left, PollFlags::OUT)], RESEND_INTERVAL);
     }
 }
 
 fn a_dial_to_nobody_ends([one, _]: &[End; 2]) {
     let nobody = free_address(Ipv4Addr::LOCALHOST.into()).expect("a free port");
     if let Ok(dialled) = one.endpoint.streams.dial(nobody) {
-        wait("dial: to nobody", &dialled.socket, flags(dialled.ready));
-        assert!(one.endpoint.streams.finish(&dialled.socket).is_err(), "dial: nobody was there");
+        wait("dial: to a closed port", &dialled.socket, flags(dialled.ready));
+        assert!(
+            one.endpoint.streams.finish(&dialled.socket).is_err(),
+            "dial: succeeded although the port is closed"
+        );
     }
 }
 
 fn datagrams_arrive_whole_or_not_at_all([one, other]: &[End; 2]) {
     let mut address = other.options.address;
     for len in [1, 2, 64, 1_000, DATAGRAM_BYTES_MAX] {
-        // The second of each pair answers the address that the first one came from.
+        // The second datagram of each pair is sent to the source address of the first.
         for [from, to] in [[one, other], [other, one]] {
             let bytes: Vec<u8> = (0..len).map(|at| byte_at(at + len)).collect();
             address = send_until_it_arrives(from, to, address, &bytes);
@@ -282,14 +295,14 @@ fn send_until_it_arrives(from: &End, to: &End, address: SocketAddr, bytes: &[u8]
     let datagrams = &to.endpoint.datagrams;
     let mut buffer = [0; 2 * DATAGRAM_BYTES_MAX];
     loop {
-        assert!(Instant::now() < until, "datagrams: of {} bytes, none arrives", bytes.len());
+        assert!(Instant::now() < until, "datagrams: no datagram of {} bytes arrived", bytes.len());
         from.endpoint.datagrams.send(address, bytes);
-        while is_ready(&mut [PollFd::new(datagrams.descriptor(), PollFlags::IN)], AGAIN) {
+        while is_ready(&mut [PollFd::new(datagrams.descriptor(), PollFlags::IN)], RESEND_INTERVAL) {
             let Some((len, sender)) = datagrams.receive(&mut buffer) else { continue };
             if buffer[..len] == *bytes {
                 return sender;
             }
-            // A late one of those before, which had another length.
+            // This must be a late copy of an earlier, shorter datagram.
             let expected = (0..len).all(|at| buffer[at] == byte_at(at + len));
             assert!(expected && len < bytes.len(), "datagrams: one of {len} bytes was never sent");
         }
@@ -301,6 +314,6 @@ fn both_ends_have_proven_their_keys([one, other]: &[End; 2]) {
     for (socket, (own, peer)) in sockets.iter().zip([(one, other), (other, one)]) {
         let key = own.endpoint.streams.proven_key(socket.as_fd());
         let expected = peer.options.identity.public().0;
-        assert_eq!(key, Some(expected), "keys: the other end's is not this one");
+        assert_eq!(key, Some(expected), "keys: the proven key is not the peer's");
     }
 }

@@ -1,30 +1,32 @@
-//! Transports: how streams and datagrams travel between nodes.
+//! Transports carry streams and datagrams between nodes.
 //!
-//! A transport is chosen by its name ([`Registry`]): `tcp`, `tls`, `quic`, or one of another crate. Whatever carries a
-//! stream, its user holds a descriptor of a connected socket, so one data ring drives the streams of all transports
-//! alike, and TCP pays nothing for the others.
+//! A transport is selected by name ([`Registry`]): `tcp`, `tls`, `quic`, or one from another crate.
+//! Every stream is exposed as the descriptor of a connected socket, so one data ring drives the
+//! streams of all transports, and TCP pays no overhead for the abstraction.
 //!
 //! ```text
-//!   dial(address) -> Dialled, whose socket becomes ready when the attempt has ended
+//!   dial(address) -> Dialled, whose socket becomes ready when the attempt completes
 //!        |                                                  peer_waiting() becomes readable
 //!        v                                                            |
-//!   finish(socket) -> connected, or the reason why not                v
+//!   finish(socket) -> connected, or an error                          v
 //!        |                                                  accept() -> socket and address
 //!        +------------> read, write, shut down, close <---------------+
 //! ```
 //!
-//! # What every transport promises
+//! # Contract
 //!
-//! The suite [`contract::check`] tests it, for transports of other crates, too.
+//! [`contract::check`] tests these guarantees, including for transports from other crates.
 //!
-//! - **Order:** the bytes of a stream arrive once and in order, without borders between writes.
-//! - **Back-pressure:** a reader that stops makes the writer's socket full; what is under way is bounded, and other
-//!   streams go on.
-//! - **Half-open:** an end that shuts down its writing side still reads. The other end reads everything, then the end.
-//! - **Close:** what was written before a close arrives, and then the end.
-//! - **Datagrams** arrive whole or not at all, up to [`DATAGRAM_BYTES_MAX`]; in any order, perhaps twice. The sender's
-//!   address can be answered.
-//! - Nothing blocks.
+//! - **Order:** the bytes of a stream arrive exactly once and in order. Write boundaries are not
+//!   preserved.
+//! - **Backpressure:** if a reader stops, the writer's socket fills up. The data in flight is
+//!   bounded, and other streams are unaffected.
+//! - **Half-open:** an end that shuts down its write side can still read. The other end reads all
+//!   data and then EOF.
+//! - **Close:** data written before a close is delivered, followed by EOF.
+//! - **Datagrams** of up to [`DATAGRAM_BYTES_MAX`] bytes arrive intact or not at all. They may be
+//!   reordered or duplicated. A reply can be sent to the sender's address.
+//! - No operation blocks.
 
 pub mod contract;
 mod opening;
@@ -46,24 +48,24 @@ pub use self::opening::{First, read_preamble, send_preamble};
 pub use self::registry::{Encryption, Registry, Transport, UnknownTransport};
 pub use crate::ring::Interest;
 
-/// What a transport is opened with.
+/// The options for opening a transport.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The address to listen on, for streams and datagrams.
     pub address: SocketAddr,
     /// The node's own key pair, for a transport that encrypts.
     pub identity: Identity,
-    /// Time that sent data may go without an acknowledgement before its connection is given up.
+    /// Time that sent data may stay unacknowledged before its connection is closed.
     pub peer_timeout: Duration,
-    /// Time after which a silent connection is tested.
+    /// Idle time after which a connection is probed.
     pub keepalive: Duration,
 }
 
-/// An open transport: one address, at which other nodes connect and to which they send datagrams.
+/// An open transport: one address to which other nodes connect and send datagrams.
 pub struct Endpoint {
-    /// Its streams, for all cores of the node.
+    /// The streams, shared by all cores of the node.
     pub streams: Arc<dyn Streams>,
-    /// Its datagrams, for one core.
+    /// The datagrams, used by one core.
     pub datagrams: Box<dyn Datagrams>,
 }
 
@@ -78,54 +80,58 @@ impl std::fmt::Debug for Endpoint {
 pub struct Dialled {
     /// The socket that will carry the stream.
     pub socket: Arc<OwnedFd>,
-    /// What the socket becomes when the attempt has ended, successful or not.
+    /// The readiness that the socket signals when the attempt completes, whether or not it
+    /// succeeded.
     pub ready: Interest,
 }
 
-/// Connected streams of bytes.
+/// Reliable byte streams between nodes.
 pub trait Streams: Send + Sync {
-    /// Begins to connect to the transport of another node.
+    /// Starts connecting to the transport of another node.
     ///
     /// # Errors
     ///
-    /// The reason, if the attempt fails at once.
+    /// Returns an error if the attempt fails immediately.
     fn dial(&self, address: SocketAddr) -> io::Result<Dialled>;
 
-    /// Tells how an attempt has ended. Called once, when its socket is ready; only then is the socket a stream.
+    /// Completes a connection attempt. Call it once, when the socket is ready. The socket is a
+    /// stream only afterwards.
     ///
     /// # Errors
     ///
-    /// The reason why it is not connected.
+    /// Returns the reason why the connection failed.
     fn finish(&self, socket: &OwnedFd) -> io::Result<()>;
 
-    /// A descriptor that is readable while a peer waits to be accepted.
+    /// Returns a descriptor that is readable while a peer waits to be accepted.
     fn peer_waiting(&self) -> &Arc<OwnedFd>;
 
-    /// The next stream that a peer has connected, if one waits, and the peer's address.
+    /// Accepts the next incoming stream, if any, and returns it with the peer's address.
     ///
     /// # Errors
     ///
-    /// Mostly that descriptors have run out.
+    /// Usually fails because file descriptors have run out.
     fn accept(&self) -> io::Result<Option<(OwnedFd, SocketAddr)>>;
 
-    /// The Ed25519 key that the other end of a connected stream has proven to own; `None` if the transport proves none.
-    /// [`Encryption::Own`] promises a key.
+    /// Returns the Ed25519 key that the peer of a connected stream has proven to own, or `None` if
+    /// the transport does not authenticate peers. A transport with [`Encryption::Own`] must return
+    /// a key.
     fn proven_key(&self, _stream: BorrowedFd<'_>) -> Option<[u8; 32]> {
         None
     }
 
-    /// The smoothed time from sending data on a stream to its acknowledgement, if known.
+    /// Returns the smoothed round-trip time of a stream, if known.
     fn round_trip(&self, _stream: BorrowedFd<'_>) -> Option<Duration> {
         None
     }
 }
 
-/// Messages that may be lost.
+/// Unreliable messages between nodes.
 pub trait Datagrams: Send {
-    /// A descriptor that is readable while a datagram waits.
+    /// Returns a descriptor that is readable while a datagram is pending.
     fn descriptor(&self) -> &Arc<OwnedFd>;
 
-    /// The next datagram, if there is one: its length and its sender. A datagram longer than `buffer` is cut off.
+    /// Receives the next datagram, if any, and returns its length and sender. A datagram longer
+    /// than `buffer` is truncated.
     fn receive(&self, buffer: &mut [u8]) -> Option<(usize, SocketAddr)>;
 
     /// Sends a datagram. It may be lost.

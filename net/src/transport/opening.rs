@@ -1,4 +1,5 @@
-//! The first bytes of a stream between nodes, sent and read on its socket before a data ring takes it over.
+//! Sends and reads the preamble of a stream between nodes, directly on its socket, before a data
+//! ring adopts it.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -11,10 +12,10 @@ use gridkv_cluster::wire::preamble::{self, NotANode, Preamble};
 ///
 /// # Errors
 ///
-/// The reason why it cannot be sent.
+/// Fails if the preamble cannot be written completely.
 pub fn send_preamble(socket: &OwnedFd, preamble: Preamble) -> io::Result<()> {
     let bytes = preamble.encode();
-    // A new socket has room for a few bytes.
+    // A new socket always has buffer space for a few bytes.
     if rustix::io::write(socket, &bytes)? == bytes.len() {
         Ok(())
     } else {
@@ -22,14 +23,14 @@ pub fn send_preamble(socket: &OwnedFd, preamble: Preamble) -> io::Result<()> {
     }
 }
 
-/// The first data from an accepted peer.
+/// The result of reading the preamble of an accepted peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum First {
     /// The preamble is not complete yet.
     Incomplete,
-    /// The preamble, which was removed from the socket.
+    /// The preamble, which has been consumed from the socket.
     Preamble(Preamble),
-    /// The peer is not a node, or is gone.
+    /// The peer has disconnected, the read failed, or the data is not a node's preamble.
     Nobody,
 }
 
@@ -40,7 +41,7 @@ pub fn read_preamble(socket: &OwnedFd) -> First {
     match rustix::net::recv(socket, &mut bytes, RecvFlags::PEEK | RecvFlags::DONTWAIT) {
         Ok((0, _)) => return First::Nobody,
         Ok((len, _)) if len < preamble::BYTES => {
-            // Bytes that cannot become a preamble are refused at once.
+            // Reject immediately if the bytes so far cannot be the start of a preamble.
             let begun = Preamble::new(0, false).encode();
             let known = len.min(6);
             return if bytes[..known] == begun[..known] {

@@ -17,14 +17,14 @@ use std::sync::Arc;
 
 use super::{Endpoint, Options, tcp};
 
-/// Who encrypts the streams of a transport.
+/// The layer that encrypts the streams of a transport.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encryption {
-    /// The nodes, with TLS, if they are told to (`cluster_security = tls`).
+    /// The nodes encrypt with TLS if configured to (`cluster_security = tls`).
     Optional,
-    /// The nodes, with TLS, always.
+    /// The nodes always encrypt with TLS.
     Tls,
-    /// The transport, which also proves the keys of both ends
+    /// The transport encrypts, and also authenticates the keys of both ends
     /// ([`Streams::proven_key`](super::Streams::proven_key)).
     Own,
 }
@@ -45,7 +45,7 @@ impl fmt::Debug for Transport {
 }
 
 impl Transport {
-    /// A transport that is opened by `open`, before the node's cores run.
+    /// Creates a transport that is opened by calling `open`, before the node's cores start.
     #[must_use]
     pub fn new(
         encryption: Encryption,
@@ -54,7 +54,7 @@ impl Transport {
         Self { encryption, open: Arc::new(open) }
     }
 
-    /// Who encrypts its streams.
+    /// Returns the layer that encrypts the streams.
     #[must_use]
     pub const fn encryption(&self) -> Encryption {
         self.encryption
@@ -72,7 +72,7 @@ impl Transport {
 
 /// No transport has this name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("unknown transport `{name}`: one of {known} is needed")]
+#[error("unknown transport `{name}`: expected one of {known}")]
 pub struct UnknownTransport {
     /// The name that was given.
     pub name: String,
@@ -93,7 +93,7 @@ impl Default for Registry {
 }
 
 impl Registry {
-    /// The built-in transports whose cargo features are on.
+    /// Creates a registry with the built-in transports whose cargo features are enabled.
     #[must_use]
     pub fn new() -> Self {
         let mut registry = Self { transports: BTreeMap::new() };
@@ -110,11 +110,11 @@ impl Registry {
         self.transports.insert(name.to_owned(), transport);
     }
 
-    /// The transport called `name`.
+    /// Returns the transport called `name`.
     ///
     /// # Errors
     ///
-    /// [`UnknownTransport`], which lists the names.
+    /// [`UnknownTransport`], which lists the registered names.
     pub fn get(&self, name: &str) -> Result<&Transport, UnknownTransport> {
         self.transports.get(name).ok_or_else(|| {
             let known = self.transports.keys().cloned().collect::<Vec<_>>().join(", ");

@@ -1,18 +1,18 @@
-//! Log messages about nodes whose transport is another one.
+//! Rate-limited warnings about nodes that use a different transport.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// Shortest interval between two of them.
+/// Minimum interval between two warnings.
 const TELL_EVERY: Duration = Duration::from_secs(1);
 
-/// Tells of such nodes, of one in each interval.
+/// Logs at most one transport mismatch per interval.
 #[derive(Debug, Default)]
 pub(super) struct Strays(Cell<Option<Instant>>);
 
 impl Strays {
-    /// Logs that a node was refused, and `what` it is.
+    /// Logs that a node was refused. `what` describes the mismatch.
     pub(super) fn tell(&self, from: SocketAddr, what: &str) {
         let now = Instant::now();
         if self.0.get().is_some_and(|at| now.saturating_duration_since(at) < TELL_EVERY) {
@@ -20,6 +20,6 @@ impl Strays {
         }
         self.0.set(Some(now));
         let from = from.ip().to_canonical();
-        tracing::warn!(%from, "{what}: `transport` has to be the same on all nodes");
+        tracing::warn!(%from, "{what}: `transport` must be the same on all nodes");
     }
 }

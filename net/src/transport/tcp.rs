@@ -1,6 +1,6 @@
-//! TCP for streams and UDP for datagrams, straight on the kernel's sockets: the default.
+//! The default transport: TCP for streams and UDP for datagrams, directly on kernel sockets.
 
-#[expect(unsafe_code, reason = "no crate in use reads the kernel's figures of a connection")]
+#[expect(unsafe_code, reason = "no dependency wraps getsockopt(TCP_INFO)")]
 mod info;
 
 use std::io;
@@ -16,10 +16,10 @@ use super::strays::Strays;
 use super::{Datagrams, Dialled, Endpoint, Options, Streams};
 use crate::ring::Interest;
 
-/// Peers that may wait until they are accepted.
+/// The listen backlog.
 const BACKLOG: i32 = 4_096;
 
-/// Interval between tests of a silent connection whose peer does not answer them.
+/// Interval between unanswered keepalive probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Listens at an address, over TCP and UDP.
@@ -49,8 +49,9 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     Ok(socket.into())
 }
 
-/// When the kernel gives a connection up. Without this, TCP repeats data for a quarter of an hour, at ever longer
-/// intervals: after a network failure of a minute, a connection stayed silent for most of another.
+/// The timeouts after which the kernel closes a connection. By default, TCP retransmits for about
+/// 15 minutes with exponential backoff. After a network failure of one minute, a connection stayed
+/// silent for most of another.
 #[derive(Clone, Copy)]
 struct Timeouts {
     peer_timeout: Duration,
@@ -110,7 +111,7 @@ impl Streams for Tcp {
     }
 }
 
-/// Whether a datagram is the first one of a connection of QUIC, version 1.
+/// Returns true if a datagram looks like the first packet of a QUIC version 1 connection.
 fn is_quic(datagram: &[u8]) -> bool {
     datagram.len() >= 1_200 && datagram[0] & 0xc0 == 0xc0 && datagram[1..5] == [0, 0, 0, 1]
 }
@@ -144,7 +145,7 @@ impl Datagrams for Udp {
                     }
                     return Some((len, from));
                 }
-                // The kernel reports here, once, that an earlier datagram of ours was refused.
+                // The kernel reports here, once, that an earlier outgoing datagram was refused.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
                 Err(_) => return None,
             }

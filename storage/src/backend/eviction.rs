@@ -1,32 +1,34 @@
-//! The policies of a store at its memory limit.
+//! Eviction policies for a store that has reached its memory limit.
 
 #[cfg(doc)]
 use super::Error;
 
-/// The reaction to a write that does not fit into `memory_bytes_max`.
+/// The policy for a write that would exceed `memory_bytes_max`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Eviction {
-    /// The write is refused with [`Error::OutOfMemory`].
+    /// Rejects the write with [`Error::OutOfMemory`].
     Refuse,
-    /// Seldom used records make room. The latest writes stay, however seldom they were used.
+    /// Evicts the least frequently used records. The most recent writes are retained regardless of
+    /// their frequency.
     Lfu,
-    /// The records that were not used for longest make room, to the second.
+    /// Evicts the least recently used records, at a resolution of one second.
     Lru,
-    /// Random records make room.
+    /// Evicts random records.
     Random,
-    /// As [`Eviction::Lfu`], among records with an expiry. Without any, the write is refused.
+    /// Like [`Eviction::Lfu`], but evicts only records with an expiry. If none exist, the write is
+    /// rejected.
     VolatileLfu,
-    /// As [`Eviction::Lru`], among records with an expiry.
+    /// Like [`Eviction::Lru`], but evicts only records with an expiry.
     VolatileLru,
-    /// As [`Eviction::Random`], among records with an expiry.
+    /// Like [`Eviction::Random`], but evicts only records with an expiry.
     VolatileRandom,
-    /// The records that would expire first make room.
+    /// Evicts the records with the earliest expiry.
     VolatileTtl,
 }
 
 impl Eviction {
-    /// All policies, with their names in Redis.
+    /// All policies with their Redis names.
     pub const NAMED: [(&str, Self); 8] = [
         ("noeviction", Self::Refuse),
         ("allkeys-lfu", Self::Lfu),
@@ -38,7 +40,7 @@ impl Eviction {
         ("volatile-ttl", Self::VolatileTtl),
     ];
 
-    /// The name of the policy in Redis.
+    /// Returns the Redis name of the policy.
     #[must_use]
     pub const fn name(self) -> &'static str {
         Self::NAMED[self as usize].0

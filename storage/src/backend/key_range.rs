@@ -1,16 +1,16 @@
-//! A range of keys in the order of their bytes.
+//! Lexicographic key ranges.
 
-/// Keys in the order of their bytes, from `first` on and before `end`.
+/// A half-open lexicographic range of keys, from `first` (inclusive) to `end` (exclusive).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyRange {
-    /// The first key, or any bytes before it.
+    /// Inclusive lower bound. It need not be an existing key.
     pub first: Vec<u8>,
-    /// The first key behind the range; `None` without an end.
+    /// Exclusive upper bound; `None` if unbounded.
     pub end: Option<Vec<u8>>,
 }
 
 impl KeyRange {
-    /// All keys that begin with `prefix`.
+    /// Returns the range of all keys that start with `prefix`.
     #[must_use]
     pub fn of_prefix(prefix: Vec<u8>) -> Self {
         let last = prefix.iter().rposition(|byte| *byte < u8::MAX);
@@ -18,7 +18,7 @@ impl KeyRange {
         Self { first: prefix, end }
     }
 
-    /// Whether a key lies in the range.
+    /// Returns true if the range contains `key`.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         *key >= *self.first && self.end.as_ref().is_none_or(|end| *key < **end)

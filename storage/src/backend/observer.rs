@@ -1,46 +1,49 @@
-//! What a store tells those who keep something that is derived from its records.
+//! Change notifications for components that maintain state derived from a store's records.
 
 use std::rc::Rc;
 
 use gridkv_cluster::{Mutation, Token};
 
-/// Called for each change, before the call that has made it returns. It must not use the store.
+/// Callback invoked synchronously for each change, before the call that caused the change returns.
+/// It must not access the store.
 pub type Observer = Rc<dyn Fn(StoreEvent<'_>)>;
 
-/// A change of a store's records. A store reports only [`StoreEvent::Removed`]; its caller knows of the others.
+/// A change to a store's records. The store itself emits only [`StoreEvent::Removed`]; the other
+/// events originate from its caller.
 #[derive(Clone, Copy, Debug)]
 pub enum StoreEvent<'a> {
-    /// A mutation has won.
+    /// A mutation was applied.
     Applied(Token, &'a Mutation<'a>),
-    /// The store has removed a value by itself.
+    /// The store removed a value on its own initiative.
     Removed {
-        /// The token of its key.
+        /// Token of the key.
         token: Token,
-        /// `None` with [`Reporting::Tokens`].
+        /// The key; `None` with [`Reporting::Tokens`].
         key: Option<&'a [u8]>,
-        /// The reason.
+        /// Reason for the removal.
         cause: RemovalCause,
     },
-    /// Any number of records are gone.
+    /// An unspecified number of records were removed.
     Cleared,
 }
 
-/// The reason why a store has removed a value by itself.
+/// The reason why a store removed a value on its own initiative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RemovalCause {
-    /// Its time had passed.
+    /// The value expired.
     Expired,
-    /// Its memory was needed.
+    /// The value was evicted to free memory.
     Evicted,
 }
 
-/// What a store reports of the values that it removes by itself.
+/// The level of detail at which a store reports expirations and evictions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reporting {
-    /// Nothing, so all reads have to ask the store.
+    /// No reports, so every read must go through the store.
     Nothing,
-    /// The tokens of expired values, whose keys are on disk. Such a store does not evict.
+    /// Only the tokens of expired values, because the keys are on disk. Such a store does not
+    /// evict.
     Tokens,
     /// Tokens and keys.
     Keys,

@@ -1,4 +1,4 @@
-//! A record as a store shows it, and its change in place.
+//! The borrowed view of a stored record, and in-place updates.
 
 use gridkv_cluster::{Mutation, ValueType, Version, WallTime};
 
@@ -7,16 +7,16 @@ use gridkv_cluster::{Mutation, ValueType, Version, WallTime};
 pub struct Record<'a> {
     /// The value.
     pub value: &'a [u8],
-    /// Its type, as it was written.
+    /// Type of the value, as written.
     pub value_type: ValueType,
-    /// The version of the mutation that wrote it.
+    /// Version of the mutation that wrote the record.
     pub version: Version,
     /// Time at which the record expires.
     pub expires_at: Option<WallTime>,
 }
 
 impl<'a> Record<'a> {
-    /// The record that a mutation leaves; `None` without a value.
+    /// Returns the record that a mutation produces, or `None` if the mutation has no value.
     #[inline]
     #[must_use]
     pub fn of(mutation: &Mutation<'a>) -> Option<Self> {
@@ -24,7 +24,7 @@ impl<'a> Record<'a> {
         Some(Self { value: mutation.value?, value_type, version, expires_at })
     }
 
-    /// The mutation that has written it.
+    /// Returns the mutation that wrote this record.
     #[inline]
     #[must_use]
     pub const fn mutation(self, key: &'a [u8]) -> Mutation<'a> {
@@ -33,14 +33,15 @@ impl<'a> Record<'a> {
     }
 }
 
-/// A change of a value where it lies: see [`Records::patch`](super::Records::patch).
+/// An in-place update of a value. See [`Records::patch`](super::Records::patch).
 #[derive(Clone, Copy)]
 pub struct Patch<'a> {
-    /// The new version, above all that the store has.
+    /// The new version, which must be higher than every version in the store.
     pub version: Version,
     /// The new length of the value, in bytes.
     pub value_len: usize,
-    /// Makes the new value. Its argument begins with the old one, and is as long as the longer of the two.
+    /// Produces the new value in place. The slice starts with the old value, and its length is the
+    /// larger of the old and new lengths.
     pub apply: &'a dyn Fn(&mut [u8]),
 }
 

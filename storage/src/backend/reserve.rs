@@ -1,27 +1,30 @@
-//! The reserve: memory and disk space that anti-entropy may use, and client writes may not.
+//! The reserve: memory and disk space available to anti-entropy but not to client writes.
 //!
-//! Tombstones are collected only after all replicas have become equal. If a full replica could not store the
-//! records that it lacks, they would never be equal, and nothing would ever make room.
+//! Tombstones are garbage-collected only after all replicas have converged. If a full replica could
+//! not store the records that it is missing, the replicas would never converge and space would
+//! never be reclaimed.
 
-/// How far a record from another replica may take a store beyond its limits.
+/// The extent to which a record from another replica may exceed a store's limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reserve {
-    /// Values are stored while all values, without tombstones, take at most 1.25 times the memory limit.
-    /// Tombstones are always stored. On a full disk, records may use space that the store has set aside.
+    /// Values are stored as long as all values together, excluding tombstones, use at most 1.25
+    /// times the memory limit. Tombstones are always stored. On a full disk, records may use the
+    /// store's reserved space.
     Repair,
-    /// As [`Reserve::Repair`], without a memory limit: the node has lost its data, and is fetching it again.
+    /// Like [`Reserve::Repair`], but without a memory limit. Used while a node that lost its data
+    /// fetches it again.
     Recovery,
 }
 
 #[cfg(feature = "memory")]
 impl Reserve {
-    /// The memory limit including the reserve, in bytes.
+    /// Returns the memory limit including the reserve, in bytes.
     pub(crate) const fn limit(max_bytes: u64) -> u64 {
         max_bytes.saturating_add(max_bytes / 4)
     }
 
-    /// True when a repair is stored although the limit is reached. `live_bytes` is the memory of all values,
-    /// including the new one; `None` for a tombstone.
+    /// Returns true if a repair may be stored although the limit has been reached. `live_bytes` is
+    /// the memory used by all values including the new one, or `None` for a tombstone.
     pub(crate) fn admits(self, live_bytes: Option<u64>, max_bytes: u64) -> bool {
         self == Self::Recovery || live_bytes.is_none_or(|bytes| bytes <= Self::limit(max_bytes))
     }

@@ -1,34 +1,34 @@
-//! Statistics of stores: their keys and memory, and their logs on disk.
+//! Statistics on a store's keys, memory and write-ahead log.
 
 /// Counters and sizes of a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Stats {
-    /// Live keys, including expired ones that were not collected yet.
+    /// Live keys, including expired keys that have not been reclaimed yet.
     pub key_count: u64,
     /// Keys with an expiry.
     pub expiring_key_count: u64,
-    /// Sum of their expiries, in milliseconds since 1970.
+    /// Sum of the expiry times of those keys, in milliseconds since the Unix epoch.
     pub expiry_sum_ms: u128,
-    /// Tombstones that the store keeps.
+    /// Tombstones retained by the store.
     pub tombstone_count: u64,
     /// Bytes of the live keys and values.
     pub payload_bytes: u64,
     /// Memory of records and index, allocator rounding included.
     pub memory_bytes: u64,
-    /// Physical memory that the store holds in addition, in bytes: gaps between records, and free pages kept for reuse.
-    /// It does not count against the memory limit.
+    /// Additional physical memory held by the store, in bytes: gaps between records, and free pages
+    /// retained for reuse. It does not count against the memory limit.
     pub fragmentation_bytes: u64,
-    /// Lookups with a value, since the last reset.
+    /// Lookups that found a value, since the last reset.
     pub hit_count: u64,
-    /// Lookups without a value, since the last reset.
+    /// Lookups that found no value, since the last reset.
     pub miss_count: u64,
-    /// Reads that were answered in the caller's thread, since the last reset: an estimate from one in 64. Only these
-    /// samples count as hits and misses.
+    /// Reads served on the caller's thread, since the last reset. Estimated by sampling one read in
+    /// 64; only the sampled reads count as hits and misses.
     pub shared_read_count: u64,
     /// Records that have expired, since the last reset.
     pub expired_count: u64,
-    /// Records evicted to make room, since the last reset.
+    /// Records evicted to free memory, since the last reset.
     pub evicted_count: u64,
 }
 
@@ -50,48 +50,48 @@ impl Stats {
     }
 }
 
-/// Counters and sizes of a store's log.
+/// Counters and sizes of a store's write-ahead log (WAL).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogStats {
-    /// Bytes that the log's files take on disk.
+    /// Disk space used by the WAL's files, in bytes.
     pub disk_bytes: u64,
-    /// Bytes of records in them that still count.
+    /// Bytes of live records in those files.
     pub live_bytes: u64,
-    /// Files of the log.
+    /// Number of WAL segments.
     pub segment_count: u64,
     /// Records written for clients.
     pub record_count: u64,
-    /// Writes that contained them: a write is one group commit.
+    /// Group commits that contained those records. Each is one disk write.
     pub commit_count: u64,
     /// Writes that were made durable.
     pub sync_count: u64,
-    /// Bytes written for clients, with padding.
+    /// Bytes written for clients, including padding.
     pub written_bytes: u64,
-    /// Bytes that compaction has written again.
+    /// Bytes rewritten by compaction.
     pub compacted_bytes: u64,
     /// Records read from disk for clients.
     pub read_count: u64,
-    /// Damaged places found, at start or since.
+    /// Corrupt regions found during recovery or since.
     pub damaged_count: u64,
-    /// Damaged places found at start where an unknown number of records is lost.
+    /// Corrupt regions found during recovery in which an unknown number of records was lost.
     pub lost_count: u64,
     /// Bytes that the scrub has read and found intact.
     pub scrubbed_bytes: u64,
-    /// Reads that the disk has failed.
+    /// Reads that failed with an I/O error.
     pub read_error_count: u64,
-    /// Time of the last durable write, from its start to its end, in nanoseconds.
+    /// Latency of the most recent durable write, in nanoseconds.
     pub sync_nanos_last: u64,
-    /// The longest such time.
+    /// Maximum latency of a durable write, in nanoseconds.
     pub sync_nanos_max: u64,
-    /// Bytes of memory for the index.
+    /// Memory used by the index, in bytes.
     pub index_bytes: u64,
-    /// Bytes of memory for cached records.
+    /// Memory used by cached records, in bytes.
     pub cache_bytes: u64,
-    /// Bytes of memory for data on the way to disk, or from it for compaction.
+    /// Memory used by write buffers and by compaction's read buffers, in bytes.
     pub buffer_bytes: u64,
-    /// Stores that accept no writes, because a write to their log has failed.
+    /// Stores that reject writes because a WAL write has failed.
     pub failed_count: u64,
-    /// Stores that refuse writes because the disk is full.
+    /// Stores that reject writes because the disk is full.
     pub full_count: u64,
 }
 

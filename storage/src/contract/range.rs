@@ -1,4 +1,4 @@
-//! Walks in the order of keys. Stores that do not keep it have nothing to show.
+//! Checks of scans in key order. They pass trivially for stores that do not maintain key order.
 
 use super::{
     Duration, KeyRange, Mutation, Open, START, Step, Storage, Tombstones, WallTime, apply, delete,
@@ -12,8 +12,8 @@ pub(super) fn check(open: Open<'_>) {
     longest_keys_are_in_order(open);
 }
 
-/// One step; `None` when the store does not keep the order.
-#[expect(clippy::type_complexity, reason = "keys, and where to go on")]
+/// Runs one step of a range scan. Returns `None` if the store does not maintain key order.
+#[expect(clippy::type_complexity, reason = "the keys and the resume position")]
 fn step(
     store: &mut dyn Storage,
     range: &KeyRange,
@@ -37,7 +37,7 @@ fn step(
     }
 }
 
-/// All keys of a range, and what `between` does after each step.
+/// Returns all keys of a range, calling `between` after each step.
 fn listed(
     store: &mut dyn Storage,
     range: &KeyRange,
@@ -55,8 +55,8 @@ fn listed(
     }
 }
 
-/// A range has all live keys between its ends, in the order of their bytes: those written just before, too, and
-/// neither deleted nor expired ones.
+/// A range scan returns all live keys within its bounds in lexicographic order, including keys that
+/// were just written and excluding deleted and expired keys.
 fn a_range_has_its_live_keys_in_order(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
@@ -74,7 +74,7 @@ fn a_range_has_its_live_keys_in_order(open: Open<'_>) {
                 0 => _ = apply(&mut *store, &delete(&key, at + 1), START),
                 1 => _ = apply(&mut *store, &ends(at + 1), START),
                 2 => {
-                    // An expiry that was taken back.
+                    // Set an expiry and then remove it.
                     apply(&mut *store, &ends(at + 1), START);
                     apply(&mut *store, &set(&key, b"x", at + 2), START);
                     live.push(key);
@@ -102,8 +102,8 @@ fn a_range_has_its_live_keys_in_order(open: Open<'_>) {
     }
 }
 
-/// Keys that stay are found once, whatever is written and deleted between the steps; a key deleted before a step is
-/// not in it.
+/// Keys that exist throughout the scan are found once, regardless of writes and deletions between
+/// steps. A key deleted before a step does not appear in that step.
 fn a_range_finds_what_stays_while_others_come_and_go(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Drop));
     for number in 0..400 {
@@ -127,9 +127,9 @@ fn a_range_finds_what_stays_while_others_come_and_go(open: Open<'_>) {
     assert!(!deleted.is_empty() && deleted.iter().all(|key| !found.contains(key)));
 }
 
-/// Removing all records up to a version removes them from ranges at once, and no others.
+/// Clearing up to a version immediately removes the older records, and no others, from range scans.
 fn a_range_leaves_out_what_was_cleared(open: Open<'_>) {
-    // With newer records, a store may remove the others in steps.
+    // If newer records exist, a store may remove the older ones incrementally.
     for (newer, count) in [(0, 100), (3, 5_000)] {
         let mut store = open(&options(Tombstones::Drop));
         for number in 0..count {
@@ -147,7 +147,8 @@ fn a_range_leaves_out_what_was_cleared(open: Open<'_>) {
     }
 }
 
-/// Keys of the greatest length that differ in their last bytes only are in order, too, with shorter ones in between.
+/// Maximum-length keys that differ only in their last bytes are ordered correctly, also relative to
+/// shorter keys.
 fn longest_keys_are_in_order(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Drop));
     let key = |number: u32, len: usize| {

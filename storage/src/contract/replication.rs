@@ -1,4 +1,4 @@
-//! The part of the contract for replication: accepted records and promises.
+//! Contract checks for replication: accepted records and promises.
 
 use std::time::Duration;
 
@@ -83,7 +83,7 @@ fn walk_all(store: &mut dyn Storage, budget: usize, visit: &mut dyn FnMut(&Mutat
     }
 }
 
-/// A walk over versions shows the same versions and tokens as one over mutations, and only wanted
+/// A version scan yields the same tokens and versions as a mutation scan, and only the selected
 /// records are read.
 fn versions_are_walked_as_mutations_are(open: Open<'_>) {
     const KEY_COUNT: u64 = 1_000;
@@ -109,7 +109,7 @@ fn versions_are_walked_as_mutations_are(open: Open<'_>) {
     }
     assert_eq!(versions.len() as u64, KEY_COUNT);
     assert_eq!(versions, accepted);
-    // The walk ends at the last token.
+    // The scan stops at the last token of the range.
     let (first, last) = (versions[100].0, versions[700].0);
     let (mut some, mut from) = (Vec::new(), Some(first));
     while let Some(token) = from {
@@ -135,7 +135,8 @@ fn versions_are_walked_as_mutations_are(open: Open<'_>) {
     assert_eq!(wanted, KEY_COUNT / 4);
 }
 
-/// Slots that other nodes store from now on take no memory, and may come back.
+/// Purged token ranges, which have moved to other nodes, use no memory and can be written again
+/// later.
 fn what_is_forgotten_leaves_no_trace(open: Open<'_>) {
     const KEY_COUNT: u64 = 1_000;
     let mut store = open(&options(Tombstones::Keep));
@@ -160,7 +161,7 @@ fn what_is_forgotten_leaves_no_trace(open: Open<'_>) {
     }
     let stats = store.stats();
     assert_eq!(stats.key_count + stats.tombstone_count, left);
-    // A node that stores them again gets all records anew.
+    // If the range moves back, the node receives all of its records again.
     for number in 0..KEY_COUNT {
         apply_any(&mut *store, &set(&key(number), b"again", number + 1));
     }
@@ -168,7 +169,7 @@ fn what_is_forgotten_leaves_no_trace(open: Open<'_>) {
     assert_eq!(stats.key_count + stats.tombstone_count, KEY_COUNT);
 }
 
-/// Deletions and ended records are forgotten, and no others.
+/// Tombstones and expired records up to a version are purged, and nothing else is.
 fn dead_records_are_forgotten_up_to_a_version(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     let ends_at = START + Duration::from_secs(1);
@@ -203,7 +204,8 @@ fn apply_any(store: &mut dyn Storage, mutation: &Mutation<'_>) {
     assert!(matches!(applied, Ok(Applied::Won { .. } | Applied::Superseded)), "{applied:?}");
 }
 
-/// Accepted records are returned with their versions, deletions included, and no lookup is counted.
+/// Accepted records, including tombstones, are returned with their versions and do not count as
+/// lookups.
 fn what_was_accepted_is_told_deletions_too(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     let expires_at = START + Duration::from_secs(1);
@@ -233,8 +235,9 @@ fn what_was_accepted_is_told_deletions_too(open: Open<'_>) {
     assert_eq!(store.floor(), version(2));
 }
 
-/// An expired record is returned as it was accepted until it is collected. Then its value takes no
-/// memory, and its version and expiry remain, from which another store gets the same state.
+/// An expired record is returned as it was accepted until it is reclaimed. After that, its value
+/// uses no memory. Its version and expiry remain, and are enough to bring another store to the same
+/// state.
 fn a_value_that_was_freed_leaves_its_version_and_its_expiry(open: Open<'_>) {
     const KEY_COUNT: u64 = 200;
     let mut store = open(&options(Tombstones::Keep));
@@ -276,7 +279,8 @@ fn a_value_that_was_freed_leaves_its_version_and_its_expiry(open: Open<'_>) {
     assert_eq!(accepted_of(&mut *other, &key(7)), Some((version(9), Some(b"new".to_vec()), None)));
 }
 
-/// An existing version is refused, whether it is a value, a deletion or an expired record.
+/// A mutation with an already stored version is superseded, whether the record is a value, a
+/// tombstone or expired.
 fn a_version_that_is_there_is_superseded(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     let expires_at = START + Duration::from_secs(1);
@@ -296,7 +300,7 @@ fn a_version_that_is_there_is_superseded(open: Open<'_>) {
     }
 }
 
-/// A write that `apply` refuses does not change the key.
+/// A write that `apply` rejects does not change the key.
 fn a_refused_write_leaves_what_was_accepted(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     let expires_at = START + Duration::from_secs(1);
@@ -322,7 +326,7 @@ fn a_refused_write_leaves_what_was_accepted(open: Open<'_>) {
     }
 }
 
-/// Clearing forgets older records and tombstones, and they do not come back.
+/// Clearing removes older records and tombstones, and late writes cannot resurrect them.
 fn clearing_sets_the_floor(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     for number in 1..=100 {
@@ -342,7 +346,7 @@ fn clearing_sets_the_floor(open: Open<'_>) {
         assert_eq!(apply(&mut *store, &late, START), Applied::Superseded);
         assert_eq!(accepted_of(&mut *store, b"late"), None);
     }
-    // A known key has a version of its own.
+    // For a stored key, its own version applies instead of the floor.
     assert_eq!(apply(&mut *store, &set(b"key:93", b"v", 91), START), Applied::Superseded);
     assert_eq!(apply(&mut *store, &set(b"key:93", b"v", 94), START), WON_NEW);
     assert_eq!(apply(&mut *store, &set(b"late", b"v", 91), START), WON_NEW);
@@ -350,7 +354,7 @@ fn clearing_sets_the_floor(open: Open<'_>) {
     assert_eq!(store.floor(), version(90));
 }
 
-/// The statistics count tombstones as they come and go.
+/// The statistics track the creation and removal of tombstones.
 fn tombstones_are_counted(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     let count = |store: &mut dyn Storage| {
@@ -380,7 +384,7 @@ fn tombstones_are_counted(open: Open<'_>) {
     assert!(store.stats().memory_bytes <= with_tombstones);
 }
 
-/// A promise is raised and never lowered, and does not affect the versions of keys.
+/// The promise watermark never decreases, and does not affect the versions of keys.
 fn a_promise_only_grows(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     assert_eq!(store.promised(), Version::ZERO);
@@ -394,7 +398,7 @@ fn a_promise_only_grows(open: Open<'_>) {
     assert_eq!(store.promised(), version(9));
 }
 
-/// A walk applied to another store leads to the same accepted records there, for all keys.
+/// Applying the output of a scan to another store produces the same accepted records for all keys.
 fn what_a_walk_shows_makes_another_store_the_same(open: Open<'_>) {
     const KEY_COUNT: u64 = 1_000;
     let mut store = open(&options(Tombstones::Keep));
@@ -425,7 +429,7 @@ fn what_a_walk_shows_makes_another_store_the_same(open: Open<'_>) {
     }
 }
 
-/// However large the values are, each is shown once and whole.
+/// A scan yields each record once and in full, however large the values are.
 fn a_walk_of_large_values_shows_each_once(open: Open<'_>) {
     const KEY_COUNT: u64 = 80;
     let mut store = open(&options(Tombstones::Keep));

@@ -1,6 +1,7 @@
-//! The files of a snapshot, for copies on other machines.
+//! File-level access to a snapshot, for uploading it to other machines.
 //!
-//! A snapshot that has left the machine gets an empty file `SENT`. So a node that starts knows which ones have not.
+//! An uploaded snapshot is marked with an empty file named `SENT`, so that a restarted node can
+//! find the snapshots that still need uploading.
 
 use std::path::{Path, PathBuf};
 
@@ -9,33 +10,33 @@ use super::{DirectoryError, MANIFEST, io, names, shard_name, write_durably};
 
 const SENT: &str = "SENT";
 
-/// Most readings of a file that changes meanwhile.
+/// Maximum number of times to read a file that keeps changing.
 const READING_COUNT_MAX: usize = 4;
 
-/// A snapshot as files.
+/// The files that make up a snapshot.
 #[derive(Clone, Debug)]
 pub struct SnapshotFiles {
     path: PathBuf,
-    /// Id of the data directory that it was taken of.
+    /// Id of the data directory from which the snapshot was taken.
     pub directory_id: String,
-    /// Its description.
+    /// Metadata of the snapshot.
     pub note: SnapshotNote,
-    /// The paths of the logs' files within it, with their sizes.
+    /// Paths of the WAL segments relative to the snapshot, with their sizes in bytes.
     pub logs: Vec<(String, u64)>,
 }
 
 impl SnapshotFiles {
-    /// The files that a snapshot has beside its logs.
+    /// The metadata files that a snapshot contains in addition to its segments.
     pub const DESCRIPTION: [&str; 2] = [MANIFEST, SNAPSHOT];
 
-    /// The snapshots in a [directory for them](super::Directory::snapshots) that are not [marked](Self::mark_sent),
-    /// newest first.
+    /// Lists the snapshots in a [snapshots directory](super::Directory::snapshots) that are not
+    /// [marked as sent](Self::mark_sent), newest first.
     ///
     /// # Errors
     ///
-    /// [`DirectoryError::Io`] when the directory cannot be listed.
+    /// [`DirectoryError::Io`] if the directory cannot be listed.
     pub fn unsent(snapshots: &Path) -> Result<Vec<SnapshotName>, DirectoryError> {
-        if !snapshots.try_exists().map_err(io("look at", snapshots))? {
+        if !snapshots.try_exists().map_err(io("stat", snapshots))? {
             return Ok(Vec::new());
         }
         let unsent = names(snapshots)?.into_iter().filter_map(|name| {
@@ -48,7 +49,7 @@ impl SnapshotFiles {
         Ok(unsent.into_iter().rev().map(|(_, name)| name).collect())
     }
 
-    /// Reads the description of a snapshot.
+    /// Reads the metadata of a snapshot.
     ///
     /// # Errors
     ///
@@ -59,26 +60,28 @@ impl SnapshotFiles {
         Ok(Self { path, directory_id, note: list.note(), logs: list.files() })
     }
 
-    /// The start of the paths of a shard's files.
+    /// Returns the path prefix of a shard's files.
     #[must_use]
     pub fn folder_of(shard: u16) -> String {
         format!("{}/", shard_name(shard))
     }
 
-    /// The bytes of one of its files, as they were at one moment.
+    /// Returns a consistent image of one of the snapshot's files.
     ///
-    /// The node may still be sealing the last files. A reading beside that could have the end of the seal without
-    /// its start, which looks like damage. Two equal readings cannot.
+    /// The node may still be sealing the last segments. A concurrent read could see the end of the
+    /// seal without its start, which would look like corruption. The file is therefore read until
+    /// two consecutive reads are identical.
     ///
     /// # Errors
     ///
-    /// [`DirectoryError`], also when the file has another size than the snapshot lists.
+    /// [`DirectoryError`], including when the file's size differs from the size listed in the
+    /// snapshot.
     pub fn read(&self, file: &str) -> Result<Vec<u8>, DirectoryError> {
         let path = self.path.join(file);
         let damaged = |reason: String| DirectoryError::Damaged { path: path.clone(), reason };
-        let len = path.metadata().map_err(io("look at", &path))?.len();
+        let len = path.metadata().map_err(io("stat", &path))?.len();
         if let Some((_, listed)) = self.logs.iter().find(|it| it.0 == file && it.1 != len) {
-            return Err(damaged(format!("it has {len} bytes in place of {listed}")));
+            return Err(damaged(format!("it has {len} bytes instead of {listed}")));
         }
         let read = || std::fs::read(&path).map_err(io("read", &path));
         let mut bytes = read()?;
@@ -87,10 +90,11 @@ impl SnapshotFiles {
                 return Ok(bytes);
             }
         }
-        Err(damaged("each reading gives other bytes".to_owned()))
+        Err(damaged("its contents change on every read".to_owned()))
     }
 
-    /// Notes that the snapshot has left the machine. A crash may undo that: it is sent again then.
+    /// Marks the snapshot as uploaded. A crash may lose the marker, in which case the snapshot is
+    /// uploaded again.
     ///
     /// # Errors
     ///

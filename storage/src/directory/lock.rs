@@ -1,4 +1,4 @@
-//! The lock of a data directory: one process at a time.
+//! The lock that restricts a data directory to one process at a time.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek, Write};
@@ -10,7 +10,7 @@ use rustix::io::Errno;
 use super::{DirectoryError, LOCK, io};
 use crate::disk::is_no_room;
 
-/// Holds the lock of a directory until it is dropped, or the process ends.
+/// Holds the lock of a directory until it is dropped or the process exits.
 #[derive(Debug)]
 pub(super) struct Lock(File);
 
@@ -42,7 +42,7 @@ impl Lock {
         let written = file.set_len(0).and_then(|()| file.rewind());
         let written = written.and_then(|()| writeln!(file, "{}", std::process::id()));
         match written {
-            // It is only for the message above.
+            // The process id is only used in the error message above, so a full disk is not fatal.
             Err(error) if is_no_room(&error) => {}
             written => written.map_err(io("write", &path))?,
         }
@@ -52,9 +52,9 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // Closing the file is not enough: a process forked by another thread also holds the lock
-        // until it runs its own program (flock(2): a lock ends with its last descriptor, or when it
-        // is given back through any of them).
+        // Closing the file is not enough: a child forked by another thread shares the lock until it
+        // calls exec. Per flock(2), a lock is released when its last descriptor is closed, or when
+        // it is explicitly unlocked through any descriptor.
         let _ = flock(&self.0, FlockOperation::Unlock);
     }
 }
@@ -67,7 +67,7 @@ mod tests {
     fn forked_child_does_not_keep_the_lock() {
         let directory = tempfile::tempdir().unwrap();
         let lock = Lock::take(directory.path()).unwrap();
-        // A forked process holds the lock like this until it runs its own program.
+        // A forked child holds a duplicate descriptor like this one until it calls exec.
         let inherited = lock.0.try_clone().unwrap();
         assert!(matches!(Lock::take(directory.path()), Err(DirectoryError::Locked { .. })));
         drop(lock);

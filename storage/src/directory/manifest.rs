@@ -10,14 +10,14 @@
 //! # xxh3 = 0123456789abcdef
 //! ```
 //!
-//! The format is TOML, so that an operator can read it. The last line is a comment with the XXH3-64
-//! of all bytes before it, so that manual changes are detected. A manifest is valid only as a
-//! whole: a line that is missing, unknown or out of range is damage.
+//! The file is TOML so that an operator can read it. The last line is a comment with the XXH3-64
+//! checksum of all preceding bytes, which detects manual edits. A missing, unknown or out-of-range
+//! field makes the entire manifest invalid.
 //!
 //! # Why the format is checked first
 //!
-//! A later version of the program may write other lines. It keeps `format` and the last line, so
-//! that this version can tell a newer format from damage.
+//! A later version of GridKV may write different fields. It must keep `format` and the checksum
+//! line, so that this version can distinguish a newer format from corruption.
 
 use std::fmt::{self, Write};
 use std::path::Path;
@@ -29,14 +29,14 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{DirectoryError, New, is_segment_size};
 
-/// The format of directories that this program creates and reads.
+/// The directory format that this version creates and reads.
 pub(super) const FORMAT: u64 = 2;
 
 const SUM: &str = "# xxh3 = ";
 const SUM_DIGITS: usize = 16;
 const ID_DIGITS: usize = 32;
 
-/// The settings of a directory from its creation.
+/// The settings chosen when a directory was created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Manifest {
@@ -48,20 +48,20 @@ pub(super) struct Manifest {
     created_ms: u64,
 }
 
-/// Sixteen bytes as 32 hexadecimal digits.
+/// A 16-byte secret, serialized as 32 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Secret(pub(super) [u8; TokenKey::BYTES]);
 
-/// 64 bits as 16 hexadecimal digits, since TOML's own numbers are signed.
+/// A `u64` serialized as 16 hexadecimal digits, because TOML integers are signed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Hex(pub(super) u64);
 
-/// Reason why a text is not a valid manifest.
+/// The reason why a manifest failed to parse.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Flaw {
-    /// The manifest has another format.
+    /// The manifest has an unsupported format version.
     Format(u64),
-    /// The text differs from the one that was written.
+    /// The text differs from what was written.
     Damage(String),
 }
 
@@ -79,21 +79,21 @@ impl Manifest {
             segment_bytes,
             token_secret: Secret(token_secret),
             id,
-            // TOML has only 63 bits for this number, which are enough for a time.
+            // TOML integers have 63 bits of magnitude, which is enough for a timestamp.
             created_ms: created_ms.min(i64::MAX.unsigned_abs()),
         };
         assert_eq!(made.flaw(), None);
         made
     }
 
-    /// The same settings with another secret for tokens.
+    /// Returns the same settings with a different token secret.
     pub(super) fn with_token_secret(&self, secret: [u8; TokenKey::BYTES]) -> Self {
         Self { token_secret: Secret(secret), ..self.clone() }
     }
 
-    /// The whole text of the file.
+    /// Serializes the manifest, including its checksum line.
     pub(super) fn to_text(&self) -> String {
-        seal(toml::to_string(self).expect("numbers and texts can be written"))
+        seal(toml::to_string(self).expect("the manifest is representable in TOML"))
     }
 
     /// Parses a manifest file.
@@ -108,7 +108,7 @@ impl Manifest {
             () if self.shards == 0 => Some("it has no shards"),
             () if self.shards > ShardRange::COUNT_MAX => Some("it has more shards than slots"),
             () if !is_segment_size(self.segment_bytes as usize) => {
-                Some("its segments have a size that none can have")
+                Some("its segment size is invalid")
             }
             () if !is_id => Some("its id is invalid"),
             () => None,
@@ -116,24 +116,24 @@ impl Manifest {
     }
 }
 
-/// Adds the last line with the checksum.
+/// Appends the checksum line.
 pub(super) fn seal(mut text: String) -> String {
     let sum = xxh3_64(text.as_bytes());
-    writeln!(text, "{SUM}{sum:016x}").expect("a text has room");
+    writeln!(text, "{SUM}{sum:016x}").expect("writing to a string cannot fail");
     text
 }
 
-/// Parses a whole file of this format.
+/// Verifies the checksum and the format version of a file, and then parses it.
 pub(super) fn unseal<T: DeserializeOwned>(bytes: &[u8], format: u64) -> Result<T, Flaw> {
     let damage = |reason: &str| Flaw::Damage(reason.to_owned());
-    let text = std::str::from_utf8(bytes).map_err(|_| damage("it is not text"))?;
+    let text = std::str::from_utf8(bytes).map_err(|_| damage("it is not valid UTF-8"))?;
     let (body, last) = match text.rfind(SUM) {
         Some(at) => (&text[..at], &text[at + SUM.len()..]),
-        None => return Err(damage("its last line is missing")),
+        None => return Err(damage("its checksum line is missing")),
     };
     let sum = last.strip_suffix('\n').filter(|digits| digits.len() == SUM_DIGITS);
     let sum = sum.and_then(|digits| u64::from_str_radix(digits, 16).ok());
-    let sum = sum.ok_or_else(|| damage("its last line is cut"))?;
+    let sum = sum.ok_or_else(|| damage("its checksum line is truncated"))?;
     if sum != xxh3_64(body.as_bytes()) {
         return Err(damage("its checksum does not match"));
     }
@@ -145,30 +145,34 @@ pub(super) fn unseal<T: DeserializeOwned>(bytes: &[u8], format: u64) -> Result<T
     toml::from_str(body).map_err(line)
 }
 
-/// A value as TOML with a checksum in its last line, like a manifest. The value has a number `format`.
+/// Serializes a value as TOML followed by a checksum line, like a manifest. The value must have an
+/// integer field named `format`.
 ///
 /// # Panics
 ///
-/// When TOML has no form for the value.
+/// Panics if the value is not representable in TOML.
 #[must_use]
 pub fn sealed(value: &impl Serialize) -> String {
-    seal(toml::to_string(value).expect("numbers and texts can be written"))
+    seal(toml::to_string(value).expect("the value is representable in TOML"))
 }
 
-/// Parses the text of [`sealed`].
+/// Parses text produced by [`sealed`].
 ///
 /// # Errors
 ///
-/// Why the bytes are not such a text of this format.
+/// Returns a description of the problem if the bytes are corrupt or have a different format
+/// version.
 pub fn read_sealed<T: DeserializeOwned>(bytes: &[u8], format: u64) -> Result<T, String> {
     unseal(bytes, format).map_err(|flaw| match flaw {
-        Flaw::Format(found) => format!("it has format {found}, and this program reads {format}"),
+        Flaw::Format(found) => {
+            format!("it has format {found}, but this version reads format {format}")
+        }
         Flaw::Damage(reason) => reason,
     })
 }
 
 impl Flaw {
-    /// The error for the file `name` in `directory`.
+    /// Converts this into the error for the file `name` in `directory`.
     pub(super) fn of(self, directory: &Path, name: &Path) -> DirectoryError {
         match self {
             Self::Format(found) => DirectoryError::Format { path: directory.to_owned(), found },
@@ -194,13 +198,14 @@ impl<'de> Deserialize<'de> for Secret {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let digits = String::deserialize(deserializer)?;
         let number = u128::from_str_radix(&digits, 16).ok().filter(|_| digits.len() == ID_DIGITS);
-        let number = number.ok_or_else(|| D::Error::custom("token_secret is no secret"))?;
+        let number =
+            number.ok_or_else(|| D::Error::custom("token_secret is not 32 hexadecimal digits"))?;
         Ok(Self(number.to_be_bytes()))
     }
 }
 
 impl fmt::Debug for Hex {
-    /// The secret must not appear in logs.
+    /// Omits the value from debug output.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Hex(..)")
     }
@@ -229,7 +234,7 @@ mod tests {
         Manifest::new(&new, "00112233445566778899aabbccddeeff".to_owned(), 1_795_305_600_000)
     }
 
-    /// A manifest with these lines and the right checksum.
+    /// Returns a manifest with the given body and a correct checksum.
     fn sealed(body: &str) -> String {
         format!("{body}{SUM}{:016x}\n", xxh3_64(body.as_bytes()))
     }
@@ -272,7 +277,7 @@ mod tests {
         assert_eq!(Manifest::parse(text.as_bytes()), Err(Flaw::Format(7)));
     }
 
-    /// Lines that are missing unknown or out of range are damage.
+    /// Missing, unknown and out-of-range fields are reported as damage.
     #[test]
     fn invalid_manifest_lines_are_damage() {
         let text = manifest().to_text();
@@ -283,10 +288,10 @@ mod tests {
             ("shards = 8\n", "shards = 0\n", "it has no shards"),
             ("shards = 8\n", "shards = 65536\n", "u16"),
             ("shards = 8\n", "shards = 16385\n", "more shards than slots"),
-            ("67108864", "0", "its segments have a size that none can have"),
-            ("67108864", "134217728", "its segments have a size that none can have"),
-            ("67108864", "67108863", "its segments have a size that none can have"),
-            ("fefefefefefefefefefefefefefefefe", "fe", "token_secret is no secret"),
+            ("67108864", "0", "its segment size is invalid"),
+            ("67108864", "134217728", "its segment size is invalid"),
+            ("67108864", "67108863", "its segment size is invalid"),
+            ("fefefefefefefefefefefefefefefefe", "fe", "token_secret is not 32 hexadecimal digits"),
             ("00112233", "", "its id is invalid"),
             ("format = 2\n", "format = 2\ncolour = 3\n", "unknown field `colour`"),
             ("format = 2\n", "format = \n", ""),

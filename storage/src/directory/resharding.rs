@@ -1,9 +1,9 @@
-//! Gives a directory more shards.
+//! Increases the shard count of a data directory.
 //!
 //! ```text
-//!   1. DIR/resharding/    a new directory is made and filled; after a crash it is removed
-//!   2. DIR/resharded/     its name from the moment at which it is complete; after a crash the rest is repeated
-//!   3. its shards replace those of DIR, one by one, and last its MANIFEST
+//!   1. DIR/resharding/    a new data directory is created and filled; recovery removes it
+//!   2. DIR/resharded/     renamed to this once complete; recovery repeats step 3
+//!   3. its shards replace those of DIR one by one, and its MANIFEST is moved last
 //! ```
 
 use std::io::ErrorKind;
@@ -15,23 +15,24 @@ const UNDER_WAY: &str = "resharding";
 const COMPLETE: &str = "resharded";
 
 impl Directory {
-    /// Replaces the shards by `shard_count` new ones, into which `fill` copies the records of the old ones, durably. No
-    /// store may be open. Snapshots stay.
+    /// Replaces the shards with `shard_count` new ones. `fill` must durably copy the records from
+    /// the old shards to the new ones. No store may be open. Snapshots are preserved.
     ///
     /// # Errors
     ///
-    /// The inner error is that of `fill`, or of making its directory: this directory is unchanged, and can be used. After the
-    /// outer one it has to be opened again, and then has all records, in the old shards or in the new ones.
+    /// The inner error comes from `fill` or from creating its target directory; this directory is
+    /// then unchanged and remains usable. After the outer error, the directory must be reopened. It
+    /// then contains all records, in either the old shards or the new ones.
     ///
     /// # Panics
     ///
-    /// Unless `shard_count` is larger than the present number.
+    /// Panics unless `shard_count` is larger than the current shard count.
     pub fn reshard<E: From<DirectoryError>>(
         &mut self,
         shard_count: u16,
         fill: impl FnOnce(&Self, &Self) -> Result<(), E>,
     ) -> Result<Result<(), E>, DirectoryError> {
-        assert!(shard_count > self.shard_count(), "each old shard is replaced by a new one");
+        assert!(shard_count > self.shard_count(), "resharding must increase the shard count");
         let (segment_bytes, token_secret) = (self.segment_bytes(), self.token_key().secret());
         let (new, place) =
             (New { shard_count, segment_bytes, token_secret }, self.path.join(UNDER_WAY));
@@ -47,13 +48,14 @@ impl Directory {
     }
 }
 
-/// Completes a resharding that has passed its second step, and removes one that has not. The directory is locked.
+/// Completes a resharding that has passed step 2, and discards one that has not. The directory must
+/// be locked.
 pub(super) fn finish(path: &Path) -> Result<(), DirectoryError> {
     let complete = path.join(COMPLETE);
     if let Some(manifest) = read_manifest(&complete)? {
         for index in 0..manifest.shards {
             let (new, old) = (shard(&complete, index), shard(path, index));
-            if new.try_exists().map_err(io("look at", &new))? {
+            if new.try_exists().map_err(io("stat", &new))? {
                 remove(&old)?;
                 rename(&new, &old)?;
             }
@@ -68,7 +70,7 @@ pub(super) fn finish(path: &Path) -> Result<(), DirectoryError> {
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), DirectoryError> {
-    std::fs::rename(from, to).map_err(io("make", to))
+    std::fs::rename(from, to).map_err(io("create", to))
 }
 
 fn remove(path: &Path) -> Result<(), DirectoryError> {
@@ -89,7 +91,7 @@ mod tests {
         New { shard_count, segment_bytes: 1 << 20, token_secret: [1; 16] }
     }
 
-    /// A directory whose shards each have a file with this text.
+    /// Creates a data directory in which each shard has one file containing `text`.
     fn made(path: &Path, shard_count: u16, text: &str) {
         let directory = Directory::create(path, &new(shard_count)).unwrap();
         (0..shard_count)

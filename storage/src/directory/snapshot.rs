@@ -1,16 +1,16 @@
-//! Snapshots: the state of a data directory at one moment, for [`restore`](crate::file::restore).
+//! Snapshots: point-in-time images of a data directory, for [`restore`](crate::file::restore).
 //!
 //! ```text
-//! DIR/snapshots/NAME.partial/     one under way, or one that was interrupted
-//! DIR/snapshots/NAME/MANIFEST     copy of the directory's manifest, with the token secret of the node's cluster
-//! DIR/snapshots/NAME/SNAPSHOT     the moment, and the files of each shard with their sizes
-//! DIR/snapshots/NAME/SENT         there once the snapshot has left the machine: see `copies.rs`
-//! DIR/snapshots/NAME/shard-0000/  a hard link to each file of the log; a copy where none can be
+//! DIR/snapshots/NAME.partial/     a snapshot that is in progress or was interrupted
+//! DIR/snapshots/NAME/MANIFEST     the directory's manifest, with the cluster's token secret
+//! DIR/snapshots/NAME/SNAPSHOT     the cut timestamp, and each shard's files with their sizes
+//! DIR/snapshots/NAME/SENT         present once the snapshot is uploaded: see `snapshot_files.rs`
+//! DIR/snapshots/NAME/shard-0000/  a hard link to each WAL segment, or a copy if linking fails
 //!
 //! format = 1
 //! cut = "019a1b2c3d4effff"
 //! created_ms = 1795305600000
-//! [part]                             in a cluster
+//! [part]                             only in a cluster
 //! member = "n1"
 //! members = ["n1", "n2", "n3"]
 //! slots = [[0, 16383]]
@@ -20,13 +20,14 @@
 //! # xxh3 = 0123456789abcdef
 //! ```
 //!
-//! A link takes no space, and the log never overwrites a file that has two names. Records after the
-//! moment are ignored because of their versions.
+//! A hard link uses no additional space, and the WAL never recycles a segment that has more than
+//! one link. Records written after the cut are recognized by their versions and ignored.
 //!
 //! # Invariants
 //!
-//! - A snapshot gets its name only when it is complete and durable.
-//! - A snapshot is only read. A node that used it would write to the files of the original node.
+//! - A snapshot is renamed to its final name only when it is complete and durable.
+//! - A snapshot is read-only. A node that ran on it would write to the original node's files
+//!   through the hard links.
 
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, Read};
@@ -52,27 +53,27 @@ const PARTIAL: &str = ".partial";
 const FORMAT: u64 = 1;
 const NAME_BYTES_MAX: usize = 200;
 
-/// Largest list of files, in bytes: a longer one is not valid.
+/// Maximum size of the `SNAPSHOT` file, in bytes. A longer file is invalid.
 const LIST_BYTES_MAX: u64 = 64 << 20;
 
-/// Name of a snapshot: letters, digits, `-`, `_` and `.`, which must not come first.
+/// A snapshot name. It consists of letters, digits, `-`, `_` and `.`, and must not start with `.`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotName(String);
 
-/// The text is not valid as a snapshot's name.
+/// The text is not a valid snapshot name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a snapshot's name has letters, digits, `-`, `_` and `.`, does not begin with `.` or end with \
-     `{PARTIAL}`, and is at most {NAME_BYTES_MAX} bytes long"
+    "a snapshot name may contain only letters, digits, `-`, `_` and `.`, must not start with `.` or end with \
+     `{PARTIAL}`, and must be at most {NAME_BYTES_MAX} bytes long"
 )]
 pub struct NameError;
 
 impl SnapshotName {
-    /// Checks a name.
+    /// Validates a name.
     ///
     /// # Errors
     ///
-    /// [`NameError`], which says which names are allowed.
+    /// [`NameError`], whose message describes the valid names.
     pub fn new(text: &str) -> Result<Self, NameError> {
         let is_known = |it: u8| it.is_ascii_alphanumeric() || b"-_.".contains(&it);
         let is_good = !text.is_empty()
@@ -83,31 +84,32 @@ impl SnapshotName {
         if is_good { Ok(Self(text.to_owned())) } else { Err(NameError) }
     }
 
-    /// The name as text.
+    /// Returns the name as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
-/// The content of a new snapshot.
+/// Describes the snapshot to be taken.
 #[derive(Clone, Debug)]
 pub struct Contents<'a> {
     /// Name of the snapshot.
     pub name: &'a SnapshotName,
-    /// The highest timestamp that counts.
+    /// The highest timestamp included in the snapshot.
     pub cut: Timestamp,
-    /// Time of the request, in milliseconds since 1970.
+    /// Time of the request, in milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// Names of the files of each shard, in the order of the shards.
+    /// File names of each shard, in shard order.
     pub files: &'a [Vec<String>],
-    /// Key from which the node computes tokens. That of the directory is another one when the node is in a cluster.
+    /// The hash key that the node uses for tokens. In a cluster, it differs from the key in the
+    /// directory's manifest.
     pub token_key: &'a TokenKey,
-    /// The part of a cluster's keys that the node keeps.
+    /// The subset of a cluster's keys that the node stores.
     pub part: Option<Part>,
 }
 
-/// The part of a cluster's keys that a snapshot of one member has.
+/// The subset of a cluster's keys contained in one member's snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Part {
@@ -115,14 +117,14 @@ pub struct Part {
     pub member: String,
     /// Names of all members.
     pub members: Vec<String>,
-    /// First and last number of each run of slots that the member has whole copies of.
+    /// Inclusive ranges of the slots of which the member has a complete replica.
     pub slots: Vec<(u16, u16)>,
-    /// Version of the last flush before the cut that the member knew.
+    /// Version of the last flush before the cut that was known to the member.
     #[serde(default, with = "version")]
     pub cleared: Version,
 }
 
-/// A version as its timestamp and the number of its node.
+/// Serializes a version as a pair of timestamp and node id.
 mod version {
     use gridkv_cluster::{NodeId, Timestamp, Version};
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -139,18 +141,19 @@ mod version {
     }
 }
 
-/// Description of a snapshot that was taken or opened.
+/// Metadata of a snapshot that was taken or opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotNote {
-    /// The highest timestamp that counts.
+    /// The highest timestamp included in the snapshot.
     pub cut: Timestamp,
-    /// Time of the request, in milliseconds since 1970.
+    /// Time of the request, in milliseconds since the Unix epoch.
     pub created_ms: u64,
     /// Number of files.
     pub file_count: usize,
-    /// Size of the files, in bytes.
+    /// Total size of the files, in bytes.
     pub bytes: u64,
-    /// The part of a cluster's keys that it has; `None` for all keys of a node without a cluster.
+    /// The subset of a cluster's keys in the snapshot; `None` for a standalone node, whose snapshot
+    /// has all keys.
     pub part: Option<Part>,
 }
 
@@ -179,37 +182,42 @@ struct ListedFile {
 }
 
 impl Directory {
-    /// Takes a snapshot of closed log files, which must stay in place meanwhile. Only data that makes
-    /// them quick to open may still be written to them. `is_cancelled` is called before each file.
+    /// Takes a snapshot of closed WAL segments, which must not be deleted during the call. The only
+    /// writes still allowed to them are the metadata that speeds up opening them. `is_cancelled` is
+    /// checked before each file.
     ///
-    /// Blocks on the disk, so it must not run on a core's thread.
+    /// Blocks on disk I/O, so it must not run on a core's thread.
     ///
     /// # Errors
     ///
-    /// [`DirectoryError`]; no trace of the snapshot is left then.
+    /// [`DirectoryError`]; the partial snapshot is removed.
     pub fn take_snapshot(
         &self,
         contents: &Contents<'_>,
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<(PathBuf, SnapshotNote), DirectoryError> {
-        assert_eq!(contents.files.len(), usize::from(self.shard_count()), "all shards take part");
+        assert_eq!(
+            contents.files.len(),
+            usize::from(self.shard_count()),
+            "a snapshot must cover all shards"
+        );
         let snapshots = self.snapshots();
         let path = snapshots.join(contents.name.as_str());
-        if path.try_exists().map_err(io("look at", &path))? {
+        if path.try_exists().map_err(io("stat", &path))? {
             return Err(DirectoryError::SnapshotPresent { path });
         }
         let partial = snapshots.join(format!("{}{PARTIAL}", contents.name.as_str()));
         remove(&partial)?;
         make_directory(&partial)?;
         let filled = self.fill(&partial, contents, is_cancelled).and_then(|note| {
-            std::fs::rename(&partial, &path).map_err(io("make", &path))?;
+            std::fs::rename(&partial, &path).map_err(io("create", &path))?;
             sync_directory(&snapshots)?;
             Ok(note)
         });
         match filled {
             Ok(note) => Ok((path, note)),
             Err(error) => {
-                // The first error is returned, not that of the removal.
+                // Return the original error even if the cleanup fails.
                 let _ = remove(&partial);
                 Err(error)
             }
@@ -231,7 +239,7 @@ impl Directory {
         };
         for (index, names) in (0..self.shard_count()).zip(contents.files) {
             let (from, to) = (self.shard(index), super::shard(partial, index));
-            std::fs::create_dir(&to).map_err(io("make", &to))?;
+            std::fs::create_dir(&to).map_err(io("create", &to))?;
             let mut files = Vec::new();
             for name in names {
                 if is_cancelled() {
@@ -245,17 +253,17 @@ impl Directory {
         }
         let manifest = self.manifest.with_token_secret(contents.token_key.secret());
         write_durably(&partial.join(MANIFEST), manifest.to_text().as_bytes())?;
-        let text = seal(toml::to_string(&list).expect("numbers and texts can be written"));
+        let text = seal(toml::to_string(&list).expect("the file list is representable in TOML"));
         write_durably(&partial.join(SNAPSHOT), text.as_bytes())?;
         sync_directory(partial)?;
         Ok(list.note())
     }
 
-    /// Opens a snapshot, to check it or to restore from it. Does not change it.
+    /// Opens a snapshot read-only, for verification or restore.
     ///
     /// # Errors
     ///
-    /// [`DirectoryError`], also when one of its files is missing or has another size.
+    /// [`DirectoryError`], including when one of its files is missing or has the wrong size.
     pub fn open_snapshot(path: &Path) -> Result<(Self, SnapshotNote), DirectoryError> {
         let (manifest, list) = List::read(path)?;
         for (index, shard) in (0..manifest.shards).zip(&list.shards) {
@@ -264,8 +272,8 @@ impl Directory {
         Ok((Self::check(path, manifest, None)?, list.note()))
     }
 
-    /// Opens a snapshot of which only the [description](super::SnapshotFiles::DESCRIPTION) is here. The caller puts
-    /// all files of a shard into their place before it reads that shard.
+    /// Opens a snapshot of which only the [metadata files](super::SnapshotFiles::DESCRIPTION) are
+    /// present. The caller must put all files of a shard in place before reading that shard.
     ///
     /// # Errors
     ///
@@ -275,13 +283,14 @@ impl Directory {
         Ok((Self { path: path.to_owned(), manifest, is_new: false, _lock: None }, list.note()))
     }
 
-    /// True when the files of a directory mark it as a snapshot.
+    /// Returns true if the directory at `path` is a snapshot.
     #[must_use]
     pub fn is_snapshot(path: &Path) -> bool {
         path.join(SNAPSHOT).exists()
     }
 
-    /// Names and creation times of the snapshots that begin with `prefix`, in the order of their names.
+    /// Returns the names and creation times of the snapshots whose names start with `prefix`,
+    /// sorted by name.
     #[must_use]
     pub fn snapshots_of(&self, prefix: &str) -> Vec<(SnapshotName, SystemTime)> {
         let entries = std::fs::read_dir(self.snapshots()).into_iter().flatten();
@@ -295,11 +304,12 @@ impl Directory {
         known
     }
 
-    /// Removes a snapshot. After an interruption it has lost its name, and the next start removes the rest.
+    /// Removes a snapshot. It is renamed to a partial snapshot first, so that the next startup
+    /// completes an interrupted removal.
     ///
     /// # Errors
     ///
-    /// [`DirectoryError::Io`] when a file cannot be removed.
+    /// [`DirectoryError::Io`] if a file cannot be removed.
     pub fn remove_snapshot(&self, name: &SnapshotName) -> Result<(), DirectoryError> {
         let path = self.snapshots().join(name.as_str());
         let partial = self.snapshots().join(format!("{}{PARTIAL}", name.as_str()));
@@ -307,13 +317,13 @@ impl Directory {
         remove(&partial)
     }
 
-    /// Removes the traces of interrupted snapshots.
+    /// Removes the leftovers of interrupted snapshots.
     pub(super) fn remove_partial_snapshots(&self) {
         let Ok(entries) = std::fs::read_dir(self.snapshots()) else { return };
         for entry in entries.map_while(Result::ok) {
             let is_partial = entry.file_name().to_string_lossy().ends_with(PARTIAL);
-            // A directory that cannot be removed only blocks a new snapshot of that name, which
-            // then reports it.
+            // A failure is ignored: the leftover only blocks a new snapshot with the same name,
+            // which then reports the error.
             if is_partial && remove(&entry.path()).is_ok() {
                 tracing::info!(path = %entry.path().display(), "removed an interrupted snapshot");
             }
@@ -322,7 +332,7 @@ impl Directory {
 }
 
 impl List {
-    /// The manifest and the list of a snapshot.
+    /// Reads the manifest and the file list of a snapshot.
     pub(super) fn read(path: &Path) -> Result<(Manifest, Self), DirectoryError> {
         let absent = || DirectoryError::NoSnapshot { path: path.to_owned() };
         let name = path.join(SNAPSHOT);
@@ -336,13 +346,13 @@ impl List {
         let list = Self::parse(&text).map_err(|flaw| flaw.of(path, &name))?;
         let manifest = read_manifest(path)?.ok_or_else(absent)?;
         if list.shards.len() != usize::from(manifest.shards) {
-            let reason = "it lists another number of shards than the manifest".to_owned();
+            let reason = "its shard count differs from the manifest".to_owned();
             return Err(DirectoryError::Damaged { path: name, reason });
         }
         Ok((manifest, list))
     }
 
-    /// The paths of the logs' files within the snapshot, with their sizes.
+    /// Returns the paths of the WAL segments relative to the snapshot, with their sizes.
     pub(super) fn files(&self) -> Vec<(String, u64)> {
         let shards = (0..=u16::MAX).zip(&self.shards);
         let files = shards.flat_map(|(index, it)| it.files.iter().map(move |file| (index, file)));
@@ -351,12 +361,12 @@ impl List {
 
     fn parse(bytes: &[u8]) -> Result<Self, Flaw> {
         let list: Self = unseal(bytes, FORMAT)?;
-        // A name from the list must lead to a file of the shard, and nowhere else.
+        // Reject path traversal: a listed name must refer to a file in the shard's directory.
         let is_plain = |file: &ListedFile| SnapshotName::new(&file.name).is_ok();
         if list.shards.iter().flat_map(|shard| &shard.files).all(is_plain) {
             Ok(list)
         } else {
-            Err(Flaw::Damage("it lists a file that is not part of a log".to_owned()))
+            Err(Flaw::Damage("it lists an invalid file name".to_owned()))
         }
     }
 
@@ -379,20 +389,20 @@ impl ListedFile {
             Ok(metadata) if metadata.len() == self.bytes => Ok(()),
             Ok(metadata) => Err(DirectoryError::Damaged {
                 path,
-                reason: format!("it has {} bytes in place of {}", metadata.len(), self.bytes),
+                reason: format!("it has {} bytes instead of {}", metadata.len(), self.bytes),
             }),
             Err(reason) if reason.kind() == ErrorKind::NotFound => {
                 Err(DirectoryError::Damaged { path, reason: "it is missing".to_owned() })
             }
-            Err(reason) => Err(io("look at", &path)(reason)),
+            Err(reason) => Err(io("stat", &path)(reason)),
         }
     }
 }
 
-/// Creates a second name for a file, or copies it if that is not possible. Returns its size.
+/// Hard-links a file, or copies it if linking is not possible. Returns its size in bytes.
 fn link_or_copy(from: &Path, to: &Path) -> Result<u64, DirectoryError> {
     match std::fs::hard_link(from, to) {
-        Ok(()) => return to.metadata().map(|it| it.len()).map_err(io("look at", to)),
+        Ok(()) => return to.metadata().map(|it| it.len()).map_err(io("stat", to)),
         Err(reason) => match Errno::from_io_error(&reason) {
             Some(Errno::XDEV | Errno::PERM | Errno::MLINK | Errno::NOTSUP) => {}
             _ => return Err(io("link", to)(reason)),
@@ -400,13 +410,13 @@ fn link_or_copy(from: &Path, to: &Path) -> Result<u64, DirectoryError> {
     }
     let mut source = File::open(from).map_err(io("open", from))?;
     let made = OpenOptions::new().write(true).create_new(true).open(to);
-    let mut copy = made.map_err(io("make", to))?;
+    let mut copy = made.map_err(io("create", to))?;
     let bytes = io::copy(&mut source, &mut copy).map_err(io("write", to))?;
     copy.sync_all().map_err(io("sync", to))?;
     Ok(bytes)
 }
 
-/// Removes a directory with its content, if it exists.
+/// Removes a directory and its contents, if it exists.
 fn remove(path: &Path) -> Result<(), DirectoryError> {
     match std::fs::remove_dir_all(path) {
         Err(reason) if reason.kind() != ErrorKind::NotFound => Err(io("remove", path)(reason)),

@@ -9,7 +9,7 @@ use super::*;
 
 const NEW: New = New { shard_count: 3, segment_bytes: 1 << 20, token_secret: [0xfe; 16] };
 
-/// A path for a directory that does not exist yet.
+/// Returns a path at which no directory exists yet.
 fn place() -> (TempDir, PathBuf) {
     let parent = tempfile::tempdir().unwrap();
     let path = parent.path().join("data");
@@ -22,7 +22,7 @@ fn made() -> (TempDir, PathBuf) {
     (parent, path)
 }
 
-/// The error message, which must be one line.
+/// Returns the error message and checks that it is a single line.
 fn refusal(result: Result<Directory, DirectoryError>) -> String {
     let message = result.unwrap_err().to_string();
     assert!(!message.contains('\n'), "{message}");
@@ -119,7 +119,7 @@ fn directory_of_the_future_is_refused() {
     let body = "format = 7\nwhatever = true\n";
     let sum = xxhash_rust::xxh3::xxh3_64(body.as_bytes());
     std::fs::write(path.join(MANIFEST), format!("{body}# xxh3 = {sum:016x}\n")).unwrap();
-    let expected = "has format 7; this program reads 2";
+    let expected = "has format 7, but this version reads format 2";
     for refused in [Directory::open(&path), Directory::open_or_create(&path, &NEW)] {
         let message = refusal(refused);
         assert!(message.contains(expected), "{message}");
@@ -137,7 +137,7 @@ fn damaged_manifest_is_refused_and_left_alone() {
         let message = refusal(refused);
         assert!(message.starts_with(&expected), "{message}");
     }
-    assert!(refusal(Directory::create(&path, &NEW)).contains("is a GridKV directory already"));
+    assert!(refusal(Directory::create(&path, &NEW)).contains("is already a GridKV directory"));
     assert_eq!(std::fs::read_to_string(&file).unwrap(), damaged);
 }
 
@@ -149,21 +149,21 @@ fn foreign_directory_is_left_alone() {
         std::fs::write(path.join(name), "").unwrap();
         for refused in [Directory::open_or_create(&path, &NEW), Directory::create(&path, &NEW)] {
             let message = refusal(refused);
-            assert!(message.contains(&format!("but holds `{name}`; use one")), "{message}");
+            assert!(message.contains(&format!("but contains `{name}`; use one")), "{message}");
         }
         assert!(refusal(Directory::open(&path)).contains("it has no MANIFEST"));
         assert_eq!(listing(&path), [name]);
     }
 }
 
-/// A shard with records and no manifest is not made anew.
+/// A shard that has records but no manifest is not recreated.
 #[test]
 fn shard_without_manifest_is_not_recreated() {
     let (_parent, path) = made();
     std::fs::remove_file(path.join(MANIFEST)).unwrap();
     std::fs::write(path.join("shard-0001/0000000001.log"), "records").unwrap();
     let message = refusal(Directory::open_or_create(&path, &NEW));
-    assert!(message.contains("but holds `shard-0001`"), "{message}");
+    assert!(message.contains("but contains `shard-0001`"), "{message}");
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn node_may_have_identity_before_it_has_data() {
     assert_eq!(std::fs::read_to_string(path.join("identity.key")).unwrap(), "secret");
 }
 
-/// A directory that is not there is opened by nobody.
+/// Opening a missing directory fails and does not create it.
 #[test]
 fn missing_directory_cannot_be_opened() {
     let (_parent, path) = place();
@@ -219,7 +219,7 @@ fn missing_directory_cannot_be_opened() {
 fn directory_that_is_there_is_not_made_again() {
     let (_parent, path) = made();
     let expected =
-        format!("{} is a GridKV directory already: use one that is new or empty", path.display());
+        format!("{} is already a GridKV directory: use one that is new or empty", path.display());
     assert_eq!(refusal(Directory::create(&path, &NEW)), expected);
     Directory::open(&path).unwrap();
 }
@@ -228,14 +228,14 @@ fn directory_that_is_there_is_not_made_again() {
 fn missing_shard_is_named() {
     let (_parent, path) = made();
     std::fs::remove_dir(path.join("shard-0001")).unwrap();
-    let expected = format!("{} is missing: bring it back", path.join("shard-0001").display());
+    let expected = format!("{} is missing: put it back", path.join("shard-0001").display());
     for refused in [Directory::open(&path), Directory::open_or_create(&path, &NEW)] {
         let message = refusal(refused);
         assert!(message.starts_with(&expected), "{message}");
     }
 }
 
-/// What the operating system refuses is told with the path.
+/// Operating system errors are reported with the path.
 #[test]
 fn system_errors_name_the_path() {
     let (parent, _) = place();
@@ -243,23 +243,24 @@ fn system_errors_name_the_path() {
     std::fs::write(&file, "").unwrap();
     let message = refusal(Directory::open_or_create(&file, &NEW));
     assert!(message.contains(&format!("cannot list {}", file.display())), "{message}");
-    assert!(message.ends_with("; use a path that leads to a directory"), "{message}");
+    assert!(message.ends_with("; use the path of a directory"), "{message}");
 
     let denied = DirectoryError::Io {
-        doing: "make",
+        doing: "create",
         path: "/data".into(),
         reason: ErrorKind::PermissionDenied.into(),
     };
     let message = denied.to_string();
-    assert!(message.starts_with("cannot make /data: "), "{message}");
-    assert!(message.ends_with("; give this user the right to read and write there"), "{message}");
+    assert!(message.starts_with("cannot create /data: "), "{message}");
+    assert!(message.ends_with("; grant this user read and write permission"), "{message}");
 }
 
 fn name(text: &str) -> SnapshotName {
     SnapshotName::new(text).unwrap()
 }
 
-/// A directory with two files in its first shard and one in its second, and the names of these files.
+/// Returns a directory with two files in its first shard and one in its second, and the names of
+/// those files.
 fn filled() -> (TempDir, Directory, Vec<Vec<String>>) {
     let (parent, path) = place();
     let directory = Directory::create(&path, &NEW).unwrap();
@@ -321,13 +322,12 @@ fn snapshot_that_fails_or_is_interrupted_leaves_nothing() {
     let (_parent, directory, mut files) = filled();
     let snapshot = name("first");
     let cancelled = directory.take_snapshot(&contents(&snapshot, &files), &|| true).unwrap_err();
-    assert!(cancelled.to_string().contains("the node stops"), "{cancelled}");
+    assert!(cancelled.to_string().contains("the node is shutting down"), "{cancelled}");
     files[1].push("gone.log".to_owned());
     let failed = directory.take_snapshot(&contents(&snapshot, &files), &|| false).unwrap_err();
     assert!(failed.to_string().contains("gone.log"), "{failed}");
     assert!(listing(&directory.snapshots()).is_empty());
-    // A snapshot that was interrupted by the end of the process is removed when the next process
-    // opens the directory.
+    // A snapshot interrupted by process exit is removed when the directory is next opened.
     std::fs::create_dir_all(directory.snapshots().join("old.partial/shard-0000")).unwrap();
     let path = directory.path().to_owned();
     drop(directory);
@@ -335,7 +335,8 @@ fn snapshot_that_fails_or_is_interrupted_leaves_nothing() {
     assert!(listing(&directory.snapshots()).is_empty());
 }
 
-/// A snapshot with a file missing or cut or a list changed is damaged.
+/// A snapshot with a missing or truncated file, or with an altered file list, is reported as
+/// damaged.
 #[test]
 fn incomplete_or_altered_snapshot_is_damaged() {
     let (_parent, directory, files) = filled();
@@ -346,7 +347,7 @@ fn incomplete_or_altered_snapshot_is_damaged() {
     std::fs::remove_file(&file).unwrap();
     assert!(refused().contains("2.log") && refused().contains("it is missing"), "{}", refused());
     std::fs::write(&file, "short").unwrap();
-    assert!(refused().contains("5 bytes in place of 16"), "{}", refused());
+    assert!(refused().contains("5 bytes instead of 16"), "{}", refused());
     let list = std::fs::read_to_string(path.join("SNAPSHOT")).unwrap();
     std::fs::write(path.join("SNAPSHOT"), list.replace("2.log", "1.log")).unwrap();
     assert!(refused().contains("its checksum does not match"), "{}", refused());

@@ -1,7 +1,8 @@
 //! Wakes a core from other threads.
 //!
-//! A core sleeps in its io_uring. A thread that works for one of its stores writes to an eventfd, which the core
-//! reads through its port: so the end of the thread's work is an event as the end of any disk operation.
+//! An idle core sleeps in its io_uring. A background thread of one of its stores writes to an
+//! eventfd, which the core reads through its I/O port. The core therefore sees the completion of
+//! background work in the same way as the completion of a disk operation.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,7 +15,7 @@ use rustix::event::EventfdFlags;
 use super::port::{Inbox, IoPort, Work};
 use super::zeroed;
 
-/// The core's end.
+/// The core's side of a wakeup channel.
 #[derive(Debug)]
 pub struct Bell {
     port: IoPort,
@@ -23,28 +24,30 @@ pub struct Bell {
     is_armed: bool,
 }
 
-/// The end for other threads.
+/// The sending side of a wakeup channel, used by other threads.
 #[derive(Clone, Debug)]
 pub struct BellRope(Arc<OwnedFd>);
 
 impl Bell {
-    /// A bell for the core that runs this port's operations.
+    /// Creates a wakeup channel for the core that executes this port's operations.
     ///
     /// # Errors
     ///
-    /// When the process has no descriptor left.
+    /// Fails if the process has run out of file descriptors.
     pub fn new(port: &IoPort) -> io::Result<(Self, BellRope)> {
-        // Without NONBLOCK, so that the kernel waits for a ring instead of failing the read.
+        // No NONBLOCK, so that the kernel waits for a signal instead of failing the read.
         let descriptor = rustix::event::eventfd(0, EventfdFlags::CLOEXEC)?;
         let rope = BellRope(port.bell().map_or_else(|| descriptor.try_clone().map(Arc::new), Ok)?);
-        // The bell of a port with threads wakes the core itself: a read would keep one of them for ever.
+        // A thread-backed port has its own eventfd, which wakes the core directly. Submitting a
+        // read would block one of the port's threads indefinitely.
         let is_armed = port.bell().is_some();
         let inbox = Inbox::new(VecDeque::new().into());
         let descriptor = Rc::new(descriptor);
         Ok((Self { port: port.clone(), inbox, descriptor, is_armed }, rope))
     }
 
-    /// Lets the next ring wake the core; one since the last call does so at once.
+    /// Arms the channel so that the next signal wakes the core. A signal sent since the previous
+    /// call wakes it immediately.
     pub fn arm(&mut self) {
         if self.inbox.borrow_mut().drain(..).next().is_some() {
             self.is_armed = false;
@@ -61,7 +64,7 @@ impl Bell {
 impl BellRope {
     /// Wakes the core.
     pub fn ring(&self) {
-        // It fails only while the core has 2^64 rings to hear of.
+        // The write can fail only if the eventfd counter would overflow 64 bits.
         let _ = rustix::io::write(&*self.0, &1_u64.to_ne_bytes());
     }
 }

@@ -1,4 +1,4 @@
-//! The contract of [`Disk`], as checks for any implementation.
+//! Contract tests for [`Disk`] that run against every implementation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -8,7 +8,7 @@ use super::{BLOCK_BYTES, Buffer, Completion, Disk, FileId, Op, OpId, zeroed};
 const BLOCK: u64 = BLOCK_BYTES as u64;
 const FILE: FileId = FileId(7);
 
-/// Waits for these operations.
+/// Waits for the given operations to complete.
 pub(super) fn end_all(disk: &mut dyn Disk, ids: &[OpId]) -> BTreeMap<OpId, Completion> {
     let mut open: BTreeSet<OpId> = ids.iter().copied().collect();
     let mut ended = BTreeMap::new();
@@ -22,7 +22,7 @@ pub(super) fn end_all(disk: &mut dyn Disk, ids: &[OpId]) -> BTreeMap<OpId, Compl
     ended
 }
 
-/// Runs one operation to its end.
+/// Runs one operation to completion.
 pub(super) fn run(disk: &mut dyn Disk, op: Op) -> Completion {
     let id = disk.start(op);
     end_all(disk, &[id]).remove(&id).unwrap()
@@ -147,7 +147,7 @@ fn a_removed_file_is_gone(disk: &mut dyn Disk) {
     let mut ended = end_all(disk, &[&reads[..], &[delete, late]].concat());
     assert!(is_missing(&ended.remove(&late).unwrap()));
     ended.remove(&delete).unwrap().result.unwrap();
-    // Reads that began before the file was removed end normally.
+    // Reads submitted before the file was removed complete normally.
     for completion in ended.into_values() {
         completion.result.unwrap();
         assert!(completion.buffer.unwrap().iter().all(|byte| *byte == 3));

@@ -1,20 +1,21 @@
-//! A disk on the files of a real directory, with direct I/O that bypasses the page cache.
+//! A disk backed by the files of a real directory, using direct I/O to bypass the page cache.
 //!
-//! No call waits once the directory is open, except for [`Disk::read_now`] and [`Disk::wait`]: each
+//! Once the directory is open, no call blocks except [`Disk::read_now`] and [`Disk::wait`]. Each
 //! operation goes through the [`IoPort`] as a series of submissions.
 //!
 //! # Invariants
 //!
-//! - A file is written and synced only while it exists: between the end of its creation and the
-//!   start of its removal. Other writes and syncs fail with `ENOENT`.
-//! - A descriptor is closed when its file was removed and no operation uses it.
-//! - Errors are passed on as they come, and no failed operation is repeated.
+//! - A file is written and synced only between the completion of its creation and the start of its
+//!   removal. Other writes and syncs fail with `ENOENT`.
+//! - A descriptor is closed once its file has been removed and no operation uses it.
+//! - Errors are propagated unchanged, and a failed operation is never retried.
 //!
 //! # Why direct I/O
 //!
-//! A log is written once, in order, and the store itself caches records that are worth it. The page
-//! cache would hold a second copy, and write it at any time. If the file system refuses direct I/O
-//! the page cache is used; in both cases syncs make the data durable.
+//! The write-ahead log is written once, sequentially, and the store caches hot records itself. The
+//! page cache would hold a second copy and write it back at unpredictable times. If the file system
+//! does not support direct I/O, the page cache is used instead. In both cases, data becomes durable
+//! through explicit syncs.
 
 mod creation;
 
@@ -32,16 +33,16 @@ use self::creation::{Creation, CreationProgress, NewFile};
 use super::port::{Ended, Inbox, IoPort, Work};
 use super::{BLOCK_BYTES, Buffer, Completion, Disk, FileId, Op, OpId, SyncMethod, is_no_room};
 
-/// File systems that write each block to a new place, by their numbers in `statfs`: btrfs, bcachefs, ZFS.
+/// The `statfs` magic numbers of copy-on-write file systems: btrfs, bcachefs and ZFS.
 const COPYING: [rustix::fs::FsWord; 3] = [0x9123_683e, 0xca45_1a4e, 0x2fc1_2fc1];
-/// With less room, such a file system may refuse the next commit.
+/// With less free space than this, a copy-on-write file system may reject the next commit.
 const ROOM_BYTES_MIN: u64 = 4 << 20;
 
 #[derive(Debug)]
 struct OpenFile {
     descriptor: Rc<OwnedFd>,
     bytes: u64,
-    /// Writes and syncs under way.
+    /// Writes and syncs in flight.
     write_count: u32,
     read_count: u32,
     /// True while the file is being removed.
@@ -58,7 +59,7 @@ impl OpenFile {
     }
 }
 
-/// The purpose of an operation under way.
+/// The purpose of an in-flight operation.
 #[derive(Debug)]
 enum UnderWay {
     Read(FileId),
@@ -66,14 +67,15 @@ enum UnderWay {
     Create(Box<Creation>),
     Unlink(FileId),
     SyncUnlinked(FileId),
-    /// Cuts a removed file off, and then lets the file system take note of it. The end is not reported.
+    /// Truncates a removed file; followed by a sync so that the file system releases the space.
+    /// Produces no completion for the caller.
     Truncate,
     SyncTruncated,
-    /// Closes the descriptor of a removed file; its end is not reported.
+    /// Closes the descriptor of a removed file. Produces no completion for the caller.
     Close,
 }
 
-/// The log files of one directory.
+/// The WAL files of one directory.
 #[derive(Debug)]
 pub struct DirectDisk {
     port: IoPort,
@@ -81,27 +83,28 @@ pub struct DirectDisk {
     path: PathBuf,
     directory: Rc<OwnedFd>,
     method: SyncMethod,
-    /// True unless the file system has refused direct I/O.
+    /// True unless the file system has rejected direct I/O.
     is_direct: bool,
     found: Vec<(FileId, u64)>,
     files: BTreeMap<FileId, OpenFile>,
     under_way: BTreeMap<OpId, UnderWay>,
     ended: VecDeque<Completion>,
-    /// Removed files that still have their space, and no other name; with the number of bytes of each.
+    /// Unlinked files that have no other hard link and still occupy space, each with its remaining
+    /// size in bytes.
     removed: VecDeque<(Rc<OwnedFd>, u64)>,
-    /// True when a write into a file needs new blocks, as far as that is known.
+    /// True if the file system is known to allocate new blocks for overwrites (copy-on-write).
     copies: bool,
-    /// Descriptors to be closed that operations under way still use.
+    /// Descriptors to close once no in-flight operation uses them.
     leaving: Vec<Rc<OwnedFd>>,
     last_id: u64,
 }
 
 impl DirectDisk {
-    /// Opens the log files in `directory`, and blocks the caller meanwhile.
+    /// Opens the WAL files in `directory`. Blocks the caller.
     ///
     /// # Errors
     ///
-    /// The error of the operating system, with the name of the file or directory.
+    /// The operating system's error, annotated with the path of the file or directory.
     pub fn open(directory: &Path, port: IoPort, method: SyncMethod) -> io::Result<Self> {
         let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
         let descriptor = rustix::fs::open(directory, flags, Mode::empty());
@@ -130,7 +133,7 @@ impl DirectDisk {
         }
         disk.copies =
             rustix::fs::fstatfs(&disk.directory).is_ok_and(|it| COPYING.contains(&it.f_type));
-        // Makes names durable that an earlier process has created or removed.
+        // Make the directory entries that an earlier process created or removed durable.
         rustix::fs::fsync(&disk.directory).map_err(|error| named(error.into(), directory))?;
         disk.found = disk.files.iter().map(|(id, file)| (*id, file.bytes)).collect();
         Ok(disk)
@@ -159,17 +162,17 @@ impl DirectDisk {
         if self.is_direct {
             self.is_direct = false;
             let directory = self.path.display();
-            tracing::warn!(%directory, "no direct I/O on this file system: the page cache is used");
+            tracing::warn!(%directory, "the file system does not support direct I/O; falling back to the page cache");
         }
     }
 
-    /// A file that can be read, written and synced; `None` otherwise.
+    /// Returns the file if it exists and is not being removed.
     fn usable(&mut self, file: FileId) -> Option<&mut OpenFile> {
         self.files.get_mut(&file).filter(|it| !it.is_leaving)
     }
 
     fn name_for_kernel(&self, file: FileId) -> CString {
-        CString::new(self.name(file)).expect("the name of a file has no zero byte")
+        CString::new(self.name(file)).expect("a file name contains no NUL byte")
     }
 
     fn begin(&mut self, id: OpId, purpose: UnderWay, work: Work) {
@@ -189,10 +192,10 @@ impl DirectDisk {
     fn start_create(&mut self, id: OpId, file: FileId, bytes: u64, is_written: bool) {
         let is_creating =
             |it: &UnderWay| matches!(it, UnderWay::Create(other) if other.file == file);
-        assert!(!self.under_way.values().any(is_creating), "a file is created once at a time");
+        assert!(!self.under_way.values().any(is_creating), "the file is already being created");
         if let Some(old) = self.files.remove(&file) {
-            assert_eq!(old.read_count + old.write_count, 0, "a file in use is not replaced");
-            assert!(!old.is_leaving, "a file that is being removed is not replaced");
+            assert_eq!(old.read_count + old.write_count, 0, "cannot replace a file that is in use");
+            assert!(!old.is_leaving, "cannot replace a file that is being removed");
             self.leaving.push(old.descriptor);
         }
         let (directory, name) = (Rc::clone(&self.directory), self.name_for_kernel(file));
@@ -216,7 +219,7 @@ impl DirectDisk {
         let Some(entry) = self.usable(file) else {
             return self.end(id, Err(Errno::NOENT.into()), Some(buffer));
         };
-        assert!(entry.holds(offset, buffer.len()), "a write does not make its file longer");
+        assert!(entry.holds(offset, buffer.len()), "a write must not extend its file");
         entry.write_count += 1;
         let descriptor = Rc::clone(&entry.descriptor);
         let work = Work::Write { descriptor, offset, buffer, durable };
@@ -249,13 +252,13 @@ impl DirectDisk {
         let Some(entry) = self.usable(file) else {
             return self.end(id, Err(Errno::NOENT.into()), None);
         };
-        assert_eq!(entry.write_count, 0, "a file that is being written is not removed");
+        assert_eq!(entry.write_count, 0, "cannot remove a file that is being written");
         entry.is_leaving = true;
         let (directory, name) = (Rc::clone(&self.directory), self.name_for_kernel(file));
         self.begin(id, UnderWay::Unlink(file), Work::Unlink { directory, name });
     }
 
-    /// Handles all finished operations of the port.
+    /// Processes all operations that the port has completed.
     fn advance(&mut self) {
         loop {
             // The inbox must not be borrowed while its entry is handled.
@@ -271,10 +274,11 @@ impl DirectDisk {
     fn on_ended(&mut self, ended: Ended) {
         let Ended { tag, work, result } = ended;
         let id = OpId(tag);
-        let purpose = self.under_way.remove(&id).expect("an operation ends once");
+        let purpose = self.under_way.remove(&id).expect("an operation completes only once");
         match purpose {
             UnderWay::Read(file) => {
-                // The file may have been removed meanwhile, and another one created under its name.
+                // In the meantime, the file may have been removed and another one created with the
+                // same name.
                 if let Some(entry) = self.files.get_mut(&file)
                     && let Work::Read { descriptor, .. } = &work
                     && Rc::ptr_eq(descriptor, &entry.descriptor)
@@ -339,7 +343,7 @@ impl DirectDisk {
     fn on_removed(&mut self, id: OpId, file: FileId, result: io::Result<()>) {
         let entry = self.files.remove(&file).expect("a file is removed once");
         assert!(entry.is_leaving);
-        // The file may have another name, in a snapshot: then it stays as it is.
+        // A file that is still hard-linked from a snapshot must not be truncated.
         let is_nameless = rustix::fs::fstat(&entry.descriptor).is_ok_and(|stat| stat.st_nlink == 0);
         if is_nameless {
             self.removed.push_back((entry.descriptor, entry.bytes));
@@ -353,17 +357,18 @@ impl DirectDisk {
         match work {
             Work::Truncate { descriptor, .. } if result.is_ok() => {
                 let id = self.next_id();
-                // Without this, the device would learn of many such steps at once, some seconds later.
+                // Without this sync, the file system would pass many truncation steps to the device
+                // in one batch, several seconds later.
                 let work = Work::Sync { descriptor, is_data_only: false };
                 self.begin(id, UnderWay::SyncTruncated, work);
             }
-            // The kernel is too old for it: the space is given back as a whole.
+            // The kernel is too old to truncate through io_uring, so all space is released at once.
             _ => self.removed.front_mut().expect("the file is being removed").1 = 0,
         }
     }
 
-    /// Closes descriptors that no operation uses. The last close of a removed file frees its space,
-    /// which takes time, so the kernel does it in the background.
+    /// Closes the descriptors that no operation uses. The last close of a removed file frees its
+    /// space, which is slow, so the close is submitted asynchronously.
     fn close_what_is_free(&mut self) {
         for descriptor in std::mem::take(&mut self.leaving) {
             match Rc::try_unwrap(descriptor) {
@@ -434,9 +439,9 @@ impl Disk for DirectDisk {
     }
 
     fn free_some(&mut self, bytes: u64) -> bool {
-        assert!(bytes > 0, "a step frees something");
+        assert!(bytes > 0, "a step must free at least one byte");
         let Some((descriptor, left)) = self.removed.front_mut() else { return false };
-        // Reads under way still need it, or the last step has not ended.
+        // The file is still used by in-flight reads or by the previous truncation step.
         if Rc::strong_count(descriptor) > 1 {
             return true;
         }
@@ -460,7 +465,8 @@ impl Disk for DirectDisk {
 
     fn is_shared(&self, file: FileId) -> bool {
         let open = self.files.get(&file);
-        // A file that cannot be checked counts as shared, so it is not written to.
+        // If the link count cannot be read, assume that the file is shared so that it is not
+        // overwritten.
         open.is_some_and(|open| {
             rustix::fs::fstat(&open.descriptor).map_or(true, |stat| stat.st_nlink > 1)
         })
@@ -480,7 +486,7 @@ fn buffer_of(work: Work) -> Option<Buffer> {
     }
 }
 
-/// The number of the log file with this name; `None` for other names.
+/// Parses the name of a WAL segment or checkpoint file. Returns `None` for other names.
 pub(crate) fn file_of(name: &str) -> Option<FileId> {
     if name == FileId::CHECKPOINT.name() {
         return Some(FileId::CHECKPOINT);

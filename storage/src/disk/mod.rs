@@ -1,18 +1,20 @@
-//! The disk of a log: the files of one directory, in aligned blocks.
+//! The disk abstraction beneath the write-ahead log: the files of one directory, accessed in
+//! aligned blocks.
 //!
-//! A [`Disk`] takes [`Op`]s, and reports the end of each later, in any order. Only [`Disk::wait`]
-//! and [`Disk::read_now`] block; they are for callers that have nothing else to do.
+//! A [`Disk`] accepts [`Op`]s and reports their completions asynchronously, in any order. Only
+//! [`Disk::wait`] and [`Disk::read_now`] block; they are intended for callers that have no other
+//! work.
 //!
-//! | implementation | for |
+//! | implementation | purpose |
 //! |---|---|
 //! | [`DirectDisk`] | direct I/O on the io_uring that serves its [`IoPort`] |
-//! | [`SimulatedDisk`] | tests: loses unsynced data, tears blocks, fills up and fails, as its seed says |
+//! | [`SimulatedDisk`] | tests: seeded loss of unsynced data, torn writes, full disks and I/O errors |
 
 mod bell;
 #[cfg(test)]
 mod contract;
 mod direct;
-#[expect(unsafe_code, reason = "the kernel is handed buffers and descriptors")]
+#[expect(unsafe_code, reason = "passes raw buffers and descriptors to the kernel")]
 mod port;
 mod probe;
 mod room;
@@ -36,7 +38,7 @@ pub use self::simulated::{Counts, Faults, Image, SimulatedDisk};
 /// Offsets, lengths and addresses of reads and writes are multiples of this.
 pub const BLOCK_BYTES: usize = 4096;
 
-/// Bytes aligned for direct I/O.
+/// A byte buffer aligned for direct I/O.
 pub type Buffer = AlignedVec<BLOCK_BYTES>;
 
 /// A file of the directory, identified by its number.
@@ -44,10 +46,10 @@ pub type Buffer = AlignedVec<BLOCK_BYTES>;
 pub struct FileId(pub u32);
 
 impl FileId {
-    /// The checkpoint, which makes the next start fast.
+    /// The checkpoint file, which speeds up the next startup.
     pub const CHECKPOINT: Self = Self(u32::MAX);
 
-    /// Name of the file in its directory.
+    /// Returns the name of the file within its directory.
     #[must_use]
     pub fn name(self) -> String {
         if self == Self::CHECKPOINT {
@@ -59,35 +61,36 @@ impl FileId {
 
 const CHECKPOINT_NAME: &str = "checkpoint";
 
-/// Identifies an operation that was started.
+/// Identifies a submitted operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct OpId(pub u64);
 
-/// Method that makes a write durable.
+/// The method used to make a write durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncMethod {
     /// A write, followed by an `fdatasync`.
     Fdatasync,
-    /// One write with `RWF_DSYNC`: less work where the disk can write through its cache.
+    /// A single write with `RWF_DSYNC`. This is cheaper on devices that can write through their
+    /// cache.
     Dsync,
 }
 
 /// An operation on a file.
 #[derive(Debug)]
 pub enum Op {
-    /// Create a file of zero bytes, in place of an existing one. The file, its size and its name
-    /// are durable when this is done.
+    /// Creates a zero-filled file, replacing any existing one. On completion, the file, its size
+    /// and its directory entry are durable.
     Create {
         /// The file to create.
         file: FileId,
-        /// Its size, a multiple of [`BLOCK_BYTES`].
+        /// Size in bytes, a multiple of [`BLOCK_BYTES`].
         bytes: u64,
-        /// True to write zeros, so that later writes change data only. Otherwise the space is only
-        /// reserved, which is fast, but makes the first write of each block slower.
+        /// True to write the zeros, so that later writes change no metadata. Otherwise the space is
+        /// only preallocated, which is fast but slows down the first write to each block.
         is_written: bool,
     },
-    /// Write a buffer. With `is_durable`, exactly this write is durable when it is done. Without
-    /// it, a crash may lose the write, or any of its blocks, until the file is synced.
+    /// Writes a buffer. With `is_durable`, this write, but not necessarily any other, is durable on
+    /// completion. Otherwise a crash may lose any of its blocks until the file is synced.
     Write {
         /// The file to write to.
         file: FileId,
@@ -95,25 +98,26 @@ pub enum Op {
         offset: u64,
         /// The data. Its length is a multiple of [`BLOCK_BYTES`].
         buffer: Buffer,
-        /// True when the write must be durable when it is done.
+        /// True if the write must be durable on completion.
         is_durable: bool,
     },
-    /// Make all finished writes durable, as `fdatasync` does. Writes still under way may be durable
-    /// or not.
+    /// Makes all completed writes durable, like `fdatasync`. Writes still in flight may or may not
+    /// become durable.
     Sync {
         /// The file to sync.
         file: FileId,
     },
-    /// Fill a buffer from a file.
+    /// Fills a buffer from a file.
     Read {
         /// The file to read from.
         file: FileId,
         /// Offset in the file, in bytes.
         offset: u64,
-        /// The buffer to fill. Its length is a multiple of [`BLOCK_BYTES`], and the range lies within the file.
+        /// The buffer to fill. Its length is a multiple of [`BLOCK_BYTES`], and the range lies
+        /// within the file.
         buffer: Buffer,
     },
-    /// Remove a file; the removal is durable when this is done.
+    /// Removes a file. The removal is durable on completion.
     Delete {
         /// The file to remove.
         file: FileId,
@@ -121,7 +125,7 @@ pub enum Op {
 }
 
 impl Op {
-    /// The file of the operation.
+    /// Returns the file that the operation targets.
     #[must_use]
     pub const fn file(&self) -> FileId {
         match self {
@@ -134,72 +138,75 @@ impl Op {
     }
 }
 
-/// The end of an operation.
+/// The completion of an operation.
 #[derive(Debug)]
 pub struct Completion {
-    /// The operation that has ended.
+    /// The operation that completed.
     pub id: OpId,
-    /// Success only if the whole operation was done.
+    /// `Ok` only if the entire operation succeeded.
     pub result: io::Result<()>,
     /// The buffer of a read or a write.
     pub buffer: Option<Buffer>,
 }
 
-/// The files of one directory.
+/// Asynchronous access to the files of one directory.
 pub trait Disk {
-    /// Starts an operation. Operations overlap: a caller that needs an order waits for the first to end.
+    /// Submits an operation. Operations run concurrently; to order two operations, wait for the
+    /// first to complete.
     fn start(&mut self, op: Op) -> OpId;
 
-    /// The next finished operation.
+    /// Returns the next completion, if any.
     fn poll(&mut self) -> Option<Completion>;
 
-    /// Waits until [`Disk::poll`] has a result. Must not be called while no operation is under way,
-    /// or while another thread runs the operations.
+    /// Blocks until [`Disk::poll`] has a result. Must not be called while no operation is in
+    /// flight, or while another thread executes the operations.
     ///
     /// # Errors
     ///
-    /// When the operating system accepts no more operations.
+    /// Fails if the operating system accepts no more operations.
     fn wait(&mut self) -> io::Result<()>;
 
-    /// Fills a buffer as [`Op::Read`] does, and blocks the caller meanwhile.
+    /// Like [`Op::Read`], but blocks until the buffer is filled.
     ///
     /// # Errors
     ///
-    /// The error of the operating system.
+    /// The operating system's error.
     fn read_now(&mut self, file: FileId, offset: u64, buffer: &mut Buffer) -> io::Result<()>;
 
-    /// The files that existed when the directory was opened, with their sizes in bytes.
+    /// Returns the files that existed when the directory was opened, with their sizes in bytes.
     fn files(&self) -> Vec<(FileId, u64)>;
 
-    /// True when another directory has the file, too, so that it must not be written to any more.
+    /// Returns true if the file is also hard-linked elsewhere, in which case it must not be
+    /// overwritten.
     fn is_shared(&self, file: FileId) -> bool {
         let _ = file;
         false
     }
 
-    /// Gives back space of removed files, about `bytes`. Returns true when there is more. What nobody asks for is given back when
-    /// the disk is dropped.
+    /// Releases about `bytes` of the space held by removed files. Returns true if more remains. Any
+    /// remaining space is released when the disk is dropped.
     ///
-    /// File systems may tell their device about freed space, and it may serve nobody meanwhile: 64 MiB at once have delayed reads by
-    /// 30 ms and more, 1 MiB at a time by nothing that could be measured.
+    /// A file system may issue discards for freed space, and the device may stall other I/O while
+    /// it processes them. Freeing 64 MiB at once delayed reads by 30 ms or more, while freeing 1
+    /// MiB at a time caused no measurable delay.
     fn free_some(&mut self, bytes: u64) -> bool {
         let _ = bytes;
         false
     }
 
-    /// True when a write into a file may find no room, though the file has its full size: see the module about a log's
-    /// shortage of room. Asked for each commit.
+    /// Returns true if a write may fail for lack of space even though the file is fully allocated.
+    /// See the WAL module on out-of-space handling. Called for every commit.
     fn lacks_room(&mut self) -> bool {
         false
     }
 
-    /// Name of a file, for messages.
+    /// Returns the name of a file, for use in messages.
     fn name(&self, file: FileId) -> String {
         file.name()
     }
 }
 
-/// A buffer of `len` zero bytes.
+/// Returns a buffer of `len` zero bytes.
 #[must_use]
 pub fn zeroed(len: usize) -> Buffer {
     let mut buffer = Buffer::with_capacity(len);
@@ -207,7 +214,7 @@ pub fn zeroed(len: usize) -> Buffer {
     buffer
 }
 
-/// True when an operation has failed only because there is no room: no blocks, no inodes, or no quota.
+/// Returns true if an operation failed only because blocks, inodes or quota are exhausted.
 #[must_use]
 pub fn is_no_room(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)

@@ -1,4 +1,5 @@
-//! The path from a core's disks to the kernel: operations under way, and the memory that they refer to.
+//! The I/O port between a core's disks and the kernel. It owns the in-flight operations and the
+//! memory that they refer to.
 //!
 //! ```text
 //! DirectDisk --- start ---> table, queue --- next_submission ---> the io_uring of the caller
@@ -6,22 +7,25 @@
 //!     +------ its inbox <-----+   +---------------- complete ---------------+
 //! ```
 //!
-//! While the core runs, its data ring executes the operations. When a store is opened, closed or
-//! checked without a running core, the port uses a ring of its own ([`IoPort::drive`]).
-//! Without io_uring, threads take the place of the first ring, and the caller that of the second.
+//! While the core is running, its data ring executes the operations. When a store is opened, closed
+//! or checked without a running core, the port uses a private ring ([`IoPort::drive`]). Without
+//! io_uring, worker threads replace the data ring, and blocking system calls on the caller's thread
+//! replace the private ring.
 //!
 //! # Invariants
 //!
-//! - Buffers, names and descriptors that a submission points to stay at their place in the table
-//!   until [`IoPort::complete`] is called for it. If the port is dropped earlier, they are never
-//!   freed: the kernel may still write to the buffers, or to a descriptor whose number then belongs
-//!   to another file.
-//! - The caller that passes a submission to a ring reports its end exactly once, and not before the ring does.
-//! - No submission depends on the order of others: the next step of an operation is handed out
-//!   after the end of the last one. So submissions may go into any ring, in any batch.
-//! - An operation that was done in part, or ended with `EINTR` or `EAGAIN`, is submitted again for
-//!   the rest. A sync that failed with another error is never repeated: the second one would
-//!   succeed although the data is lost.
+//! - The buffers, names and descriptors that a submission points to do not move until
+//!   [`IoPort::complete`] is called for it. If the port is dropped before that, they are leaked:
+//!   the kernel may still write to the buffers, or to a descriptor number that has been reused for
+//!   another file.
+//! - The caller that passes a submission to a ring reports its completion exactly once, and only
+//!   after the ring has reported it.
+//! - No submission depends on being ordered with another, because the next step of an operation is
+//!   issued only after the previous step has completed. Submissions can therefore go to any ring,
+//!   in any batch.
+//! - After a short transfer, `EINTR` or `EAGAIN`, the remainder of the operation is resubmitted. A
+//!   sync that failed with any other error is never retried, because the retry would succeed even
+//!   though the data is lost.
 
 mod call;
 mod workers;
@@ -42,16 +46,16 @@ use self::call::Call;
 use self::workers::Workers;
 use super::{Buffer, SyncMethod};
 
-/// Most bytes that one submission moves.
+/// Maximum number of bytes transferred by one submission.
 const MOVE_BYTES_MAX: usize = 1 << 30;
 
-/// Direct I/O can only continue at the start of a sector, of this size in bytes.
+/// Sector size in bytes. Direct I/O can resume a short transfer only at a sector boundary.
 const SECTOR_BYTES: usize = 512;
 
-/// Number of entries in the port's own ring.
+/// Number of entries in the port's private ring.
 const SUBMISSION_COUNT: u32 = 64;
 
-/// Generations wrap after this many uses of a slot, so that a token has 56 bits.
+/// Limits a slot's generation to 24 bits, so that a token fits in 56 bits.
 const GENERATION_MASK: u32 = (1 << 24) - 1;
 
 /// An operation for the kernel, with all memory that it needs.
@@ -61,13 +65,13 @@ pub(super) enum Work {
     Read { descriptor: Rc<OwnedFd>, offset: u64, buffer: Buffer },
     /// Writes the buffer, and makes it durable if a method is given.
     Write { descriptor: Rc<OwnedFd>, offset: u64, buffer: Buffer, durable: Option<SyncMethod> },
-    /// Makes data durable; with `is_data_only`, only the metadata needed to read it back.
+    /// Syncs a file. With `is_data_only`, only the metadata needed to read the data back is synced.
     Sync { descriptor: Rc<OwnedFd>, is_data_only: bool },
-    /// Reserves space from the start of a file.
+    /// Preallocates space from the start of a file.
     Reserve { descriptor: Rc<OwnedFd>, bytes: u64 },
-    /// Cuts a file off.
+    /// Truncates a file.
     Truncate { descriptor: Rc<OwnedFd>, bytes: u64 },
-    /// Opens a file of a directory.
+    /// Opens a file in a directory.
     Open { directory: Rc<OwnedFd>, name: CString, flags: OFlags, opened: Option<OwnedFd> },
     /// Removes a name from a directory.
     Unlink { directory: Rc<OwnedFd>, name: CString },
@@ -77,22 +81,23 @@ pub(super) enum Work {
 
 #[derive(Debug)]
 pub(super) struct Ended {
-    /// The tag given at its start.
+    /// The tag passed when the operation was started.
     pub(super) tag: u64,
     /// The operation with its buffers and descriptors.
     pub(super) work: Work,
     pub(super) result: io::Result<()>,
 }
 
-/// The queue in which a disk finds its finished operations.
+/// The queue through which a disk receives its completed operations.
 pub(super) type Inbox = Rc<RefCell<VecDeque<Ended>>>;
 
 /// An operation for an io_uring. The event loop sets its user data.
 #[derive(Debug)]
 pub struct Submission {
-    /// The entry. The memory that it refers to lives until [`IoPort::complete`] is called with the token.
+    /// The submission queue entry. The memory that it refers to stays valid until
+    /// [`IoPort::complete`] is called with the token.
     pub entry: squeue::Entry,
-    /// Identifies the operation: less than 2^56.
+    /// Identifies the operation. Always less than 2^56.
     pub token: u64,
 }
 
@@ -100,15 +105,15 @@ pub struct Submission {
 struct Job {
     tag: u64,
     work: Work,
-    /// The inbox of its disk, which may be gone.
+    /// The inbox of the issuing disk, which may have been dropped.
     inbox: Weak<RefCell<VecDeque<Ended>>>,
-    /// Number of bytes moved so far.
+    /// Number of bytes transferred so far.
     moved_len: usize,
     is_with_kernel: bool,
 }
 
 impl Job {
-    /// The next step for the kernel.
+    /// Returns the next system call of this operation.
     fn call(&mut self) -> Call {
         let moved_len = self.moved_len;
         let len = |buffer: &[u8]| {
@@ -147,39 +152,41 @@ impl Job {
         }
     }
 
-    /// Handles a result from the kernel; `None` when there is more to do.
+    /// Handles a result from the kernel. Returns `None` if the operation needs another step.
     ///
     /// # Safety
     ///
-    /// The kernel has returned this result for the job's [`Job::call`], and it is passed here once.
+    /// `result` must be the kernel's result for this job's [`Job::call`], and must be passed only
+    /// once.
     unsafe fn on_result(&mut self, result: i32) -> Option<io::Result<()>> {
         if let Work::Close { descriptor } = &mut self.work {
-            // The descriptor is closed even after an error, unless the kernel has not begun.
+            // The kernel closes the descriptor even on error, unless the close was cancelled before
+            // it started.
             if result != -libc::ECANCELED {
                 let _ = descriptor.take().map(IntoRawFd::into_raw_fd);
             }
             return Some(Ok(()));
         }
         match usize::try_from(result) {
-            // SAFETY: as the caller vouches.
+            // SAFETY: guaranteed by the caller.
             Ok(count) => unsafe { self.on_success(result, count) },
             Err(_) if result == -libc::EINTR || result == -libc::EAGAIN => None,
             Err(_) => Some(Err(io::Error::from_raw_os_error(-result))),
         }
     }
 
-    /// As [`Job::on_result`], for a success.
+    /// The success case of [`Job::on_result`].
     ///
     /// # Safety
     ///
-    /// As there.
+    /// The same requirements as for `on_result` apply.
     unsafe fn on_success(&mut self, result: i32, count: usize) -> Option<io::Result<()>> {
         match &mut self.work {
             Work::Read { buffer, .. } => {
                 let end = move_on(&mut self.moved_len, count, buffer.len());
                 end.map(|it| it.map_err(|()| io::ErrorKind::UnexpectedEof.into()))
             }
-            // The sync after the write.
+            // This is the result of the sync that follows the write.
             Work::Write { buffer, .. } if self.moved_len == buffer.len() => Some(Ok(())),
             Work::Write { buffer, durable, .. } => {
                 match move_on(&mut self.moved_len, count, buffer.len())? {
@@ -189,8 +196,8 @@ impl Job {
                 }
             }
             Work::Open { opened, .. } => {
-                // SAFETY: the caller vouches that the kernel has just made this descriptor for this
-                // operation; nobody else knows it.
+                // SAFETY: the caller guarantees that the kernel has just opened this descriptor for
+                // this operation, so it has no other owner.
                 *opened = Some(unsafe { OwnedFd::from_raw_fd(result) });
                 Some(Ok(()))
             }
@@ -198,14 +205,15 @@ impl Job {
             | Work::Reserve { .. }
             | Work::Truncate { .. }
             | Work::Unlink { .. } => Some(Ok(())),
-            Work::Close { .. } => panic!("a close was dealt with before"),
+            Work::Close { .. } => panic!("a close is handled by the caller"),
         }
     }
 }
 
-/// Counts `count` bytes as moved. `None` when there is more to move; an error when nothing moves.
+/// Records `count` more bytes as transferred. Returns `None` if bytes remain, or an error if the
+/// transfer made no progress.
 fn move_on(moved_len: &mut usize, count: usize, len: usize) -> Option<Result<(), ()>> {
-    assert!(*moved_len + count <= len, "the kernel moves no more than it was asked to");
+    assert!(*moved_len + count <= len, "the kernel transferred more bytes than requested");
     if *moved_len + count == len {
         *moved_len = len;
         return Some(Ok(()));
@@ -221,7 +229,7 @@ struct OperationSlot {
     job: Option<Job>,
 }
 
-/// All operations that have not ended, and their order of submission.
+/// All incomplete operations, and their submission order.
 #[derive(Default)]
 struct Table {
     slots: Vec<OperationSlot>,
@@ -255,11 +263,12 @@ impl Table {
         self.next_call().map(|(token, call)| Submission { entry: call.entry(), token })
     }
 
-    /// Carries out all queued operations in this thread. Returns whether there were any.
+    /// Executes all queued operations on this thread. Returns true if there were any.
     fn execute_all(&mut self) -> bool {
         let has_any = !self.queue.is_empty();
         while let Some((token, call)) = self.next_call() {
-            // SAFETY: the table keeps what the call points to until it is told of the end, which is here.
+            // SAFETY: the table keeps the call's memory alive until completion, which is reported
+            // right here.
             unsafe { self.complete(token, call.execute()) };
         }
         has_any
@@ -271,7 +280,7 @@ impl Table {
             let job = entry.job.as_mut().expect("a queued slot has a job");
             assert!(!job.is_with_kernel);
             if job.inbox.strong_count() == 0 {
-                // Its disk is gone, so no caller waits for it.
+                // The disk has been dropped, so no caller is waiting for the result.
                 drop(self.remove(slot));
                 continue;
             }
@@ -283,20 +292,22 @@ impl Table {
         None
     }
 
-    /// Handles the end of an operation.
+    /// Handles the completion of an operation.
     ///
     /// # Safety
     ///
-    /// The kernel has ended the operation of this token with this result, which is passed here once.
+    /// The kernel must have completed the operation of `token` with `result`, and the completion
+    /// must be passed only once.
     unsafe fn complete(&mut self, token: u64, result: i32) {
         let slot = u32::try_from(token & u64::from(u32::MAX)).expect("the token is masked");
-        let entry = self.slots.get_mut(slot as usize).expect("a token is one handed out");
-        assert_eq!(u64::from(entry.generation), token >> 32, "an operation ends once");
-        let job = entry.job.as_mut().expect("an operation ends once");
-        assert!(job.is_with_kernel, "an operation ends once");
+        let entry = self.slots.get_mut(slot as usize).expect("the token was issued by this table");
+        assert_eq!(u64::from(entry.generation), token >> 32, "an operation completes only once");
+        let job = entry.job.as_mut().expect("an operation completes only once");
+        assert!(job.is_with_kernel, "an operation completes only once");
         job.is_with_kernel = false;
         self.in_flight -= 1;
-        // SAFETY: the caller vouches that the kernel has said so of this job, and that it is said once.
+        // SAFETY: the caller guarantees that this is the kernel's result for this job, passed only
+        // once.
         match unsafe { job.on_result(result) } {
             None => self.queue.push_back(slot),
             Some(result) => {
@@ -310,7 +321,7 @@ impl Table {
 }
 
 impl Drop for Table {
-    /// Frees only memory that the kernel does not use.
+    /// Leaks the jobs that the kernel may still access, and frees the rest.
     fn drop(&mut self) {
         for job in self.slots.iter_mut().filter_map(|slot| slot.job.take()) {
             if job.is_with_kernel {
@@ -320,7 +331,7 @@ impl Drop for Table {
     }
 }
 
-/// The port's own ring.
+/// The port's private ring.
 struct Driver {
     uring: IoUring,
     in_flight: usize,
@@ -332,16 +343,16 @@ impl Driver {
         Ok(Self { uring, in_flight: 0 })
     }
 
-    /// Queues submissions while there is room.
+    /// Queues submissions until the submission queue is full.
     fn fill(&mut self, table: &mut Table) {
         while !self.uring.submission().is_full() {
             let Some(Submission { entry, token }) = table.next_submission() else { return };
             let entry = entry.user_data(token);
-            // SAFETY: what the entry points to stays in the table until the table is told of the
-            // end of the operation, which it is by `reap` alone; a table that is dropped before
-            // frees nothing that the kernel uses.
+            // SAFETY: the entry's memory stays in the table until the completion is reported, which
+            // happens only when this ring's completions are reaped. A table that is dropped earlier
+            // leaks everything that the kernel still uses.
             let pushed = unsafe { self.uring.submission().push(&entry) };
-            assert!(pushed.is_ok(), "there is room");
+            assert!(pushed.is_ok(), "the submission queue is not full");
             self.in_flight += 1;
         }
     }
@@ -357,31 +368,33 @@ impl Driver {
         let mut table = table.borrow_mut();
         for completion in self.uring.completion() {
             self.in_flight -= 1;
-            // SAFETY: this ring carries what `fill` has taken from this table, and names the end of each
-            // once.
+            // SAFETY: this ring carries only submissions that `fill` took from this table, and
+            // reports each completion once.
             unsafe { table.complete(completion.user_data(), completion.result()) };
         }
         Ok(())
     }
 }
 
-/// True when a retry may succeed: after a signal, or while the kernel lacks memory or room.
+/// Returns true if a retry may succeed: after a signal, or while the kernel is short of memory or
+/// queue space.
 fn is_passing(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EINTR | libc::EAGAIN | libc::EBUSY | libc::ENOMEM))
 }
 
 #[derive(Default)]
 struct Shared {
-    // The first field, so that the ring is closed before the table checks for operations still under way.
+    // Must be the first field, so that the ring is closed before the table checks for operations
+    // still in flight.
     driver: RefCell<Option<Driver>>,
     workers: Option<RefCell<Workers>>,
-    /// Whether the port does without a ring of its own.
+    /// True if the port runs without a private ring.
     is_ringless: Cell<bool>,
     table: RefCell<Table>,
 }
 
-/// A handle to the operations of a core's disks. Each disk has one, and so has the core's event
-/// loop.
+/// A shared handle to the I/O operations of a core's disks. Each disk holds one, as does the core's
+/// event loop.
 #[derive(Clone)]
 pub struct IoPort(Rc<Shared>);
 
@@ -398,95 +411,98 @@ impl fmt::Debug for IoPort {
 }
 
 impl IoPort {
-    /// A port without operations.
+    /// Creates a port with no operations.
     #[must_use]
     pub fn new() -> Self {
         Self(Rc::default())
     }
 
-    /// A port that uses no io_uring: see [`IoPort::run_threads`]. The end of an operation is announced by a write to
-    /// `bell`, an event descriptor.
+    /// Creates a port that uses worker threads instead of io_uring; see [`IoPort::run_threads`].
+    /// Each completion is signalled by a write to the eventfd `bell`.
     #[must_use]
     pub fn with_threads(bell: OwnedFd) -> Self {
         let workers = Some(RefCell::new(Workers::new(bell)));
         Self(Rc::new(Shared { workers, is_ringless: Cell::new(true), ..Shared::default() }))
     }
 
-    /// Hands the queued operations to the port's threads, if it has any.
+    /// Dispatches the queued operations to the port's worker threads, if it has any.
     #[inline]
     pub fn run_threads(&self) {
         let Some(workers) = &self.0.workers else { return };
         let mut table = self.0.table.borrow_mut();
         while let Some((token, call)) = table.next_call() {
-            // SAFETY: the table keeps what the call points to until `reap_threads` reports its end, or else for ever.
+            // SAFETY: the table keeps the call's memory alive until `reap_threads` reports the
+            // completion, and otherwise leaks it.
             unsafe { workers.borrow_mut().start(token, call, table.in_flight) };
         }
     }
 
-    /// Handles the operations that these threads have ended.
+    /// Handles the operations that the worker threads have completed.
     #[inline]
     pub fn reap_threads(&self) {
         while let Some((token, result)) = self.0.workers.as_ref().and_then(|it| it.borrow().poll())
         {
-            // SAFETY: the workers get only this port's calls, and report the end of each once.
+            // SAFETY: the workers receive only this port's calls, and report each completion once.
             unsafe { self.complete(token, result) };
         }
     }
 
-    /// The descriptor that wakes the core of a port with threads.
+    /// Returns the eventfd that wakes the core, if the port uses worker threads.
     pub(super) fn bell(&self) -> Option<Arc<OwnedFd>> {
         self.0.workers.as_ref().map(|workers| Arc::clone(&workers.borrow().bell))
     }
 
-    /// The next operation for the kernel. The caller submits it to an io_uring, and calls
-    /// [`IoPort::complete`] with its token when the ring reports its end.
+    /// Returns the next operation for the kernel. The caller submits it to an io_uring and calls
+    /// [`IoPort::complete`] with its token when the ring reports the completion.
     #[must_use]
     pub fn next_submission(&self) -> Option<Submission> {
         self.0.table.borrow_mut().next_submission()
     }
 
-    /// True when [`IoPort::next_submission`] may return an operation.
+    /// Returns true if [`IoPort::next_submission`] may return an operation.
     #[must_use]
     pub fn has_submissions(&self) -> bool {
         !self.0.table.borrow().queue.is_empty()
     }
 
-    /// Handles the end of an operation, after which there may be more to submit.
+    /// Handles the completion of an operation. This may queue further submissions.
     ///
     /// # Safety
     ///
-    /// The kernel has ended the operation of this token, which [`IoPort::next_submission`] of this
-    /// port has handed out, with this result, and this is called for it once: the buffers of the
-    /// operation are freed, and the result of an open is taken for a descriptor that nobody else has.
+    /// `token` must come from this port's [`IoPort::next_submission`], the kernel must have
+    /// completed that operation with `result`, and this function must be called only once for it.
+    /// The operation's buffers may be freed, and the result of an open is taken to be a descriptor
+    /// with no other owner.
     ///
     /// # Panics
     ///
-    /// When no operation of this token is with the kernel.
+    /// Panics if no operation with this token is in flight.
     pub unsafe fn complete(&self, token: u64, result: i32) {
         // SAFETY: the caller vouches for what the table asks.
         unsafe { self.0.table.borrow_mut().complete(token, result) };
     }
 
-    /// Number of operations handed out that have not ended.
+    /// Returns the number of submitted operations that have not completed.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.0.table.borrow().in_flight
     }
 
-    /// Runs operations on the port's own ring: submits them, waits for one to end if `wait`, and
-    /// handles all that have ended. Must not be used while the core's ring serves the port.
+    /// Runs operations on the port's private ring: submits them, waits for one completion if `wait`
+    /// is true, and handles all available completions. Must not be used while the core's ring
+    /// serves the port.
     ///
     /// # Errors
     ///
-    /// When the kernel accepts no submissions, or when `wait` finds no operation
-    /// under way.
+    /// Fails if the kernel rejects the submissions, or if `wait` is true and no operation is in
+    /// flight.
     pub fn drive(&self, wait: bool) -> io::Result<()> {
         let mut driver = self.0.driver.borrow_mut();
         if driver.is_none() && !self.0.is_ringless.get() {
             *driver = Driver::new().ok();
             self.0.is_ringless.set(driver.is_none());
         }
-        let idle = || io::Error::other("no operation is under way");
+        let idle = || io::Error::other("cannot wait for I/O: no operation is in flight");
         let Some(driver) = &mut *driver else {
             return if self.0.table.borrow_mut().execute_all() || !wait {
                 Ok(())
@@ -501,19 +517,19 @@ impl IoPort {
         driver.turn(&self.0.table, wait)
     }
 
-    /// Closes the port's own ring after its operations have ended. Later operations go through
-    /// [`IoPort::next_submission`].
+    /// Waits for the operations on the private ring to complete, and closes that ring. Later
+    /// operations go through [`IoPort::next_submission`].
     pub fn stop_driving(&self) {
         let Some(mut driver) = self.0.driver.borrow_mut().take() else { return };
         while driver.in_flight > 0 {
             if let Err(error) = driver.turn(&self.0.table, true) {
-                tracing::error!(%error, "operations of a disk are given up");
+                tracing::error!(%error, "I/O polling failed; abandoning in-flight disk operations");
                 break;
             }
         }
     }
 
-    /// Queues an operation, whose end goes to `inbox`.
+    /// Queues an operation whose completion is delivered to `inbox`.
     pub(super) fn start(&self, inbox: &Inbox, tag: u64, work: Work) {
         let inbox = Rc::downgrade(inbox);
         let job = Job { tag, work, inbox, moved_len: 0, is_with_kernel: false };

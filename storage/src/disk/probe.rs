@@ -1,12 +1,12 @@
-//! Measures which method makes a write durable faster on a disk, since no property of the disk tells.
+//! Measures which sync method is faster on a disk, because no device property reveals it.
 //!
-//! A disk with power-loss protection needs no extra time for a write through its cache, while a
-//! sync still has to ask the disk. On a disk without this protection, a write through the cache may
-//! take twice as long as a write and a flush, or half as long, depending on the model.
+//! On a disk with power-loss protection, a write-through costs no extra time, while a sync still
+//! needs a round trip to the device. On a disk without it, a write-through may take twice as long
+//! as a write followed by a flush, or half as long, depending on the model.
 //!
-//! If both take nearly the same time, the write through the cache is chosen: it is one operation,
-//! while the sync after a write is another one, for which the kernel wakes a thread (72 against 92
-//! us of processor time per write, measured).
+//! If both take about the same time, write-through is chosen. It is a single operation, whereas a
+//! sync after a write is a second one for which the kernel wakes a thread (measured: 72 versus 92
+//! us of CPU time per write).
 
 use std::io::{self, IoSlice};
 use std::os::fd::OwnedFd;
@@ -18,13 +18,13 @@ use rustix::io::{Errno, ReadWriteFlags};
 
 use super::{BLOCK_BYTES, Buffer, SyncMethod, is_no_room, zeroed};
 
-/// Number of blocks, overwritten in turn. They are written beforehand, so that a write changes data
-/// only, as in a log.
+/// Number of blocks, which are overwritten round-robin. They are written beforehand so that, as in
+/// the WAL, a measured write changes no metadata.
 const BLOCK_COUNT: u64 = 8;
-/// Most pairs of writes, while time permits.
+/// Maximum number of rounds, time permitting. Each round measures one write with each method.
 const ROUND_COUNT_MAX: usize = 32;
 const ROUND_COUNT_MIN: usize = 5;
-/// Time after which the probe stops if it has enough measurements; after [`TIME_MAX`] it stops in any case.
+/// The probe stops after this time if it has enough samples, and after [`TIME_MAX`] regardless.
 const TIME_WANTED: Duration = Duration::from_millis(80);
 const TIME_MAX: Duration = Duration::from_millis(800);
 
@@ -33,16 +33,18 @@ const TIME_MAX: Duration = Duration::from_millis(800);
 pub struct Probed {
     /// The faster method.
     pub method: SyncMethod,
-    /// Median time of a durable write of one block with this method; `None` if the disk had no room to measure it.
+    /// Median latency of a durable one-block write with this method; `None` if the disk was too
+    /// full to measure it.
     pub took: Option<Duration>,
 }
 
-/// Finds the faster [`SyncMethod`] for a directory, with a temporary file. Blocks the caller for
-/// some 100 milliseconds, on a slow disk for up to a second. On a full disk, it names the method that works everywhere.
+/// Finds the faster [`SyncMethod`] for a directory, using a temporary file. Blocks for about 100
+/// milliseconds, or up to a second on a slow disk. On a full disk, returns the method that is
+/// supported everywhere.
 ///
 /// # Errors
 ///
-/// The error of the operating system, when it refuses to create, write or sync a file there.
+/// The operating system's error if a file cannot be created, written or synced in the directory.
 pub fn probe(directory: &Path) -> io::Result<Probed> {
     match measure(directory) {
         Err(error) if is_no_room(&error) => {
@@ -80,7 +82,7 @@ fn measure(directory: &Path) -> io::Result<Probed> {
     Ok(measured.choose())
 }
 
-/// The times of both methods, with the same number for each.
+/// Latency samples, an equal number for each method.
 #[derive(Default)]
 struct Measured {
     dsync: Vec<Duration>,
@@ -101,7 +103,7 @@ impl Measured {
     fn choose(mut self) -> Probed {
         let dsync = median(&mut self.dsync);
         let fdatasync = median(&mut self.fdatasync);
-        tracing::debug!(?dsync, ?fdatasync, "time of a durable write of one block");
+        tracing::debug!(?dsync, ?fdatasync, "measured the latency of a durable one-block write");
         if dsync * 3 <= fdatasync * 4 {
             Probed { method: SyncMethod::Dsync, took: Some(dsync) }
         } else {
@@ -116,7 +118,8 @@ fn median(times: &mut [Duration]) -> Duration {
     times[times.len() / 2]
 }
 
-/// A temporary file whose name is removed at once, so that none is left however the probe ends.
+/// Opens a temporary file and unlinks it immediately, so that nothing is left behind however the
+/// probe exits.
 fn scratch(directory: &Path) -> io::Result<OwnedFd> {
     let path = directory.join("probe.tmp");
     let flags = OFlags::CREATE | OFlags::TRUNC | OFlags::RDWR | OFlags::CLOEXEC;
@@ -152,7 +155,7 @@ fn is_unsupported(error: &io::Error) -> bool {
 mod tests {
     use super::*;
 
-    /// A directory is probed in a short time and left as it was.
+    /// A probe finishes quickly and leaves the directory unchanged.
     #[test]
     fn probe_is_short_and_leaves_nothing() {
         let directory = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Space that the logs of a node give back to their common disk.
+//! Coordinates the release of free space among the WALs of a node that share a disk.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -6,22 +6,23 @@ use std::time::Duration;
 
 use gridkv_cluster::Instant;
 
-/// A log that needs space says so again in this time.
+/// How long a request for space stays in effect. A WAL that still needs space repeats its request
+/// within this time.
 const WANTED_TIME: Duration = Duration::from_millis(500);
 
-/// What the logs of a node tell each other about the room on their disk.
+/// State shared by the WALs of a node to coordinate free space on their disk.
 #[derive(Clone, Debug, Default)]
 pub struct SharedRoom(Arc<SharedState>);
 
 #[derive(Debug, Default)]
 struct SharedState {
-    /// Number of logs that have space to give back.
+    /// Number of WALs that can release space.
     giver_count: AtomicUsize,
-    /// Time until which some log needs space, in nanoseconds.
+    /// Time at which the current request for space expires, in nanoseconds.
     wanted_until: AtomicU64,
 }
 
-/// One log's part in it.
+/// One WAL's handle to the shared state.
 #[derive(Debug, Default)]
 pub(crate) struct Room {
     shared: SharedRoom,
@@ -33,7 +34,7 @@ impl Room {
         Self { shared, is_giver: false }
     }
 
-    /// Sets whether this log has space to give back.
+    /// Records whether this WAL can release space.
     pub(crate) fn set_giver(&mut self, is_giver: bool) {
         if self.is_giver != is_giver {
             self.is_giver = is_giver;
@@ -46,14 +47,14 @@ impl Room {
         }
     }
 
-    /// Asks for space. Returns whether some log has any to give back.
+    /// Requests space. Returns true if any WAL can release some.
     pub(crate) fn want(&self, now: Instant) -> bool {
         let until = now + WANTED_TIME;
         self.shared.0.wanted_until.fetch_max(until.as_nanos(), Ordering::AcqRel);
         self.shared.0.giver_count.load(Ordering::Acquire) > 0
     }
 
-    /// True when some log needs space.
+    /// Returns true if any WAL currently needs space.
     pub(crate) fn is_wanted(&self, now: Instant) -> bool {
         now.as_nanos() < self.shared.0.wanted_until.load(Ordering::Acquire)
     }

@@ -1,30 +1,31 @@
-//! A disk in memory that behaves as badly as real disks may, and the same for each run of a seed.
+//! An in-memory disk that exhibits the worst behaviour allowed to real disks, deterministically for
+//! a given seed.
 //!
-//! A [`SimulatedDisk`] is a handle: a store owns one, and its test keeps another to crash the
-//! machine, change the faults, damage bytes and read the counters. [`Disk::files`] returns the
-//! present files, so a clone of a handle behaves like a directory that was just opened.
+//! A [`SimulatedDisk`] is a handle. The store owns one, and the test keeps another to crash the
+//! machine, change the fault rates, corrupt bytes and read the counters. [`Disk::files`] returns
+//! the current files, so a cloned handle behaves like a freshly opened directory.
 //!
 //! # Behaviour
 //!
-//! - Time passes only with [`Disk::poll`]. An operation takes some polls, now and then many, so
-//!   operations end in any order.
-//! - A read sees all writes that ended before it started. For each block of a concurrent write it
-//!   may see the old or the new content.
-//! - A write that is not durable by itself may be lost until a sync that *started* after its end
-//!   has succeeded. A durable write makes only itself durable.
-//! - A failed sync has made some blocks durable, and left others as they were. The rest is lost:
-//!   these blocks are read as written until the next crash, whatever is synced later.
-//! - Any part of a failed write may have been done.
-//! - A crash keeps or loses each block that is not durable, or tears it by sectors. Each sector of
-//!   a write under way is old or new. Files that are being created may be absent, too short, or
-//!   complete; files that are being removed may exist or not.
-//! - A file that does not fit is refused at its creation, and does not exist after that.
+//! - Time advances only with [`Disk::poll`]. An operation takes a few polls, and occasionally many,
+//!   so operations complete in any order.
+//! - A read sees all writes that completed before it started. For each block of a concurrent write,
+//!   it may see the old or the new contents.
+//! - A non-durable write may be lost until a sync that *started* after its completion has
+//!   succeeded. A durable write makes only itself durable.
+//! - A failed sync makes some blocks durable and leaves others dirty. The remaining blocks are
+//!   lost: reads return them as written until the next crash, but no later sync makes them durable.
+//! - A failed write may have been applied in any part.
+//! - A crash keeps, loses or tears (at sector granularity) each block that is not durable. Each
+//!   sector of an in-flight write is either old or new. A file that is being created may be absent,
+//!   short or complete. A file that is being removed may or may not exist.
+//! - Creating a file that does not fit fails, and the file does not exist afterwards.
 //!
 //! # Epochs
 //!
-//! A crash begins a new epoch, to which the handle belongs that caused it, with all its later
-//! clones. Handles of earlier epochs have no effect: their operations never end, so a store that is
-//! dropped after the crash does no harm.
+//! A crash starts a new epoch. The handle that caused the crash, and all its later clones, belong
+//! to the new epoch. Handles from earlier epochs are inert: their operations never complete, so
+//! dropping a store after the crash has no effect on the disk.
 
 mod file;
 mod world;
@@ -42,7 +43,7 @@ use self::file::File;
 use self::world::{DiskState, End};
 use super::{Buffer, Completion, Disk, FileId, Op, OpId};
 
-/// Faults and their probabilities, from 0 to 1 for each operation.
+/// The faults to inject. Probabilities are per operation, from 0 to 1.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Faults {
     /// A sync or a durable write fails with `EIO`.
@@ -53,14 +54,15 @@ pub struct Faults {
     pub read_failure: f64,
     /// An operation takes hundreds of polls.
     pub slow_operation: f64,
-    /// Most bytes in all files together; a larger total fails with `ENOSPC`.
+    /// Maximum total size of all files, in bytes. Exceeding it fails with `ENOSPC`.
     pub capacity_bytes: Option<u64>,
-    /// Writes into files need new blocks, as on btrfs: on a disk that has none left they fail with `ENOSPC`.
+    /// Simulates copy-on-write, as on btrfs: overwrites need new blocks, and fail with `ENOSPC` on
+    /// a full disk.
     pub copies: bool,
 }
 
 impl Faults {
-    /// No faults, except for those of a crash.
+    /// No faults other than the data loss of a crash.
     pub const NONE: Self = Self {
         sync_failure: 0.0,
         write_failure: 0.0,
@@ -71,14 +73,14 @@ impl Faults {
     };
 }
 
-/// Counts of the disk's events, so that a test can see that the faults have occurred.
+/// Event counters, which let a test verify that faults were actually injected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Files asked for.
+    /// File creations requested.
     pub create_count: u64,
-    /// Writes that are not durable by themselves.
+    /// Non-durable writes.
     pub write_count: u64,
-    /// Writes that are durable when done.
+    /// Durable writes.
     pub durable_write_count: u64,
     /// Syncs.
     pub sync_count: u64,
@@ -88,17 +90,17 @@ pub struct Counts {
     pub read_now_count: u64,
     /// Removals.
     pub delete_count: u64,
-    /// Syncs that failed on purpose.
+    /// Injected sync failures.
     pub failed_sync_count: u64,
-    /// Writes that failed on purpose.
+    /// Injected write failures.
     pub failed_write_count: u64,
-    /// Reads that failed on purpose.
+    /// Injected read failures.
     pub failed_read_count: u64,
-    /// Files that did not fit.
+    /// Operations that failed because the disk was full.
     pub full_count: u64,
-    /// Operations that were slow on purpose.
+    /// Injected slow operations.
     pub slow_count: u64,
-    /// Written blocks that a failed sync has marked as clean.
+    /// Dirty blocks that a failed sync marked as clean without writing them.
     pub doomed_block_count: u64,
     /// Crashes.
     pub crash_count: u64,
@@ -106,7 +108,7 @@ pub struct Counts {
     pub kill_count: u64,
     /// Operations interrupted by a crash or a kill.
     pub dropped_count: u64,
-    /// Blocks without a sync that survived a crash with their last content.
+    /// Unsynced blocks that survived a crash with their latest contents.
     pub kept_block_count: u64,
     /// Blocks that a crash has reverted completely.
     pub lost_block_count: u64,
@@ -116,7 +118,7 @@ pub struct Counts {
     pub lost_sector_count: u64,
 }
 
-/// The files of a disk after a crash that has lost all data that was not durable.
+/// The durable contents of a disk: the files that remain if a crash loses all unsynced data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Image {
     files: BTreeMap<FileId, Vec<u8>>,
@@ -137,13 +139,13 @@ impl fmt::Debug for SimulatedDisk {
 }
 
 impl SimulatedDisk {
-    /// An empty disk.
+    /// Creates an empty disk.
     #[must_use]
     pub fn new(seed: u64, faults: Faults) -> Self {
         Self::from_image(seed, faults, &Image { files: BTreeMap::new() })
     }
 
-    /// A disk with the files of an image.
+    /// Creates a disk with the files of an image.
     #[must_use]
     pub fn from_image(seed: u64, faults: Faults, image: &Image) -> Self {
         let files = image.files.iter().map(|(id, bytes)| (*id, File::new(bytes.clone())));
@@ -151,7 +153,8 @@ impl SimulatedDisk {
         Self { world: Rc::new(RefCell::new(world)), epoch: Cell::new(0) }
     }
 
-    /// The durable data. Two disks created from one image begin in the same state.
+    /// Returns an image of the durable data. Two disks created from one image start in the same
+    /// state.
     #[must_use]
     pub fn snapshot_image(&self) -> Image {
         let world = self.world.borrow();
@@ -159,65 +162,66 @@ impl SimulatedDisk {
         Image { files: files.collect() }
     }
 
-    /// Changes the faults from here on, also for operations under way.
+    /// Changes the injected faults, including for operations already in flight.
     pub fn set_faults(&self, faults: Faults) {
         self.world.borrow_mut().faults = faults;
     }
 
-    /// The present faults.
+    /// Returns the current fault settings.
     #[must_use]
     pub fn faults(&self) -> Faults {
         self.world.borrow().faults
     }
 
-    /// Counts of the events so far.
+    /// Returns the event counters.
     #[must_use]
     pub fn counts(&self) -> Counts {
         self.world.borrow().counts
     }
 
-    /// Hash of all operations and their results: equal in two runs of one seed.
+    /// Returns a hash of all operations and their results. Two runs with the same seed produce the
+    /// same hash.
     #[must_use]
     pub fn event_hash(&self) -> u64 {
         self.world.borrow().event_hash
     }
 
-    /// Number of operations that have not ended.
+    /// Returns the number of operations in flight.
     #[must_use]
     pub fn under_way_count(&self) -> usize {
         self.world.borrow().under_way_count()
     }
 
-    /// Whether no operation is under way, nor one that has ended and was not polled.
+    /// Returns true if no operation is in flight and no completion is waiting to be polled.
     #[must_use]
     pub fn is_quiet(&self) -> bool {
         self.world.borrow().is_quiet()
     }
 
-    /// Whether the next poll ends an operation, or finds one that has ended.
+    /// Returns true if the next poll will return a completion.
     #[must_use]
     pub fn is_ending(&self) -> bool {
         self.world.borrow().is_ending()
     }
 
-    /// Lets the time of one poll pass.
+    /// Advances time by one poll.
     pub fn pass(&self) {
         self.world.borrow_mut().pass();
     }
 
-    /// Cuts the machine's power: data that is not durable may be lost. A new epoch begins.
+    /// Simulates a power failure, which may lose data that is not durable. Starts a new epoch.
     pub fn crash(&self) {
         self.cut_off(End::Crash);
     }
 
-    /// Cuts the machine's power after `polls` polls: no operation ends after that.
-    /// [`SimulatedDisk::crash`] then shows the data that is left.
+    /// Schedules a power failure after `polls` polls, after which no operation completes. Call
+    /// [`SimulatedDisk::crash`] to obtain the surviving data.
     pub fn lose_power_after(&self, polls: u64) {
         self.world.borrow_mut().lose_power_after(polls);
     }
 
-    /// Kills the process, but not the machine: written data remains, durable or not, and a later
-    /// crash may lose it. A new epoch begins.
+    /// Kills the process but not the machine. All written data remains, although a later crash may
+    /// still lose what is not durable. Starts a new epoch.
     pub fn kill(&self) {
         self.cut_off(End::Kill);
     }
@@ -232,13 +236,14 @@ impl SimulatedDisk {
     ///
     /// # Panics
     ///
-    /// When the file or the bit does not exist.
+    /// Panics if the file or the bit does not exist.
     pub fn flip_bit(&self, file: FileId, offset: u64, bit: u8) {
         assert!(bit < 8);
         self.with_file(file, |it| it.flip(index(offset), bit));
     }
 
-    /// Flips a random bit, and returns its file and byte; `None` if there are no bytes.
+    /// Flips a random bit and returns its file and byte offset, or `None` if the disk holds no
+    /// bytes.
     pub fn flip_random_bit(&self, rng: &mut Rng) -> Option<(FileId, u64)> {
         let files = self.files();
         let all_bytes: u64 = files.iter().map(|(_, bytes)| bytes).sum();
@@ -253,21 +258,20 @@ impl SimulatedDisk {
         None
     }
 
-    /// Changes the length of a file, with zeros at the end of a longer one. The whole content of
-    /// the file is durable after that.
+    /// Truncates a file or extends it with zeros. This makes the entire file durable.
     ///
     /// # Panics
     ///
-    /// When the file does not exist.
+    /// Panics if the file does not exist.
     pub fn truncate(&self, file: FileId, len: u64) {
         self.with_file(file, |it| it.resize(index(len)));
     }
 
-    /// Overwrites bytes of a file. The whole content of the file is durable after that.
+    /// Overwrites bytes of a file. This makes the entire file durable.
     ///
     /// # Panics
     ///
-    /// When the file does not exist, or ends before the last byte.
+    /// Panics if the file does not exist or the range extends past its end.
     pub fn corrupt(&self, file: FileId, offset: u64, bytes: &[u8]) {
         self.with_file(file, |it| {
             let mut all = it.visible();
@@ -286,7 +290,7 @@ impl SimulatedDisk {
         self.world.borrow_mut().files.remove(&file);
     }
 
-    /// Content of a file, as a read sees it that starts after all operations under way.
+    /// Returns the contents of a file after all completed writes.
     #[must_use]
     pub fn bytes(&self, file: FileId) -> Option<Vec<u8>> {
         self.world.borrow().files.get(&file).map(File::visible)
@@ -294,10 +298,10 @@ impl SimulatedDisk {
 
     fn with_file(&self, file: FileId, change: impl FnOnce(&mut File)) {
         let mut world = self.world.borrow_mut();
-        change(world.files.get_mut(&file).expect("a test names a file that is there"));
+        change(world.files.get_mut(&file).expect("the file exists"));
     }
 
-    /// The shared state, if the handle belongs to its epoch.
+    /// Returns the shared state if this handle belongs to the current epoch.
     fn live(&self) -> Option<RefMut<'_, DiskState>> {
         let world = self.world.borrow_mut();
         (world.epoch == self.epoch.get()).then_some(world)
@@ -322,7 +326,7 @@ impl Disk for SimulatedDisk {
 
     fn wait(&mut self) -> io::Result<()> {
         let Some(mut world) = self.live() else {
-            return Err(io::Error::other("the machine has crashed since"));
+            return Err(io::Error::other("the disk handle predates a simulated crash"));
         };
         world.wait()
     }

@@ -1,11 +1,12 @@
-//! The part of a store for replicas: accepted records, deletions included, and promises.
+//! The replication interface of the file store: accepted records, including tombstones, and
+//! promises.
 //!
 //! # Where a promise is stored
 //!
-//! A promise is a record of the log. It is repeated in the header of every segment that begins
-//! after it, and of every file that is freed after it. So compaction never moves the record: before
-//! its file goes, a header has the promise. A snapshot contains only files with records, so the
-//! promise is appended once more before those are closed.
+//! A promise is a WAL record. It is repeated in the header of every segment that is started or
+//! freed afterwards. Compaction therefore never needs to copy the record, because a header carries
+//! the promise before the record's segment is reclaimed. A snapshot contains only segments with
+//! records, so the promise is appended again before those segments are closed.
 
 use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::{Mutation, Token, Version};
@@ -19,25 +20,25 @@ use super::{FileStorage, WALK_LOADS_MAX};
 use crate::backend::{Accepted, Error, Lookup, Step, Tombstones};
 use crate::disk::Disk;
 
-/// Records for one step of a walk.
+/// Limits on the records visited in one step of a scan.
 const STEP: Bounds = Bounds { count: WALK_LOADS_MAX, bytes: 512 << 10 };
-/// Records that are read at the same time for a walk: more than a step needs, as their places in the log are closer
-/// to each other then.
+/// Limits on the records that a scan reads ahead. Reading more than one step needs makes their WAL
+/// locations denser.
 const AHEAD: Bounds = Bounds { count: 4 << 10, bytes: 2 << 20 };
 
-/// Bounds for records in a row, unless one record has more bytes.
+/// Limits on a run of consecutive records. A single record may exceed the byte limit.
 #[derive(Clone, Copy)]
 struct Bounds {
     count: usize,
-    /// Most bytes of keys and values.
+    /// Maximum bytes of keys and values.
     bytes: u64,
 }
 
-/// A key found by a walk.
+/// A key found by a scan.
 pub(super) struct Visit {
     pub(super) ident: Ident,
     pub(super) known: Indexed,
-    /// True for a deletion, and for a record whose value was freed.
+    /// True for a tombstone, including that of an expired record whose value was freed.
     is_dead: bool,
 }
 
@@ -66,7 +67,7 @@ impl<D: Disk> FileStorage<D> {
 
     pub(super) fn append_promise(&mut self, through: Version) -> Result<(), Error> {
         let mutation = Mutation::new(b"", None, through);
-        // Promises are needed for deletions, too, which make room.
+        // Deletions, which free space, also need promises.
         self.append(&Append {
             kind: Kind::Promise,
             origin: None,
@@ -131,8 +132,9 @@ impl<D: Disk> FileStorage<D> {
         next.and_then(|position| self.range.token_at(position))
     }
 
-    /// Removes a range from the index and the cache. Its records are dead in their files, which are
-    /// compacted and freed as usual, and [no start finds them](super::forgotten) until then.
+    /// Removes a token range from the index and the cache. Its records become garbage in their
+    /// segments, which are compacted and freed as usual. Until then, [recovery skips
+    /// them](super::forgotten).
     pub(super) fn forget_range(
         &mut self,
         first: Token,
@@ -162,8 +164,8 @@ impl<D: Disk> FileStorage<D> {
         next
     }
 
-    /// Removes dead records from the index. The log still prevents older records from coming back:
-    /// see the documentation of the parent module.
+    /// Removes tombstones from the index. The WAL still prevents older records from being
+    /// resurrected; see the documentation of the parent module.
     pub(super) fn forget_dead_in(
         &mut self,
         from: Token,
@@ -178,7 +180,7 @@ impl<D: Disk> FileStorage<D> {
             }
         });
         for (ident, known) in found {
-            // A tombstone that is not durable yet stays until the next call.
+            // A tombstone that is not durable yet is kept until the next call.
             if self.log.unsettled(known.place).is_none() {
                 self.remove_known(ident, &known);
                 self.index.shrink(ident.position);
@@ -187,7 +189,7 @@ impl<D: Disk> FileStorage<D> {
         next.and_then(|position| self.range.token_at(position))
     }
 
-    /// Removes a record from the index, which makes it dead in its file.
+    /// Removes a record from the index and accounts for it as garbage in its segment.
     fn remove_known(&mut self, ident: Ident, known: &Indexed) {
         self.index.remove(ident);
         self.forsake(known);
@@ -196,13 +198,13 @@ impl<D: Disk> FileStorage<D> {
             let file = self.log.file_mut(known.place.file);
             file.tombstone_bytes += bytes;
             if known.expires_at.is_some() {
-                // An ended record has no origin, so the segment that holds it counts.
+                // An expired record has no origin, so use the segment that holds it.
                 file.tombstone_origin = file.tombstone_origin.max(file.id);
             }
         }
     }
 
-    /// The keys for one step of a walk, and the next position.
+    /// Returns the keys for one step of a scan, and the position at which to resume.
     fn next_visits(
         &self,
         from: u64,
@@ -220,7 +222,8 @@ impl<D: Disk> FileStorage<D> {
             }
             let is_dead = known.is_tombstone;
             bytes += if is_dead { 0 } else { u64::from(known.payload_bytes) };
-            // Keys with the same position are visited together, since a walk continues at a position.
+            // Keys with the same position are visited together, because a scan resumes at a
+            // position.
             let is_apart = visits.last().is_some_and(|last| last.ident.position < ident.position);
             let is_full = bytes > bounds.bytes || visits.len() >= bounds.count;
             if is_full && is_apart {
@@ -234,7 +237,7 @@ impl<D: Disk> FileStorage<D> {
         (visits, cut_at.or(next))
     }
 
-    /// The mutation of a key for a walk, if it is in memory.
+    /// Returns the mutation of a scanned key, if it is in memory.
     pub(super) fn mutation_of(&self, visit: &Visit) -> Option<Mutation<'_>> {
         let Visit { ident, known, is_dead } = visit;
         let (version, expires_at) = (known.version, known.expires_at);

@@ -1,23 +1,26 @@
-//! Reads in a known order: the next ones are under way while one is used.
+//! Read-ahead for a known sequence of reads: the next ones are in flight while the current one is
+//! processed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::{io, vec};
 
 use crate::disk::{Buffer, Completion, Disk, FileId, Op, OpId, zeroed};
 
-/// Bytes that are under way, or a little more: enough to keep a disk busy. More would only delay the first ones.
+/// Approximate number of bytes kept in flight. This is enough to keep a disk busy; more would only
+/// delay the first reads.
 const AHEAD_BYTES: usize = 4 << 20;
 
-/// A part of a file: its offset and length are multiples of a block, in bytes.
+/// A byte range of a file: file, offset and length. Offset and length are multiples of the block
+/// size.
 pub(super) type Stretch = (FileId, u64, usize);
 
 pub(super) struct ReadAhead {
-    /// What was not asked for yet.
+    /// Ranges whose reads have not been submitted yet.
     stretches: vec::IntoIter<Stretch>,
     under_way: VecDeque<(OpId, usize)>,
-    /// Reads that have ended before their turn.
+    /// Reads that completed out of order.
     ended: BTreeMap<OpId, Completion>,
-    /// Buffers for the next reads: new memory costs more than what is done with it.
+    /// Recycled buffers. Allocating fresh memory costs more than processing the data.
     buffers: Vec<Buffer>,
 }
 
@@ -31,11 +34,11 @@ impl ReadAhead {
         }
     }
 
-    /// Waits for the next stretch; `None` when it cannot be read, or after the last one.
+    /// Waits for the next range. Returns `None` if it cannot be read, or after the last range.
     ///
     /// # Errors
     ///
-    /// When the operating system accepts no more operations.
+    /// Fails if the operating system accepts no more operations.
     pub(super) fn next(&mut self, disk: &mut impl Disk) -> io::Result<Option<Buffer>> {
         while self.under_way.iter().skip(1).map(|(_, len)| len).sum::<usize>() < AHEAD_BYTES
             && let Some((file, offset, len)) = self.stretches.next()
@@ -57,24 +60,24 @@ impl ReadAhead {
         Ok(completion.buffer.filter(|_| completion.result.is_ok()))
     }
 
-    /// Takes back a buffer that is no longer needed.
+    /// Returns a buffer to the pool for reuse.
     pub(super) fn give_back(&mut self, buffer: Buffer) {
         self.buffers.push(buffer);
     }
 
-    /// Waits for the reads that are still under way, whose data is not needed.
+    /// Waits for the remaining in-flight reads and discards their data.
     ///
-    /// Without this, their ends would reach whoever uses the disk next.
+    /// Otherwise their completions would be delivered to the next user of the disk.
     ///
     /// # Errors
     ///
-    /// When the operating system accepts no more operations.
+    /// Fails if the operating system accepts no more operations.
     pub(super) fn stop(mut self, disk: &mut impl Disk) -> io::Result<()> {
         self.stretches = Vec::new().into_iter();
         while !self.under_way.is_empty() {
             self.next(disk)?;
         }
-        assert!(self.ended.is_empty(), "each read has its turn");
+        assert!(self.ended.is_empty(), "every completed read was consumed");
         Ok(())
     }
 }

@@ -1,5 +1,5 @@
-//! The start of a run: waits for the first segment, or continues in the last one when the disk is
-//! full.
+//! Startup of a run: waits for its first segment, or resumes appending to the last segment if the
+//! disk is full.
 
 use std::io;
 
@@ -11,7 +11,7 @@ use super::scan::scan;
 use super::survey::read;
 use crate::disk::{BLOCK_BYTES, Disk, FileId, Op, is_no_room, zeroed};
 
-/// Size of the pieces in which zeros are written.
+/// Zeros are written in chunks of this size.
 const ZEROS_BYTES: usize = 1 << 20;
 
 impl<D: Disk> FileStorage<D> {
@@ -24,20 +24,21 @@ impl<D: Disk> FileStorage<D> {
             self.log.disk.wait().map_err(OpenFailure::Begin)?;
             self.reap();
             if self.log.has_failed() {
-                return Err(OpenFailure::Begin(io::Error::other("the disk refuses writes")));
+                return Err(OpenFailure::Begin(io::Error::other("a write to the log failed")));
             }
         }
         Ok(())
     }
 
-    /// Continues in the last segment when the disk is full and no file is free, so that compaction
-    /// can move records, and deletions can make room. The space after its records is overwritten
-    /// with zeros, durably, before anything is appended. All other segments are sealed by then, so
-    /// no data that was cut off remains.
+    /// Resumes appending to the last segment if the disk is full and no file is free, so that
+    /// compaction can copy records and deletions can free space. The space after the segment's
+    /// records is durably zeroed before anything is appended. All other segments are sealed by
+    /// then, so no truncated data remains.
     pub(super) fn go_on_in_last(&mut self) -> Result<(), OpenFailure> {
         self.turn_until(|log| log.has_active() || log.is_stuck())?;
         if self.log.has_active() || self.log.is_blocked() {
-            // Where writes into files find no room either, the first write that succeeds begins the run.
+            // If even overwrites fail for lack of space, the run starts with the first write that
+            // succeeds.
             return Ok(());
         }
         let numbered = (0..).map(FileId).zip(&self.log.files);
@@ -51,7 +52,7 @@ impl<D: Disk> FileStorage<D> {
         let bytes = read(&mut self.log.disk, file, 0, data_end)?;
         let scanned = scan(id, &bytes, &self.token_key);
         if scanned.end != data_end || !scanned.holes.is_empty() {
-            // The segment is damaged, and a read of the damaged part reports it.
+            // The segment is corrupt. Reads of the corrupt part will report it.
             return Ok(());
         }
         match self.blank(file, data_end, file_bytes) {
@@ -63,7 +64,7 @@ impl<D: Disk> FileStorage<D> {
         }
         tracing::warn!(
             directory = %self.directory, file = self.log.disk.name(file),
-            "the disk is full: the log goes on in its last file, and takes deletions"
+            "the disk is full; resuming the last WAL segment so that deletions can free space"
         );
         let next_commit = scanned.commits.last().map_or(0, |(_, index)| index + 1);
         let entries = scanned.entries.iter().map(|(_, entry)| entry);
@@ -71,9 +72,9 @@ impl<D: Disk> FileStorage<D> {
         Ok(())
     }
 
-    /// Overwrites a file with zeros from one offset on.
+    /// Overwrites a file with zeros from offset `from` to its end.
     fn blank(&mut self, file: FileId, from: usize, file_bytes: usize) -> Result<(), OpenFailure> {
-        // The trailer is overwritten first: without it the segment counts as not sealed.
+        // Overwrite the trailer first, which marks the segment as not sealed.
         let trailer_at = file_bytes - BLOCK_BYTES;
         self.write_zeros(file, trailer_at, BLOCK_BYTES)?;
         for offset in (from..trailer_at).step_by(ZEROS_BYTES) {

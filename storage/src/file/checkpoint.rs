@@ -1,19 +1,19 @@
-//! The checkpoint: the index on disk, written when a store is closed, so that the next start reads
-//! neither records nor the contents of segments.
+//! The checkpoint: an image of the index, written when a store is closed, so that the next startup
+//! reads neither the records nor the segments' tables of contents.
 //!
 //! ```text
 //!  0      8       16     20         24      28     32             80        96      104
 //!  +------+-------+------+----------+-------+------+--------------+---------+-------+---------+-------+
-//!  | sum  | magic | for- | segment  | files | zero | versions,    | promise | token | a line  | the   |
-//!  |      |       | mat  | highest  |       |      | body's bytes |         | key   | a file  | index |
+//!  | sum  | magic | for- | highest  | file  | zero | versions,    | promise | token | a line  | the   |
+//!  |      |       | mat  | segment  | count |      | body size+sum|         | key   | per file| index |
 //!  +------+-------+------+----------+-------+------+--------------+---------+-------+---------+-------+
-//!  ^ head: one block, written last                                                  ^ body, from the
-//!                                                                                     next block on
+//!  ^ head: one block, written last                                                  ^ body, starting at
+//!                                                                                     the next block
 //! ```
 //!
-//! The head's checksum covers the head and the checksum of the body. A checkpoint is valid if it is
-//! complete and names the highest existing segment. A store begins a new segment before its first
-//! write, so a checkpoint never survives the state that it describes.
+//! The head's checksum covers the head, which includes the checksum of the body. A checkpoint is
+//! valid if it is complete and names the highest existing segment. A store starts a new segment
+//! before its first write, which invalidates the checkpoint as soon as it could become stale.
 
 use gridkv_cluster::Version;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
@@ -28,13 +28,13 @@ use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, zeroed};
 const MAGIC: u64 = u64::from_le_bytes(*b"GridKVcp");
 const HEAD_BYTES: usize = 104;
 const LINE_BYTES: usize = 40;
-/// Bytes written at once.
+/// Bytes per write.
 const PIECE_BYTES: usize = 4 << 20;
-/// Bytes read at once: what was read is still in the processor's cache when it is used.
+/// Bytes per read. Small enough that the data is still in the CPU cache when it is processed.
 const READ_BYTES: usize = 512 << 10;
 
 struct Head {
-    /// The highest segment at that time.
+    /// The highest segment at the time of the checkpoint.
     segment_max: SegmentId,
     file_count: u32,
     version_max: Version,
@@ -42,7 +42,7 @@ struct Head {
     body_bytes: u64,
     body_sum: u64,
     promised: Version,
-    /// Identifier of the key from which the tokens in the index were computed.
+    /// Id of the hash key with which the tokens in the index were computed.
     token_key: u64,
 }
 
@@ -92,7 +92,8 @@ fn encode_line(number: u32, file: &File, out: &mut Vec<u8>) {
     out.extend_from_slice(&file.buried_bytes.to_le_bytes());
 }
 
-/// Applies the line of a file to the file found, if both describe the same segment.
+/// Applies a checkpoint line to the file found on disk, provided that both describe the same
+/// segment.
 fn take_line(line: &[u8], files: &mut [Option<File>]) -> Option<()> {
     let file = files.get_mut(u32_at(line, 0) as usize)?.as_mut()?;
     if file.state != State::Free || file.id.0 != u32_at(line, 4) {
@@ -115,8 +116,8 @@ pub(super) struct Loaded {
     pub(super) promised: Version,
 }
 
-/// Reads the checkpoint of a directory and applies it to the files found there. Returns `None`, and
-/// leaves the files unchanged, without a valid checkpoint.
+/// Reads a directory's checkpoint and applies it to `files`. If the directory has no valid
+/// checkpoint, returns `None` and leaves `files` unchanged.
 pub(super) fn load<D: Disk>(
     disk: &mut D,
     bytes: u64,
@@ -146,7 +147,7 @@ pub(super) fn load<D: Disk>(
     Some(Loaded { index, version_max, floor, promised })
 }
 
-/// The body of a checkpoint that was not read yet.
+/// The unread remainder of a checkpoint's body.
 struct Body<'a, D> {
     disk: &'a mut D,
     pieces: ReadAhead,
@@ -170,7 +171,7 @@ impl<'a, D: Disk> Body<'a, D> {
         while rest.len() < file_count * LINE_BYTES {
             self.next(&mut |piece| rest.extend_from_slice(piece))?;
         }
-        // A segment that is not listed was prepared and never used.
+        // A segment that is not listed was preallocated but never used.
         for file in files.iter_mut().flatten().filter(|file| file.state == State::Sealed) {
             file.state = State::Free;
         }
@@ -186,7 +187,7 @@ impl<'a, D: Disk> Body<'a, D> {
         dumped.finish()
     }
 
-    /// Hands over the next piece; `None` when there is none, or when it cannot be read.
+    /// Passes the next chunk to `take`. Returns `None` at the end of the body or on a read error.
     fn next<T>(&mut self, take: &mut dyn FnMut(&[u8]) -> T) -> Option<T> {
         let buffer = self.pieces.next(self.disk).ok()??;
         let piece = &buffer[..buffer.len().min(usize::try_from(self.left).ok()?)];
@@ -199,7 +200,7 @@ impl<'a, D: Disk> Body<'a, D> {
 }
 
 impl<D: Disk> FileStorage<D> {
-    /// Writes the checkpoint. A failure only makes the next start slower.
+    /// Writes the checkpoint. A failure only slows down the next startup.
     pub(super) fn write_checkpoint(&mut self) {
         let is_whole = self
             .log
@@ -211,7 +212,7 @@ impl<D: Disk> FileStorage<D> {
             return;
         }
         if let Err(error) = self.try_write_checkpoint() {
-            tracing::info!(directory = %self.directory, %error, "no checkpoint was written");
+            tracing::info!(directory = %self.directory, %error, "cannot write the checkpoint; the next startup will be slower");
         }
     }
 
@@ -236,7 +237,7 @@ impl<D: Disk> FileStorage<D> {
         pieces.write(&lines)?;
         self.index.dump(&mut |bytes| pieces.write(bytes))?;
         let (written, body_sum) = pieces.finish()?;
-        assert_eq!(written, body_bytes, "a dump is as long as it said");
+        assert_eq!(written, body_bytes, "the index dump has its announced length");
         carry_out(disk, Op::Sync { file })?;
         let head = Head {
             segment_max,
@@ -253,7 +254,7 @@ impl<D: Disk> FileStorage<D> {
     }
 }
 
-/// A body that is being written.
+/// Writes the body of a checkpoint in chunks.
 struct Pieces<'a, D> {
     disk: &'a mut D,
     piece: Buffer,
@@ -296,14 +297,14 @@ impl<'a, D: Disk> Pieces<'a, D> {
         Ok(())
     }
 
-    /// Ends the body. Returns its length in bytes and its checksum.
+    /// Finishes the body. Returns its length in bytes and its checksum.
     fn finish(mut self) -> std::io::Result<(u64, u64)> {
         self.flush()?;
         Ok((self.written, self.sum.digest()))
     }
 }
 
-/// Runs one operation, and blocks the caller. No other may be under way.
+/// Runs one operation and blocks until it completes. No other operation may be in flight.
 pub(super) fn carry_out<D: Disk>(disk: &mut D, op: Op) -> std::io::Result<Option<Buffer>> {
     let id = disk.start(op);
     loop {

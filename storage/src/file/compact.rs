@@ -1,23 +1,26 @@
-//! Compaction: appends the live records of a file again when it has few of them, and frees the file.
+//! Compaction: copies the live records of a mostly dead segment to the end of the WAL, and frees
+//! its file.
 //!
 //! ```text
-//!   choose -> read a chunk -> append its live records -> ... -> emptied -> all of it durable -> free
+//!   choose -> read a chunk -> append its live records -> ... -> emptied -> copies durable -> free
 //! ```
 //!
-//! # Why the wait
+//! # Why freeing waits for durability
 //!
-//! A record counts as dead as soon as a newer one was appended. Until the newer one is durable, a
-//! crash removes it, and the older one is the one that was acknowledged.
+//! A record counts as dead as soon as a newer one is appended. Until the newer record is durable, a
+//! crash may lose it, and the older record is then the last acknowledged state.
 //!
 //! # Limits
 //!
-//! Space: the log may exceed the live data by a fifth, and under heavy writes by three fifths,
-//! since a file that waits longer has fewer live records to move. Disk time: after each chunk
-//! compaction rests for as long as the chunk took, and longer while there are clients, whose answers would
-//! wait for the disk; but not at all if space runs short. Core time: it handles a
-//! bounded number of records per turn. Writes of clients go first: it appends nothing while commits
-//! queue up. But when there is more dead data than live data, clients may only write as much as
-//! compaction has read, so space stays bounded under any load.
+//! - Space: dead data may reach 20% of the live data, or 60% under heavy writes, because a segment
+//!   that waits longer has fewer live records to copy.
+//! - Disk time: after each chunk, compaction pauses for as long as the read took, and longer while
+//!   clients are active, because their requests would queue behind it. It does not pause if space
+//!   is short.
+//! - CPU time: it processes a bounded number of records per event loop iteration.
+//! - Client writes have priority: compaction appends nothing while commits are queued. However,
+//!   once dead data exceeds live data, clients may write only as much as compaction has read, so
+//!   space stays bounded under any load.
 
 use std::io;
 use std::time::Duration;
@@ -35,109 +38,117 @@ use super::{FileStorage, is_past, scan};
 use crate::backend::LogPosition;
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, OpId};
 
-/// Bytes read at once, unless a commit is longer.
+/// Bytes per read, unless a single commit is longer.
 const CHUNK_BYTES: usize = 128 << 10;
-/// Records checked per turn.
+/// Records examined per event loop iteration.
 const RECORDS_PER_TURN: usize = 64;
-/// Interval between two searches for a file to compact.
+/// Interval between searches for a segment to compact.
 const CHOOSE_INTERVAL: Duration = Duration::from_millis(10);
-/// Dead bytes per hundred live bytes above which files are compacted during few writes.
+/// Dead bytes, as a percentage of live bytes, above which compaction starts under light write load.
 const DEAD_PERCENT_CALM: u64 = 20;
-/// The same during many writes: the longer a file waits, the fewer live records it has left.
+/// The threshold under heavy write load. The longer a segment waits, the fewer live records it has
+/// left.
 const DEAD_PERCENT_BUSY: u64 = 60;
-/// The same, above which compaction does not rest.
+/// The threshold above which compaction does not pause.
 const DEAD_PERCENT_URGENT: u64 = 80;
-/// The same, above which clients wait for compaction.
+/// The threshold above which client writes are throttled.
 const DEAD_PERCENT_MAX: u64 = 120;
-/// Interval in which reads and writes are counted.
+/// Sampling interval for client reads and writes.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Writes are many when they would fill a segment within this many intervals.
+/// The write load counts as heavy if it would fill a segment within this many intervals.
 const CALM_INTERVALS_PER_SEGMENT: u64 = 64;
-/// Bytes that the shards of a node read per second together, at least. While a disk of 1.1 GB/s did this and half as much writing,
-/// the p99 of a server that stored nothing was as good as without; 4 times as long at 125 MB/s, and 50 times at 245.
+/// Minimum compaction read rate of all shards of a node together, in bytes per second. On a 1.1
+/// GB/s disk that read at this rate and wrote at half of it, the p99 latency of a server that
+/// stored nothing was unaffected. It was 4 times higher at 125 MB/s, and 50 times higher at 245
+/// MB/s.
 const PACE_BYTES: u64 = 64 << 20;
-/// Bytes read per byte that clients write, at least. To free a byte takes 2.7 at [`DEAD_PERCENT_BUSY`].
+/// Minimum bytes read per byte written by clients. At [`DEAD_PERCENT_BUSY`], freeing one byte
+/// requires reading 2.7.
 const PACE_PER_WRITTEN: u64 = 4;
-/// Reads and writes per interval below which a slow disk disturbs no client.
+/// Below this many reads and writes per interval, the store counts as idle and disk contention
+/// affects no client.
 const USES_PER_INTERVAL_FEW: u64 = 50;
 /// Records whose index entries are prefetched together.
 const BATCH_LEN: usize = 16;
-/// Bytes that clients may write before they have to wait.
+/// Bytes that clients may write before they are throttled.
 const CREDIT_BYTES: u64 = 1 << 20;
 
 #[derive(Default)]
 pub(super) struct Compaction {
     work: Option<Work>,
     rest_until: Option<Instant>,
-    /// Time of the next search for a file.
+    /// Time of the next search for a segment to compact.
     choose_at: Instant,
-    /// True after the log has refused a record; the log reports when it has room again.
+    /// True after the WAL rejected a record. The WAL signals when it has space again.
     is_held_up: bool,
-    /// End of the present interval.
+    /// End of the current sampling interval.
     interval_end: Instant,
-    /// Bytes that clients had written when it began, and the number of their reads and writes.
+    /// Client bytes written, and the count of client reads and writes, at the start of the
+    /// interval.
     written_bytes: u64,
     use_count: u64,
-    /// Bytes that they have written in the interval before; and true when that had few reads and writes.
+    /// Client bytes written during the previous interval, and whether the store was idle then.
     written_last: u64,
     was_unused: bool,
-    /// True when a file could be compacted as soon as there are few writes.
+    /// True if a segment can be compacted as soon as the write load is light.
     waits_for_calm: bool,
-    /// Buffer of the last chunk, for the next one.
+    /// Buffer of the previous chunk, reused for the next.
     buffer: Buffer,
-    /// Files without live records, each with the log position that must be durable before the file is freed.
+    /// Files without live records, each with the WAL position that must be durable before it is
+    /// freed.
     emptied: Vec<(FileId, LogPosition)>,
 }
 
 struct Work {
     file: FileId,
     id: SegmentId,
-    /// The oldest other segment: a tombstone from before it covers no record.
+    /// The oldest other segment. A tombstone whose origin is not newer than this shadows no record.
     oldest_other: SegmentId,
     /// Offset of the next commit to read.
     offset: usize,
-    /// True when space runs short, so that compaction does not rest.
+    /// True if space is short, so that compaction does not pause.
     is_urgent: bool,
     stage: Stage,
 }
 
-/// A file that may be compacted.
+/// A candidate file for compaction.
 #[derive(Clone, Copy)]
 struct Candidate {
-    /// Bytes in it that have to be moved.
+    /// Bytes that must be copied.
     kept: u64,
-    /// Bytes that can be used again after that.
+    /// Bytes reclaimed by compacting the file.
     gain: u64,
     file: FileId,
     id: SegmentId,
 }
 
 enum Stage {
-    /// The next chunk has to be read.
+    /// The next chunk must be read.
     Next,
     Reading {
         id: OpId,
         started_at: Instant,
     },
-    /// A chunk is in memory; `at` is the next record in it, and `end` the end of its commit.
+    /// A chunk is in memory. `at` is the offset of its next record, and `end` is the end of that
+    /// record's commit.
     Chunk {
         bytes: Buffer,
         at: usize,
         end: usize,
     },
-    /// All live records are appended.
+    /// All live records have been copied.
     Done,
-    /// There is no room for the remaining records.
+    /// The WAL has no space for the remaining records.
     Abandoned,
 }
 
 impl Compaction {
-    /// True when an operation belongs to compaction.
+    /// Returns true if the operation is compaction's read.
     pub(super) fn is_for(&self, id: OpId) -> bool {
         matches!(&self.work, Some(Work { stage: Stage::Reading { id: own, .. }, .. }) if *own == id)
     }
 
-    /// Memory of the buffers of compaction, in bytes.
+    /// Returns the memory used by compaction's buffers, in bytes.
     pub(super) fn buffer_bytes(&self) -> u64 {
         let chunk = match &self.work {
             Some(Work { stage: Stage::Chunk { bytes, .. }, .. }) => bytes.capacity(),
@@ -151,17 +162,17 @@ impl Compaction {
     }
 }
 
-/// The result for one record.
+/// The outcome of copying one record.
 enum Moved {
     Done,
-    /// The log accepts no records at the moment.
+    /// The WAL temporarily accepts no records.
     Later,
-    /// The log has no room for the records of this file, and no other file to continue in.
+    /// The WAL has no space for this file's records and no other file to continue in.
     Never,
 }
 
 impl<D: Disk> FileStorage<D> {
-    /// Time of the next step, if no other event comes first.
+    /// Returns the deadline of the next compaction step, if no other event occurs first.
     pub(super) fn compaction_due_at(&self) -> Option<Instant> {
         let compaction = &self.compaction;
         let Some(work) = &compaction.work else {
@@ -174,7 +185,7 @@ impl<D: Disk> FileStorage<D> {
         can_go_on.then(|| self.rest_until(work).unwrap_or_else(|| self.log.now()))
     }
 
-    /// Does a bounded amount of work.
+    /// Performs a bounded amount of compaction work.
     pub(super) fn compact(&mut self) {
         if self.log.has_failed() {
             return;
@@ -200,12 +211,13 @@ impl<D: Disk> FileStorage<D> {
         self.log.tell_surplus(frees && self.pin_count == 0);
     }
 
-    /// The end of the present rest; `None` where space runs short.
+    /// Returns the end of the current pause, or `None` if space is short.
     fn rest_until(&self, work: &Work) -> Option<Instant> {
         self.compaction.rest_until.filter(|_| !work.is_urgent && !self.log.is_full())
     }
 
-    /// Does one step for the present file. Returns true when another may follow in this turn.
+    /// Performs one step on the current file. Returns true if another step may follow in this event
+    /// loop iteration.
     fn go_on(&mut self, work: &mut Work) -> bool {
         match work.stage {
             Stage::Next => {
@@ -224,11 +236,12 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
-    /// Marks a file without live records. It is freed when the log is durable up to the present position.
+    /// Marks a file as having no live records. It is freed once the WAL is durable up to the
+    /// current position.
     fn set_emptied(&mut self, work: &Work) {
         let file = self.log.file_mut(work.file);
         if file.state != State::Sealed || file.live_bytes != 0 {
-            // Damage was found in the meantime, so the file is kept as it is.
+            // Corruption was found in the meantime, so the file is kept unchanged.
             return;
         }
         file.state = State::Emptied;
@@ -255,7 +268,7 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
-    /// Chooses the file with the most dead data, if there is enough of it.
+    /// Chooses the file with the most dead data, if the amount justifies compaction.
     fn choose(&mut self) -> Option<Work> {
         if self.log.now() < self.compaction.choose_at {
             return None;
@@ -267,7 +280,7 @@ impl<D: Disk> FileStorage<D> {
         chosen
     }
 
-    /// True when some file can be compacted to make room.
+    /// Returns true if compaction can reclaim space.
     pub(super) fn can_gain(&self) -> bool {
         let is_moved = self.compaction.work.is_some()
             || !self.compaction.emptied.is_empty()
@@ -285,12 +298,12 @@ impl<D: Disk> FileStorage<D> {
             })
     }
 
-    /// Starts the next search for a file at once.
+    /// Makes the next search for a file happen immediately.
     pub(super) fn hurry_compaction(&mut self) {
         self.compaction.choose_at = Instant::ZERO;
     }
 
-    /// Bytes of a file that have to be moved.
+    /// Returns the bytes of a file that compaction must copy.
     fn kept(&self, number: FileId, file: &File, ages: &Ages) -> u64 {
         let are_needed = ages.oldest_but(number) < file.tombstone_origin;
         file.kept_bytes() + if are_needed { file.tombstone_bytes } else { 0 }
@@ -327,11 +340,12 @@ impl<D: Disk> FileStorage<D> {
         self.compaction.waits_for_calm = !is_calm && dead * 100 > kept_total * DEAD_PERCENT_CALM;
         let percent = if is_calm { DEAD_PERCENT_CALM } else { DEAD_PERCENT_BUSY };
         let is_short = dead * 100 > kept_total * percent;
-        // Where compaction falls behind, clients may only write as much as it has read.
+        // If compaction falls behind, clients may write only as much as it has read.
         let is_behind = dead > kept_total * DEAD_PERCENT_MAX / 100 + 8 * segment_bytes;
         self.log.set_credit(is_behind.then_some(CREDIT_BYTES));
-        // When many tombstones wait for older files to go, the oldest file is compacted, whatever it
-        // holds. This does not help if an even older one is damaged: it stays, and so do the tombstones.
+        // If many tombstones are retained only because older files exist, compact the oldest file
+        // regardless of its dead data. This does not help if an even older file is corrupt, because
+        // that file and the tombstones are kept.
         let is_oldest = oldest.is_some_and(|it| it.id < ages.oldest_but(it.file));
         let hinders = is_oldest && tombstones * 8 > kept_total + segment_bytes;
         let is_starving = self.log.is_starving();
@@ -350,11 +364,12 @@ impl<D: Disk> FileStorage<D> {
         Some(Work { file, id, oldest_other, offset: DATA_START, is_urgent, stage })
     }
 
-    /// Bytes that clients have written in the last interval, or since then if that is more.
+    /// Returns the client bytes written in the previous interval or in the current one, whichever
+    /// is larger.
     fn written_lately(&mut self) -> u64 {
         let now = self.log.now();
         let written = self.log.counters.record_bytes;
-        assert!(written >= self.compaction.written_bytes, "written bytes never fall");
+        assert!(written >= self.compaction.written_bytes, "the written byte count never decreases");
         let since = written - self.compaction.written_bytes;
         if now >= self.compaction.interval_end {
             let was_unused = self.uses_since() < USES_PER_INTERVAL_FEW;
@@ -369,17 +384,17 @@ impl<D: Disk> FileStorage<D> {
         self.compaction.written_last.max(since)
     }
 
-    /// True when there are few writes.
+    /// Returns true if the write load is light.
     fn is_calm(&mut self) -> bool {
         self.written_lately() < self.log.segment_bytes as u64 / CALM_INTERVALS_PER_SEGMENT
     }
 
-    /// True when there were few reads and writes in the last interval, and since then.
+    /// Returns true if both the previous and the current interval had few reads and writes.
     fn is_unused(&self) -> bool {
         self.compaction.was_unused && self.uses_since() < USES_PER_INTERVAL_FEW
     }
 
-    /// Number of clients' reads and writes since the present interval has begun.
+    /// Returns the number of client reads and writes in the current interval.
     fn uses_since(&self) -> u64 {
         self.use_count().abs_diff(self.compaction.use_count)
     }
@@ -402,9 +417,9 @@ impl<D: Disk> FileStorage<D> {
     }
 
     pub(super) fn complete_compaction(&mut self, result: &io::Result<()>, buffer: Option<Buffer>) {
-        let mut work = self.compaction.work.take().expect("compaction waited for its read");
+        let mut work = self.compaction.work.take().expect("a compaction read is in flight");
         let Stage::Reading { started_at, .. } = work.stage else {
-            unreachable!("compaction waited for its read");
+            unreachable!("a compaction read is in flight");
         };
         let took = self.log.now().saturating_since(started_at).min(Duration::from_millis(100));
         let mut rest_until = self.log.now() + took;
@@ -444,7 +459,8 @@ impl<D: Disk> FileStorage<D> {
         self.compaction.work = Some(work);
     }
 
-    /// Time that the shard takes to read so many bytes, so that clients get the disk, too.
+    /// Returns the minimum time in which the shard may read `bytes`, leaving disk bandwidth for
+    /// clients.
     fn pace(&mut self, bytes: usize) -> Duration {
         let per_second = self.written_lately() * (1_000 / INTERVAL.as_millis() as u64);
         let share = PACE_BYTES / u64::from(self.range.shard_count());
@@ -453,24 +469,25 @@ impl<D: Disk> FileStorage<D> {
         )
     }
 
-    /// Excludes a damaged file from compaction. Its readable records stay available.
+    /// Excludes a corrupt file from compaction. Its readable records remain available.
     pub(super) fn leave_alone(&mut self, file: FileId, offset: usize, reason: &str) {
         self.damaged_count += 1;
         self.log.file_mut(file).state = State::Damaged;
         let file = self.log.disk.name(file);
         tracing::error!(
             directory = %self.directory, file, offset, reason,
-            "a file of the log is damaged: it is kept, and not compacted"
+            "a WAL segment is damaged; keeping it and excluding it from compaction"
         );
     }
 
-    /// Appends live records of the chunk. Returns true when another step may follow in this turn.
+    /// Copies the live records of the chunk. Returns true if another step may follow in this event
+    /// loop iteration.
     fn move_records(&mut self, work: &mut Work) -> bool {
         let stage = std::mem::replace(&mut work.stage, Stage::Next);
         let Stage::Chunk { bytes, mut at, mut end } = stage else {
             unreachable!("compaction has a chunk");
         };
-        // `at` and `end` count from the start of the chunk, which is at `work.offset` in the file.
+        // `at` and `end` are relative to the chunk, which starts at `work.offset` in the file.
         let mut fetched_to = at;
         for _ in 0..RECORDS_PER_TURN {
             if at >= end {
@@ -480,7 +497,7 @@ impl<D: Disk> FileStorage<D> {
                 let fits = header
                     .filter(|it| (it.bytes as usize).next_multiple_of(BLOCK_BYTES) <= rest.len());
                 let Some(header) = fits else {
-                    // The rest is read again, from the start of this commit.
+                    // Read the rest again, starting at this commit.
                     work.offset += next;
                     self.compaction.buffer = bytes;
                     return true;
@@ -503,8 +520,8 @@ impl<D: Disk> FileStorage<D> {
                     return false;
                 }
                 Moved::Never => {
-                    // The moved records are live at their new places. The file has fewer live
-                    // records, and is kept for the others and for its tombstones.
+                    // The records copied so far are live at their new locations. The file is kept
+                    // for its remaining records and its tombstones.
                     work.stage = Stage::Abandoned;
                     return false;
                 }
@@ -515,7 +532,8 @@ impl<D: Disk> FileStorage<D> {
         false
     }
 
-    /// Prefetches the index entries of the next records. Returns the end of these records.
+    /// Prefetches the index entries of the next records. Returns the offset at which those records
+    /// end.
     fn prefetch_records(&self, commit: &[u8], from: usize) -> usize {
         let mut at = from;
         let next = || {
@@ -530,13 +548,13 @@ impl<D: Disk> FileStorage<D> {
     fn damaged_record(&mut self, work: &mut Work, at: usize) {
         work.offset += at;
         self.leave_alone(work.file, work.offset, "a record is damaged");
-        // A damaged file is not freed.
+        // A corrupt file is not freed.
         work.stage = Stage::Done;
     }
 
     fn move_record(&mut self, work: &Work, record: &Record<'_>, offset: u32) -> Moved {
         if record.header.kind == Kind::Promise {
-            // The header that frees this file contains the promise, and so do all later ones.
+            // The header that frees this file carries the promise, as do all later headers.
             return Moved::Done;
         }
         let mutation = &record.mutation;
@@ -569,14 +587,16 @@ impl<D: Disk> FileStorage<D> {
         if is_pointed_at {
             let known = known.expect("the record is indexed");
             if known.is_tombstone {
-                // With `Tombstones::Keep` the value of an expired record is freed in the index only.
+                // With `Tombstones::Keep`, the value of an expired record is freed only in the
+                // index.
                 buried.expires_at = known.expires_at;
                 append.kind = Kind::of_mutation(&buried);
                 append.mutation = &buried;
             }
         } else {
             let was_value = matches!(append.kind, Kind::Value | Kind::Ended);
-            // The index has no entry for the key: the record has ended, or other nodes store it.
+            // The key has no index entry: the record has expired, or its slot has moved to other
+            // nodes.
             let covers = append.kind != Kind::Value || is_past(mutation.expires_at, self.now);
             let origin = if was_value { work.id } else { record.header.origin };
             if !covers || work.oldest_other >= origin {
@@ -596,14 +616,14 @@ impl<D: Disk> FileStorage<D> {
         Moved::Done
     }
 
-    /// Called when the log has refused a record.
+    /// Handles the WAL's rejection of a record.
     fn hold_up(&mut self) -> Moved {
         self.compaction.is_held_up = true;
-        // Another file may have fewer records to move.
+        // Another file may have fewer records to copy.
         if self.log.is_starving() { Moved::Never } else { Moved::Later }
     }
 
-    /// Appends the end of other records again, unless all files are gone that may have some of them.
+    /// Copies a purge record, unless all segments that could contain the purged records are gone.
     fn move_ending(&mut self, work: &Work, entry: &Entry) -> Moved {
         if work.oldest_other >= entry.origin {
             return Moved::Done;
@@ -614,7 +634,7 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
-    /// Updates the index entry of a key to its record's new place.
+    /// Updates a key's index entry to the new location of its record.
     fn point(
         &mut self,
         ident: super::Ident,
@@ -639,16 +659,16 @@ impl<D: Disk> FileStorage<D> {
     }
 }
 
-/// Bytes that can be used again after `kept` bytes of a sealed file were moved. The contents, and
-/// the space that was too small for one more record, do not count, since the next file needs them
-/// again: otherwise a log with live records only would be compacted for ever.
+/// Returns the bytes reclaimed by copying `kept` bytes out of a sealed file. The table of contents
+/// and the slack that was too small for another record are excluded, because the next file needs
+/// them again. Otherwise a WAL with only live records would be compacted forever.
 fn gain(file: &File, kept: u64) -> u64 {
     let file_bytes = u64::from(file.bytes);
     if kept == 0 {
         return file_bytes;
     }
     let unused = file_bytes.saturating_sub(u64::from(file.data_end));
-    // The segment was closed early, at a start or for a snapshot.
+    // The segment was closed early, at a restart or for a snapshot.
     let cut_short = if unused * 2 > file_bytes { unused } else { 0 };
     let records = u64::from(file.data_end).saturating_sub(DATA_START as u64);
     records.saturating_sub(kept) + cut_short

@@ -1,5 +1,5 @@
-//! The contents of an open segment: one entry per record, in pieces. So nothing has to be moved
-//! when they grow, and memory is freed while they are written.
+//! The table of contents of an open segment, with one entry per record. It is stored in chunks, so
+//! that growth never reallocates and memory is freed as the chunks are written.
 
 use std::collections::VecDeque;
 
@@ -11,25 +11,26 @@ use super::format::{
 use crate::disk::{BLOCK_BYTES, Buffer};
 use gridkv_cluster::Version;
 
-/// Largest size of a piece.
+/// Maximum size of a chunk.
 const PIECE_BYTES_MAX: usize = 256 << 10;
-/// Typical number of pieces per segment; one with many small records has more.
+/// Typical number of chunks per segment. A segment with many small records has more.
 const PIECES_PER_SEGMENT: usize = 256;
 
 const _: () = assert!(PIECE_BYTES_MAX.is_multiple_of(BLOCK_BYTES));
 
-/// Entries of records, in order. An entry may begin in one piece and end in the next.
+/// The entries of a segment's records, in order. An entry may span two chunks.
 pub(super) struct Contents {
     pieces: VecDeque<Buffer>,
     piece_bytes: usize,
     count: u32,
     forgotten_count: u32,
-    /// Hash of the full pieces: hashing all of them at the end would delay a core for milliseconds.
+    /// Running hash of the full chunks. Hashing them all at the end would stall the core for
+    /// milliseconds.
     sum: Box<Xxh3>,
 }
 
 impl Contents {
-    /// Empty contents for a segment in a file of `file_bytes` bytes.
+    /// Creates an empty table of contents for a segment of `file_bytes` bytes.
     pub(super) fn new(file_bytes: usize) -> Self {
         let piece_bytes = (file_bytes / PIECES_PER_SEGMENT).next_multiple_of(BLOCK_BYTES);
         let piece_bytes = piece_bytes.clamp(BLOCK_BYTES, PIECE_BYTES_MAX);
@@ -61,12 +62,13 @@ impl Contents {
     fn extend(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             if self.pieces.back().is_none_or(|piece| piece.len() == self.piece_bytes) {
-                // A few entries take little memory; many grow without being moved.
+                // The first chunk starts small to save memory. Later chunks are allocated at full
+                // size and never reallocated.
                 let is_first = self.pieces.is_empty();
                 let bytes = if is_first { BLOCK_BYTES } else { self.piece_bytes };
                 self.pieces.push_back(Buffer::with_capacity(bytes));
             }
-            let piece = self.pieces.back_mut().expect("the last piece has room");
+            let piece = self.pieces.back_mut().expect("the last chunk has free capacity");
             let (now, later) = bytes.split_at(bytes.len().min(self.piece_bytes - piece.len()));
             piece.extend_from_slice(now);
             bytes = later;
@@ -77,19 +79,19 @@ impl Contents {
         self.count
     }
 
-    /// The trailer behind these contents.
+    /// Returns the trailer that follows this table of contents.
     pub(super) fn trailer(&self, data_end: u32, version_max: Version) -> Trailer {
         let Self { count, forgotten_count, .. } = *self;
         Trailer { count, data_end, forgotten_count, version_max }
     }
 
-    /// Memory of the entries, in bytes.
+    /// Returns the memory used by the entries, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.pieces.iter().map(Buffer::capacity).sum()
     }
 
-    /// Turns the entries into the last blocks of their segment, in pieces; the last piece ends with
-    /// the trailer.
+    /// Converts the entries into the final blocks of their segment, as chunks. The last chunk ends
+    /// with the trailer.
     pub(super) fn close(mut self, segment: SegmentId, trailer: &Trailer) -> VecDeque<Buffer> {
         assert_eq!(trailer.count, self.count);
         let full_count = self.full_count();

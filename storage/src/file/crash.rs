@@ -1,10 +1,12 @@
-//! Crash tests on the simulated disk: random operations and faults, a crash at any point, recovery,
-//! and a check of all data, several times per seed. Some crashes come while the store is being
-//! opened, and some stores are written to and crash again before anything is read.
+//! Crash tests on the simulated disk. Each seed runs several rounds of random operations and
+//! faults, a crash at an arbitrary point, recovery, and a check of all data. Some crashes occur
+//! while the store is being opened, and some stores are written to and crash again before anything
+//! is read.
 //!
-//! Each check reads everything. An acknowledged write is there, with its newest value. A key with
-//! unacknowledged writes has one whole state that it went through. Deleted keys stay deleted. The
-//! statistics agree with a full walk. Durable promises are kept.
+//! Each check reads all keys and verifies that acknowledged writes are present with their newest
+//! values, that a key with unacknowledged writes is in one of the complete states it went through,
+//! that deleted keys stay deleted, that the statistics match a full scan, and that durable promises
+//! are kept.
 
 mod forgotten;
 mod joined;
@@ -19,11 +21,11 @@ use crate::backend::parts::*;
 use crate::contract;
 use crate::disk::{Faults, SharedRoom, SimulatedDisk};
 
-/// Seeds in an ordinary run. `SEEDS` asks for more, as CI does.
+/// Default number of seeds. CI sets `SEEDS` to run more.
 const SEED_COUNT: u64 = 250;
 const START: WallTime = WallTime::from_millis(1_700_000_000_000);
 
-/// The state of a key at one time.
+/// The state of a key after one write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Written {
     version: Version,
@@ -31,8 +33,8 @@ struct Written {
     expires_at: Option<WallTime>,
 }
 
-/// The known states of a key: the last acknowledged one, later ones that a crash may have left, and
-/// those since.
+/// The known states of a key: the last acknowledged one, unacknowledged ones that may have survived
+/// an earlier crash, and those written since.
 #[derive(Clone, Debug, Default)]
 struct History {
     acknowledged: Option<Written>,
@@ -41,7 +43,7 @@ struct History {
 }
 
 impl History {
-    /// The states that the key may have now, the newest last.
+    /// Returns the states that the key may have now, newest last.
     fn possible(&self) -> Vec<Option<Written>> {
         if let Some((_, newest)) = self.later.last() {
             return vec![Some(newest.clone())];
@@ -50,7 +52,7 @@ impl History {
         [self.acknowledged.clone()].into_iter().chain(maybe).collect()
     }
 
-    /// The states that the key may have after a crash.
+    /// Returns the states that the key may have after a crash.
     fn possible_after_crash(&self) -> Vec<Option<Written>> {
         let later = self.later.iter().map(|(_, written)| written);
         let unsure = self.maybe.iter().chain(later).cloned().map(Some);
@@ -58,7 +60,7 @@ impl History {
     }
 }
 
-/// Counts of a run's events, so that a run without events does not pass.
+/// Event counters, used to fail a run that exercised nothing.
 #[derive(Clone, Copy, Debug, Default)]
 struct Done {
     writes: u64,
@@ -107,11 +109,12 @@ struct Run {
     setup: Setup,
     options: Options,
     model: BTreeMap<Vec<u8>, History>,
-    /// The highest durable promise, the highest one that a crash may have left, and those since.
+    /// The highest durable promise, the highest that may have survived a crash, and those made
+    /// since.
     promised: Version,
     promised_maybe: Version,
     promises: Vec<(LogPosition, Version)>,
-    /// Keys that were written together, with the first version of each group.
+    /// Atomic batches: the first version of each, and its keys.
     joined: Vec<(Version, Vec<Vec<u8>>)>,
     now: WallTime,
     clock: u64,
@@ -168,7 +171,7 @@ impl Run {
     fn run(mut self) -> Done {
         for _ in 0..self.rng.u8(1..6) {
             self.choose_faults();
-            // Some crashes come before the recovered segment is sealed, which takes longer after a
+            // Some crashes occur before the recovered segment is sealed, which takes longer after a
             // run with many small records.
             let step_count_max = match self.rng.u8(..6) {
                 0..2 => 12,
@@ -179,7 +182,7 @@ impl Run {
                 self.step();
             }
             if self.rng.bool() {
-                // A commit of several blocks is under way.
+                // Crash while a multi-block commit is in flight.
                 self.write_long();
                 self.turn();
             }
@@ -224,7 +227,7 @@ impl Run {
                 0 => self.clear(),
                 4 => self.forget(),
                 2 => self.promise(),
-                // As for a snapshot.
+                // Roll the segment, as a snapshot does.
                 3 if self.rng.bool() => drop(self.store.roll()),
                 1 => {
                     self.now = self.now + Duration::from_millis(self.rng.u64(..200));
@@ -296,7 +299,7 @@ impl Run {
         }
     }
 
-    /// Promises a version above all others, or an older one.
+    /// Promises a version that may be above or below the current maximum.
     fn promise(&mut self) {
         let mut through = self.next_version();
         through.timestamp.0 += self.rng.u64(..1_000);
@@ -339,7 +342,7 @@ impl Run {
         }
     }
 
-    /// Reads a key through the store, and waits for the disk; `None` if it cannot be read.
+    /// Reads a key through the store, waiting for the disk. Returns `None` on a read error.
     fn value(&mut self, key: &[u8]) -> Option<Option<(Version, Vec<u8>)>> {
         let token = contract::token_of(key);
         loop {
@@ -358,7 +361,7 @@ impl Run {
             match (result, found) {
                 (Err(_), _) => return None,
                 (Ok(()), Ok(found)) => return Some(found),
-                // The record was moved in the meantime.
+                // The record was relocated in the meantime.
                 (Ok(()), Err(OnDisk)) => {}
             }
         }
@@ -400,7 +403,7 @@ impl Run {
                 panic!("{key} during the run: {found:?}, not one of {possible:?}")
             });
             if history.later.is_empty() {
-                // A state that was shown to a client must stay.
+                // A state that was exposed to a client must survive.
                 let shown = History { acknowledged: state.clone(), ..History::default() };
                 self.model.insert(key, shown);
             }
@@ -420,8 +423,8 @@ impl Run {
             self.store.close();
             self.turn();
         }
-        // Data of a failed write may be readable until the machine crashes, and never becomes
-        // durable. Only a process that is killed in between would be misled.
+        // The data of a failed write may stay readable until the machine crashes, without ever
+        // becoming durable. A process restarted in between would be misled, so do not kill then.
         if self.rng.u8(..4) == 0 && !self.store.has_failed() {
             self.disk.kill();
         } else {
@@ -436,7 +439,7 @@ impl Run {
         let opened = self.reopen(is_flipped);
         let (store, recovered) = match opened {
             Ok(opened) => opened,
-            // The damage hit the number of the format, or a blank file that was being created.
+            // The corruption hit the format version, or a blank file that was being created.
             Err(OpenFailure::UnknownFormat { .. } | OpenFailure::Size { .. }) if is_flipped => {
                 return self.start_over();
             }
@@ -448,7 +451,7 @@ impl Run {
             self.joined.clear();
             return self.go_on_blindly();
         }
-        // A changed bit in the last commit looks like one that was never written.
+        // A flipped bit in the last commit is indistinguishable from a torn write.
         let is_cut = is_flipped && recovered.torn_bytes > 0;
         let is_damaged = !recovered.damages.is_empty() || is_cut;
         self.done.damaged += u64::from(is_damaged);
@@ -459,7 +462,7 @@ impl Run {
         }
     }
 
-    /// Opens the store, at the first attempt or after some that end by faults or a crash.
+    /// Opens the store, possibly after some attempts that are aborted by faults or a crash.
     fn reopen(
         &mut self,
         is_flipped: bool,
@@ -476,7 +479,7 @@ impl Run {
                 let (disk, setup) = (self.disk.clone(), self.setup.clone());
                 let opened = FileStorage::open(disk, setup, &self.options, self.now);
                 self.done.cut_short += u64::from(opened.is_err());
-                // Operations from before the crash may still run, without effect.
+                // Operations from before the crash may still run, but have no effect.
                 self.disk.crash();
                 self.disk.set_faults(Faults::NONE);
             }
@@ -485,7 +488,7 @@ impl Run {
         FileStorage::open(disk, setup, &self.options, self.now)
     }
 
-    /// Notes unacknowledged writes as possible states, and reads nothing.
+    /// Records unacknowledged writes as possible states, without reading anything.
     fn go_on_blindly(&mut self) {
         self.done.blind += 1;
         for history in self.model.values_mut() {
@@ -551,7 +554,7 @@ impl Run {
         }
         self.check_joined(&versions);
         if is_damaged || is_flipped {
-            // Keys that came back through damage are not checked any further.
+            // Keys resurrected by corruption are not checked further.
             self.start_over();
         }
     }
@@ -601,14 +604,14 @@ fn run_seed(seed: u64) -> Done {
     })
 }
 
-/// The number in a variable of the environment.
+/// Parses a decimal or hexadecimal number from an environment variable.
 fn number(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     let hex = text.strip_prefix("0x").map(|hex| u64::from_str_radix(hex, 16));
     hex.unwrap_or_else(|| text.parse()).ok()
 }
 
-/// The number of seeds of this run.
+/// Returns the number of seeds to run.
 pub(super) fn seed_count() -> u64 {
     number("SEEDS").unwrap_or(SEED_COUNT)
 }

@@ -1,4 +1,4 @@
-//! Reasons why a store on disk does not open.
+//! Errors from opening a file store.
 
 use std::io;
 
@@ -7,18 +7,18 @@ use super::format::{FORMAT, FORMAT_MIN, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN};
 /// A store could not be opened. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenFailure {
-    /// The operating system has returned an error.
+    /// A read failed with an operating system error.
     #[error("cannot read {file}")]
     Read {
         /// Name of the file.
         file: String,
-        /// The error.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
-    /// The file has a newer format than this program knows.
+    /// The file has a format that this version cannot read.
     #[error(
-        "{file} has format {format}; this program reads {FORMAT_MIN} to {FORMAT}: use the program that wrote it"
+        "{file} has format {format}, but this version reads formats {FORMAT_MIN} to {FORMAT}: use the version that wrote it"
     )]
     UnknownFormat {
         /// Name of the file.
@@ -26,25 +26,27 @@ pub enum OpenFailure {
         /// The format of the file.
         format: u32,
     },
-    /// The size of log files is not valid: the index could not address their records.
+    /// The segment size is invalid; the index could not address the records.
     #[error(
-        "a log's files have a power of two of bytes, {SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX}, not {bytes}"
+        "the segment size must be a power of two from {SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX} bytes, not {bytes}"
     )]
     SegmentBytes {
-        /// The size that was given, in bytes.
+        /// The requested size, in bytes.
         bytes: u32,
     },
-    /// The length of a file differs from that in its header.
-    #[error("{file} has {found} bytes in place of {expected}: it was cut, or belongs elsewhere")]
+    /// The length of a file differs from the length in its header.
+    #[error(
+        "{file} has {found} bytes instead of {expected}: it was truncated, or belongs to another store"
+    )]
     Size {
         /// Name of the file.
         file: String,
-        /// The present length, in bytes.
+        /// The actual length, in bytes.
         found: u64,
         /// The length according to the header, in bytes.
         expected: u64,
     },
     /// The new segment could not be written.
-    #[error("cannot begin a segment")]
+    #[error("cannot start a new WAL segment")]
     Begin(#[source] io::Error),
 }

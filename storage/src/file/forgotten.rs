@@ -1,13 +1,14 @@
-//! What the log has forgotten: stretches of tokens whose records do not count if they come before a place of the log.
+//! Range purges: token ranges whose records are void if they precede a given WAL location.
 //!
-//! Slots leave a store when other nodes keep them, and may come back later with other records, perhaps with older
-//! versions. So neither a deletion nor a version can tell which records are left from before: only their place can. A
-//! record says so durably before anything is written to these slots again, for each start that finds the old records
-//! still in their files.
+//! A slot leaves a store when it migrates to other nodes, and may later return with different
+//! records, possibly with older versions. Neither tombstones nor versions can therefore identify
+//! the records left over from before; only their location in the WAL can. A purge record is made
+//! durable before anything is written to those slots again. It applies to every recovery that still
+//! finds the old records in their segments.
 //!
 //! ```text
-//!   a=1  b=2  |  forgotten: a to m  |  a=7        a start finds b=2? No. a=1? No. a=7? Yes.
-//!             ^ the place
+//!   a=1  b=2  |  purge: a to m  |  a=7        recovery skips a=1 and b=2, and keeps a=7
+//!             ^ the purge location
 //! ```
 
 use std::collections::BTreeMap;
@@ -23,15 +24,15 @@ use super::scan::scan;
 use super::survey::{SurveyedSegment, read};
 use crate::disk::Disk;
 
-/// Length of the part of a record's key that names the stretch and the offset.
+/// Length of a purge record's key, which encodes the first token and the offset.
 const KEY_BYTES: usize = 12;
-/// Number of steps up to which old ones are not looked for.
+/// Obsolete boundaries are not pruned while the map has fewer entries than this.
 const STEP_COUNT_FEW: usize = 1_024;
 
-/// A place in the log: a segment, and an offset in it.
+/// A location in the WAL: a segment and an offset within it.
 type LogPlace = (SegmentId, u32);
 
-/// The end of all records of a stretch of tokens that come before a place of the log.
+/// A purge of all records in a token range that precede a WAL location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Forgotten {
     pub(super) first: Token,
@@ -40,7 +41,7 @@ pub(super) struct Forgotten {
 }
 
 impl Forgotten {
-    /// Reads the entry of such a record.
+    /// Decodes the table of contents entry of a purge record.
     pub(super) const fn of_entry(entry: &Entry) -> Self {
         let segment = SegmentId(entry.origin.0.saturating_sub(1));
         Self {
@@ -50,7 +51,7 @@ impl Forgotten {
         }
     }
 
-    /// The first token and the offset that the key of such a record has.
+    /// Decodes the first token and the offset from the key of a purge record.
     pub(super) fn read_key(key: &[u8]) -> Option<(Token, u32)> {
         (key.len() == KEY_BYTES).then(|| (Token(u64_at(key, 0)), u32_at(key, 8)))
     }
@@ -62,20 +63,21 @@ impl Forgotten {
         key
     }
 
-    /// The first segment without records that it covers.
+    /// Returns the first segment that contains none of the purged records.
     const fn origin(&self) -> SegmentId {
         SegmentId(self.before.0.0 + 1)
     }
 }
 
-/// All that a log has forgotten, by token.
+/// All purges of a WAL, indexed by token.
 #[derive(Debug, Default)]
 pub(super) struct Endings {
-    /// The place up to which records are forgotten, from each of these tokens on to the next.
+    /// A step function: from each token up to the next entry, records before this location are
+    /// purged.
     steps: BTreeMap<Token, LogPlace>,
-    /// The last of these places: most records come after it.
+    /// The highest of these locations. Most records come after it.
     latest: LogPlace,
-    /// Number of steps at which old ones are looked for.
+    /// Size of `steps` at which obsolete entries are pruned next.
     look_at: usize,
 }
 
@@ -84,7 +86,7 @@ impl Endings {
         self.steps.is_empty()
     }
 
-    /// True when the record of a token at this place is forgotten.
+    /// Returns true if a record with this token at this location is purged.
     #[inline]
     pub(super) fn cover(&self, token: Token, place: LogPlace) -> bool {
         place < self.latest && place < self.place_at(token)
@@ -109,15 +111,15 @@ impl Endings {
         }
     }
 
-    /// Takes in a record of the log, if it ends others.
+    /// Adds a WAL entry if it is a purge record.
     pub(super) fn take(&mut self, entry: &Entry) {
         if entry.kind == Kind::Forgotten {
             self.add(&Forgotten::of_entry(entry));
         }
     }
 
-    /// Drops what covers no record any more, as the log begins with the segment `oldest`. Does so now and then, so that
-    /// it costs little.
+    /// Drops the purges that no longer cover any record, given that `oldest` is the oldest segment.
+    /// The work is amortized by pruning only when the map has doubled in size.
     pub(super) fn prune(&mut self, oldest: SegmentId) {
         if self.steps.len() < self.look_at.max(STEP_COUNT_FEW) {
             return;
@@ -134,7 +136,8 @@ impl Endings {
 }
 
 impl<D: Disk> FileStorage<D> {
-    /// Reads what sealed segments have ended, before any record is judged.
+    /// Loads the purge records of the sealed segments. Must run before any other record is
+    /// recovered.
     pub(super) fn find_endings<'f>(
         &mut self,
         found: impl Iterator<Item = &'f SurveyedSegment>,
@@ -155,7 +158,8 @@ impl<D: Disk> FileStorage<D> {
         Ok(())
     }
 
-    /// Makes sure that no start finds the present records of these tokens again, once the log is durable up to its end.
+    /// Appends a purge record. Once the WAL is durable up to its end, recovery ignores the existing
+    /// records of these tokens.
     pub(super) fn end_records(&mut self, first: Token, last: Token) -> Result<(), Refusal> {
         let Some(before) = self.log.next_place() else { return Err(Refusal::Failed) };
         let forgotten = Forgotten { first, last, before };
@@ -191,7 +195,7 @@ mod tests {
 
     use super::*;
 
-    /// Compares with a list of all that was forgotten.
+    /// Compares against a plain list of all purges.
     #[test]
     fn later_ending_covers_records_of_its_tokens() {
         let mut rng = Rng::with_seed(1);

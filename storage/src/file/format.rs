@@ -1,10 +1,10 @@
-//! The bytes of a log file: a *segment* of one shard's log.
+//! The on-disk format of a *segment*: one file of a shard's write-ahead log (WAL).
 //!
 //! ```text
-//!  0         4096      8192                                              the file's size
+//!  0         4096      8192                                                    file size
 //!  +---------+---------+--------+-- ... --+--------+- - - - -+----------+---------+
-//!  | segment | the     | commit |         | commit |  zeros  | contents | trailer |
-//!  | header  | same    |        |         |        |         |          |         |
+//!  | segment | header  | commit |         | commit |  zeros  | table of | trailer |
+//!  | header  | copy    |        |         |        |         | contents |         |
 //!  +---------+---------+--------+-- ... --+--------+- - - - -+----------+---------+
 //!
 //!  segment header                   0        8        16       20       24
@@ -14,11 +14,11 @@
 //!                                   +--------+--------+--------+--------+
 //!                                   24           40       56         72      80       84      92
 //!                                   +------------+--------+----------+-------+--------+-------+
-//!                                   | highest    | floor  | promise  | token | file's | log   |
-//!                                   | version    |        |          | key   | bytes  | before|
+//!                                   | highest    | floor  | promise  | token | file   | prior |
+//!                                   | version    |        |          | key   | size   | end   |
 //!                                   +------------+--------+----------+-------+--------+-------+
 //!
-//!  commit, begins at a block        0        8        12       16       20       24
+//!  commit, block-aligned            0        8        12       16       20       24
 //!                                   +--------+--------+--------+--------+--------+
 //!                                   | check- | seg-   | index  | bytes  | records|
 //!                                   | sum    | ment   |        |        |        |
@@ -26,47 +26,51 @@
 //!                                   24       28       32              40     44     48
 //!                                   +--------+--------+---------------+------+------+
 //!                                   | durable| durable| highest       | node | seal-| records, then
-//!                                   | segment| offset | timestamp     |      | ed   | zeros to a block
+//!                                   | segment| offset | timestamp     |      | ed   | zero padding
 //!                                   +--------+--------+---------------+------+------+
 //!
-//!  record, begins at a granule      0        4             8          12
+//!  record, aligned to a granule     0        4             8          12
 //!  of 8 bytes                       +--------+-------------+----------+-----------+--------+
-//!                                   | check- | archive's   | key      | archived  | origin |
-//!                                   | sum    | bytes, kind | length   | mutation  |        |
+//!                                   | check- | archive     | key      | archived  | origin |
+//!                                   | sum    | size, kind  | length   | mutation  |        |
 //!                                   +--------+-------------+----------+-----------+--------+
 //!
-//!  contents, 36 bytes a record      token | timestamp | expiry or origin, node | offset
-//!                                   | payload's bytes, kind | fingerprint
-//!  trailer, 64 bytes                checksum | magic | segment | count | data_end | forgotten
+//!  contents, 36 bytes per record    token | timestamp | expiry or origin, node | offset
+//!                                   | payload size, kind | fingerprint
+//!  trailer, 64 bytes                checksum | magic | segment | count | data_end | purge count
 //!                                   | highest version
 //! ```
 //!
-//! Integers are little-endian. Checksums are XXH3-64 over what follows them (the trailer's over the
-//! contents too), a record's the lower half of one, and all are mixed with the segment's number: a
-//! reused file still holds bytes of its earlier segment, and none of them are valid for the present one.
+//! Integers are little-endian. A checksum is the XXH3-64 of the bytes that follow it; the trailer's
+//! also covers the table of contents, and a record's is truncated to the low 32 bits. The checksums
+//! of commits, records and the trailer are mixed with the segment number, so that the stale bytes
+//! in a recycled file are never valid for its current segment.
 //!
-//! A record is valid if its length stays within its commit, its checksum holds and its archive can
-//! be accessed. A commit names the place up to which the log was durable when it was written.
-//! Invalid bytes *before* that place were damaged later; invalid bytes behind it were never
-//! acknowledged, and are cut off.
+//! # Recovery
 //!
-//! A run begins when a store is opened. The header of its first segment says where the log before
-//! it ends, as recovery has found it. Everything behind that end was cut off then and stays so, and
-//! everything before it existed then. So each recovery repeats the decisions of earlier ones, even
-//! if it comes before the old segments were sealed.
+//! A record is valid if it lies within its commit, its checksum matches and its archive can be
+//! accessed. Each commit records the location up to which the WAL was durable when the commit was
+//! written. Invalid bytes *before* that location are corruption. Invalid bytes after it are a torn
+//! write that was never acknowledged, and are truncated.
 //!
-//! The header is stored twice, in two blocks that are written at once, so damage to one of them loses
-//! nothing. If a crash has left two different headers, the file is free, or has no records yet.
+//! A *run* starts whenever a store is opened. The header of its first segment records where
+//! recovery found the prior end of the WAL. Everything after that end was truncated and stays
+//! truncated, and everything before it existed at the time. Each recovery therefore repeats the
+//! decisions of earlier ones, even if it runs before the old segments were sealed.
 //!
-//! `origin` is the segment in which a tombstone was first written. The tombstone is needed while
-//! there are older segments, whose records it may cover. Only tombstones that were moved store an
-//! origin; the others are in their first segment.
+//! The header is stored twice, in two blocks written together, so corruption of one copy loses
+//! nothing. If a crash leaves two different headers, the file is either free or has no records yet.
 //!
-//! The contents hold the token of each record, computed with the token key that the header names.
-//! If the store has another key, the whole segment is read and its tokens are computed again.
+//! `origin` is the segment in which a tombstone was first written. The tombstone must be kept while
+//! older segments exist, because it may shadow their records. Only tombstones copied by compaction
+//! store an origin; the others are still in their original segment.
 //!
-//! Records of slots that other nodes keep are not deleted, but [forgotten](super::forgotten). The trailer counts the
-//! records that say so, because a start needs them first.
+//! The table of contents holds each record's token, computed with the token key named in the
+//! header. If the store uses a different key, recovery reads the entire segment and recomputes the
+//! tokens.
+//!
+//! Records of slots that moved to other nodes are [purged](super::forgotten) rather than deleted.
+//! The trailer counts the purge records, because recovery must load them first.
 
 use gridkv_cluster::mutation::{access, encode_into, encoded_bytes, payload_bytes};
 use gridkv_cluster::{Mutation, NodeId, Timestamp, Token, Version, WallTime};
@@ -75,13 +79,14 @@ use xxhash_rust::xxh3::xxh3_64;
 pub(crate) use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_segment_size};
 use crate::disk::{BLOCK_BYTES, Buffer};
 
-/// The format that this program writes and opens.
+/// The format version that this build writes, and the newest that it reads.
 pub(crate) const FORMAT: u32 = 5;
-/// The oldest format that is read. Later ones only add types of values, which earlier programs would take for damage.
+/// The oldest readable format. Later formats only add value types, which older builds would mistake
+/// for corruption.
 pub(crate) const FORMAT_MIN: u32 = 3;
 /// Alignment of records, in bytes.
 pub(crate) const GRANULE_BYTES: usize = 8;
-/// Copies of the segment's header, each in a block of its own.
+/// Number of copies of the segment header, each in its own block.
 pub(crate) const HEADER_COUNT: usize = 2;
 /// Offset of the first commit.
 pub(crate) const DATA_START: usize = HEADER_COUNT * BLOCK_BYTES;
@@ -89,7 +94,7 @@ pub(crate) const DATA_START: usize = HEADER_COUNT * BLOCK_BYTES;
 pub(crate) const COMMIT_HEADER_BYTES: usize = 48;
 /// Size of a record's header.
 pub(crate) const RECORD_HEADER_BYTES: usize = 12;
-/// Size of an entry of the contents.
+/// Size of one entry in the table of contents.
 pub(crate) const ENTRY_BYTES: usize = 36;
 /// Size of the trailer.
 pub(crate) const TRAILER_BYTES: usize = 64;
@@ -105,7 +110,8 @@ const _: () = assert!(COMMIT_HEADER_BYTES.is_multiple_of(GRANULE_BYTES));
 const _: () = assert!(BLOCK_BYTES.is_multiple_of(GRANULE_BYTES));
 const _: () = assert!(SEGMENT_HEADER_BYTES <= BLOCK_BYTES);
 
-/// The number of a segment in its shard's log. Files are reused, numbers are not.
+/// The sequence number of a segment in its shard's WAL. Files are recycled, but segment numbers are
+/// never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SegmentId(pub(crate) u32);
 
@@ -117,17 +123,18 @@ pub(crate) enum Kind {
     Tombstone,
     /// The removal of all keys up to this version.
     Clear,
-    /// A promise that the shard accepts no version up to this one, except from the proposer that it
-    /// was given to.
+    /// A promise that the shard accepts no version up to this one, except from the proposer that
+    /// received the promise.
     Promise,
     /// An expired record whose value was freed.
     Ended,
-    /// The end of all records of some tokens before a place of the log: see [`super::forgotten`].
+    /// A purge of all records of a token range that precede a WAL location. See
+    /// [`super::forgotten`].
     Forgotten,
 }
 
 impl Kind {
-    /// The kind of the record for a mutation.
+    /// Returns the kind of record that stores a mutation.
     pub(crate) const fn of_mutation(mutation: &Mutation<'_>) -> Self {
         match (mutation.value, mutation.expires_at) {
             (Some(_), _) => Self::Value,
@@ -147,17 +154,18 @@ impl Kind {
         }
     }
 
-    /// True when the record has to be kept while there may be an older one that it covers.
+    /// Returns true if the record must be kept as long as an older record that it shadows may
+    /// exist.
     pub(crate) const fn covers(self) -> bool {
         matches!(self, Self::Tombstone | Self::Clear | Self::Forgotten)
     }
 
-    /// True when the record belongs to a key.
+    /// Returns true if the record belongs to a key.
     pub(crate) const fn has_key(self) -> bool {
         matches!(self, Self::Value | Self::Tombstone | Self::Ended)
     }
 
-    /// True when the version of the record was given to a write.
+    /// Returns true if the record's version field is the version of a write.
     pub(crate) const fn has_version(self) -> bool {
         !matches!(self, Self::Promise | Self::Forgotten)
     }
@@ -175,7 +183,7 @@ impl Kind {
     }
 }
 
-/// Makes a checksum specific to a segment.
+/// Returns the salt that makes a checksum specific to a segment.
 const fn mix(segment: SegmentId) -> u64 {
     (segment.0 as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
@@ -196,52 +204,54 @@ pub(in crate::file) fn u16_at(bytes: &[u8], at: usize) -> u16 {
     u16::from_le_bytes(bytes[at..at + 2].try_into().expect("two bytes"))
 }
 
-/// Size of a record with `payload_bytes` of key and value. An origin may take another granule.
+/// Returns the size of a record with `payload_bytes` of key and value. An origin may add one
+/// granule.
 pub(crate) const fn record_bytes(payload_bytes: usize) -> usize {
     (RECORD_HEADER_BYTES + encoded_bytes(payload_bytes)).next_multiple_of(GRANULE_BYTES)
 }
 
-/// Largest size of such a record.
+/// Returns the maximum size of a record with `payload_bytes` of key and value, including an origin.
 pub(crate) const fn record_bytes_max(payload_bytes: usize) -> usize {
     record_bytes(payload_bytes + ORIGIN_BYTES)
 }
 
-/// Size of the contents of `count` records at the end of a segment, with the trailer.
+/// Returns the size of the table of contents for `count` records, including the trailer and
+/// padding.
 pub(crate) const fn contents_bytes(count: usize) -> usize {
     (count * ENTRY_BYTES + TRAILER_BYTES).next_multiple_of(BLOCK_BYTES)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
-    /// `None` when the file is free, whatever it holds.
+    /// `None` if the file is free, regardless of its other contents.
     pub(crate) segment: Option<SegmentId>,
-    /// The highest version in the log so far.
+    /// The highest version in the WAL so far.
     pub(crate) version_max: Version,
     /// Keys without a record have no version above this one.
     pub(crate) floor: Version,
     pub(crate) promised: Version,
-    /// Identifier of the key from which the tokens in the contents were computed.
+    /// Id of the hash key with which the tokens in the table of contents were computed.
     pub(crate) token_key: u64,
     pub(crate) file_bytes: u32,
-    /// In the first segment of a run: the end of the log before it.
+    /// In the first segment of a run, the location at which the preceding WAL ends.
     pub(crate) before: Option<(SegmentId, u32)>,
 }
 
-/// The state of a block that should hold a header.
+/// The result of parsing a header block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FirstBlock {
     /// A valid header.
     Header(SegmentHeader),
     /// Zeros: the file was never used.
     Blank,
-    /// A header of another format.
+    /// A header with an unsupported format version.
     Unknown(u32),
     /// Any other bytes.
     Damaged,
 }
 
 impl SegmentHeader {
-    /// Both copies of the header, as the first blocks of a file.
+    /// Encodes both copies of the header as the first blocks of a file.
     pub(crate) fn encode(&self) -> Buffer {
         let mut blocks = Buffer::with_capacity(DATA_START);
         blocks.extend_from_slice(&[0; 8]);
@@ -254,7 +264,7 @@ impl SegmentHeader {
         }
         blocks.extend_from_slice(&self.token_key.to_le_bytes());
         blocks.extend_from_slice(&self.file_bytes.to_le_bytes());
-        // Segments are numbered from 1, so zeros stand for none.
+        // Segments are numbered from 1, so zero means none.
         let (segment, offset) = self.before.unwrap_or_default();
         blocks.extend_from_slice(&segment.0.to_le_bytes());
         blocks.extend_from_slice(&offset.to_le_bytes());
@@ -298,7 +308,7 @@ pub(crate) fn first_block(block: &[u8]) -> FirstBlock {
     })
 }
 
-/// Writes a version in 16 bytes, for [`version_at`].
+/// Encodes a version into a 16-byte field. The inverse is [`version_at`].
 pub(in crate::file) fn write_version(bytes: &mut [u8], version: Version) {
     bytes[..8].copy_from_slice(&version.timestamp.0.to_le_bytes());
     bytes[8..10].copy_from_slice(&version.node.0.to_le_bytes());
@@ -310,21 +320,21 @@ pub(in crate::file) fn version_at(bytes: &[u8], at: usize) -> Version {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CommitHeader {
-    /// Number of the commit in its segment, from 0.
+    /// Zero-based number of the commit within its segment.
     pub(crate) index: u32,
-    /// Length with this header, without padding.
+    /// Length including this header and excluding padding.
     pub(crate) bytes: u32,
     pub(crate) record_count: u32,
-    /// Segment and offset up to which the log was durable when the commit was written.
+    /// Segment and offset up to which the WAL was durable when the commit was written.
     pub(crate) durable: (SegmentId, u32),
-    /// The highest version in the log so far.
+    /// The highest version in the WAL so far.
     pub(crate) version_max: Version,
     /// All segments before this one were sealed.
     pub(crate) sealed_before: SegmentId,
 }
 
 impl CommitHeader {
-    /// Length of a commit without padding, as its header has it.
+    /// Returns the unpadded length of a commit, according to its header.
     pub(crate) fn bytes_of(commit: &[u8]) -> usize {
         u32_at(commit, 16) as usize
     }
@@ -345,7 +355,7 @@ impl CommitHeader {
         header[..8].copy_from_slice(&sum.to_le_bytes());
     }
 
-    /// Parses the header of a commit; `None` if there is no valid one for this segment.
+    /// Parses the header of a commit. Returns `None` unless it is valid for this segment.
     pub(crate) fn read(segment: SegmentId, bytes: &[u8]) -> Option<Self> {
         let header = bytes.get(..COMMIT_HEADER_BYTES)?;
         let is_valid = u32_at(header, 8) == segment.0
@@ -360,9 +370,9 @@ impl CommitHeader {
             sealed_before: SegmentId(u32_at(header, 44)),
         })
     }
-    /// True when bytes without a valid header seem to be those of commit `index`: its other fields
-    /// match, and one is damaged. A torn write does not look like this, since a header lies within
-    /// one sector of the disk.
+    /// Returns true if bytes without a valid header look like a corrupted header of commit `index`,
+    /// meaning that one field is damaged and the others match. A torn write cannot look like this,
+    /// because a header lies within one disk sector.
     pub(crate) fn was(segment: SegmentId, index: u32, bytes: &[u8]) -> bool {
         let Some(header) = bytes.get(..COMMIT_HEADER_BYTES) else { return false };
         let (commit_bytes, record_count) = (u32_at(header, 16), u32_at(header, 20));
@@ -376,7 +386,7 @@ impl CommitHeader {
     }
 }
 
-/// The fields of a record besides its mutation.
+/// The fields of a record other than its mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RecordHeader {
     pub(crate) kind: Kind,
@@ -386,12 +396,13 @@ pub(crate) struct RecordHeader {
 
 const ARCHIVE_BITS: u32 = 28;
 const ARCHIVE_MASK: u32 = (1 << ARCHIVE_BITS) - 1;
-/// Mask for the kind, in three bits above the length of the archive.
+/// Mask for the kind, which occupies the three bits above the archive length.
 const KIND_MASK: u32 = 7;
-/// Flag of a record that ends with an origin.
+/// Flag for a record that ends with an origin.
 const HAS_ORIGIN: u32 = 1 << 31;
 
-/// Appends a record to a commit, which ends at a granule before and after.
+/// Appends a record to a commit. The commit's length is a multiple of the granule before and after
+/// the call.
 pub(crate) fn append_record(
     segment: SegmentId,
     header: RecordHeader,
@@ -422,29 +433,30 @@ pub(crate) fn append_record(
     commit.resize(end.next_multiple_of(GRANULE_BYTES), 0);
 }
 
-#[expect(clippy::cast_possible_truncation, reason = "the lower half is meant")]
+#[expect(clippy::cast_possible_truncation, reason = "keeps the low half intentionally")]
 fn record_checksum(bytes: &[u8], segment: SegmentId) -> u32 {
     checksum(bytes, segment) as u32
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Record<'a> {
-    /// The fields besides the mutation.
+    /// The fields other than the mutation.
     pub(crate) header: RecordHeader,
-    /// Its mutation, borrowed from the bytes.
+    /// The mutation, borrowed from the parsed bytes.
     pub(crate) mutation: Mutation<'a>,
-    /// Size with padding.
+    /// Size including padding.
     pub(crate) bytes: usize,
 }
 
-/// Ends of a record's archive and of the record itself, without padding, according to its header.
+/// Returns the unpadded end offsets of a record's archive and of the record itself, according to
+/// its header.
 fn record_ends(header: &[u8]) -> (usize, usize) {
     let packed = u32_at(header, 4);
     let archive_end = RECORD_HEADER_BYTES + (packed & ARCHIVE_MASK) as usize;
     (archive_end, archive_end + if packed & HAS_ORIGIN != 0 { ORIGIN_BYTES } else { 0 })
 }
 
-/// Parses the record at the beginning of `bytes`; `None` without a valid one.
+/// Verifies and parses the record at the start of `bytes`. Returns `None` if it is invalid.
 pub(crate) fn read_record(segment: SegmentId, bytes: &[u8]) -> Option<Record<'_>> {
     let header = bytes.get(..RECORD_HEADER_BYTES)?;
     let (_, end) = record_ends(header);
@@ -455,8 +467,8 @@ pub(crate) fn read_record(segment: SegmentId, bytes: &[u8]) -> Option<Record<'_>
     parse_record(segment, bytes)
 }
 
-/// Parses the record at the beginning of `bytes` without hashing a large value again: its checksum
-/// was verified before.
+/// Parses the record at the start of `bytes` without verifying its checksum. Use this for records
+/// that were already verified, to avoid hashing a large value again.
 pub(crate) fn parse_record(segment: SegmentId, bytes: &[u8]) -> Option<Record<'_>> {
     let header = bytes.get(..RECORD_HEADER_BYTES)?;
     let (archive_end, end) = record_ends(header);
@@ -472,21 +484,21 @@ pub(crate) fn parse_record(segment: SegmentId, bytes: &[u8]) -> Option<Record<'_
     is_consistent.then_some(record)
 }
 
-/// The key of the record at the beginning of `bytes`, which may end before the record. Only the
-/// caller knows the key's token, and can verify the key.
+/// Returns the unverified key of the record at the start of `bytes`, which need not contain the
+/// entire record. The caller must verify the key against its token.
 pub(crate) fn read_key(bytes: &[u8]) -> Option<&[u8]> {
     let header = bytes.get(..RECORD_HEADER_BYTES)?;
     bytes[RECORD_HEADER_BYTES..].get(..u32_at(header, 8) as usize)
 }
 
-/// The key of a record, and the size of the record, without verification, for prefetching.
+/// Returns the key and the size of a record without verifying it. Used for prefetching.
 pub(crate) fn record_key(bytes: &[u8]) -> Option<(&[u8], usize)> {
     let key = read_key(bytes)?;
     let (_, end) = record_ends(bytes);
     (end <= bytes.len()).then(|| (key, end.next_multiple_of(GRANULE_BYTES)))
 }
 
-/// An entry of a segment's contents: the data that the index needs.
+/// An entry in a segment's table of contents: what the index needs to know about a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) token: Token,
@@ -504,19 +516,19 @@ pub(crate) struct Entry {
 }
 
 const PAYLOAD_BITS: u32 = 28;
-/// Bits of a key's second hash in an entry.
+/// Number of bits of a key's second hash that an entry stores.
 pub(crate) const FINGERPRINT_BITS: u32 = 28;
 const PAYLOAD_MASK: u32 = (1 << PAYLOAD_BITS) - 1;
 const HAS_EXPIRY: u32 = 1 << 31;
 
-/// Largest payload that an entry can express.
+/// Largest payload size that an entry can represent.
 pub(crate) const PAYLOAD_BYTES_MAX: usize = PAYLOAD_MASK as usize;
 const _: () = assert!(SEGMENT_BYTES_MAX <= GRANULE_BYTES << 23);
 const _: () = assert!(SEGMENT_BYTES_MAX <= PAYLOAD_BYTES_MAX);
 const _: () = assert!(SEGMENT_BYTES_MAX <= ARCHIVE_MASK as usize);
 
 impl Entry {
-    /// The bytes of the entry.
+    /// Encodes the entry.
     pub(crate) fn encode(&self) -> [u8; ENTRY_BYTES] {
         let extra = match self.kind {
             Kind::Value | Kind::Ended => self.expires_at.map_or(0, WallTime::as_millis),
@@ -532,7 +544,7 @@ impl Entry {
         bytes[..8].copy_from_slice(&self.token.0.to_le_bytes());
         bytes[8..16].copy_from_slice(&self.version.timestamp.0.to_le_bytes());
         bytes[16..24].copy_from_slice(&extra.to_le_bytes());
-        // The node is stored above the 48 bits of the expiry.
+        // The node id is stored above the 48 bits of the expiry.
         bytes[22..24].copy_from_slice(&self.version.node.0.to_le_bytes());
         bytes[24..28].copy_from_slice(&self.offset.to_le_bytes());
         bytes[28..32].copy_from_slice(&sized.to_le_bytes());
@@ -575,13 +587,13 @@ pub(crate) struct Trailer {
     pub(crate) count: u32,
     /// End of the last commit.
     pub(crate) data_end: u32,
-    /// Number of records, of these, of the kind [`Kind::Forgotten`].
+    /// Number of those records that have the kind [`Kind::Forgotten`].
     pub(crate) forgotten_count: u32,
-    /// The highest version in the log so far.
+    /// The highest version in the WAL so far.
     pub(crate) version_max: Version,
 }
 
-/// The trailer for contents whose entries have the hash `entries_sum`.
+/// Encodes the trailer for a table of contents whose entries hash to `entries_sum`.
 pub(crate) fn encode_trailer(
     segment: SegmentId,
     trailer: &Trailer,
@@ -599,8 +611,8 @@ pub(crate) fn encode_trailer(
     bytes
 }
 
-/// Parses the trailer from the last bytes of a file; `None` if the segment is not sealed. Its
-/// checksum covers the contents, and [`read_contents`] verifies it.
+/// Parses the trailer from the last bytes of a file. Returns `None` if the segment is not sealed.
+/// The trailer's checksum covers the table of contents, and is verified by [`read_contents`].
 pub(crate) fn read_trailer(segment: SegmentId, tail: &[u8]) -> Option<Trailer> {
     let bytes = tail.get(tail.len().checked_sub(TRAILER_BYTES)?..)?;
     let is_trailer = u64_at(bytes, 8) == TRAILER_MAGIC && u32_at(bytes, 16) == segment.0;
@@ -612,7 +624,8 @@ pub(crate) fn read_trailer(segment: SegmentId, tail: &[u8]) -> Option<Trailer> {
     })
 }
 
-/// Parses the contents from the last [`contents_bytes`] of a file; `None` when they are damaged.
+/// Parses the table of contents from the last [`contents_bytes`] of a file. Returns `None` if it is
+/// corrupt.
 pub(crate) fn read_contents(
     segment: SegmentId,
     tail: &[u8],

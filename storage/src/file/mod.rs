@@ -1,41 +1,43 @@
-//! The backend `file`: a log on direct I/O, an index in memory, a cache of records.
+//! The `file` backend: a write-ahead log (WAL) on direct I/O, an in-memory index and a record
+//! cache. The WAL is also the primary storage; compaction reclaims its dead records.
 //!
 //! ```text
 //!   get ---> cache --(miss)--> index --> still in memory? --> on disk: load, then get again
-//!   apply -> index decides who wins -> log (append) -> index -> cache
-//!   turn --> log: one commit after the other to disk; finished reads; compaction
+//!   apply -> version check in the index -> WAL append -> index -> cache
+//!   turn --> write the next group commit; process completed reads; compact
 //! ```
 //!
-//! | module | has |
+//! | module | responsibility |
 //! |---|---|
-//! | `format` | the bytes of a segment |
-//! | `log` | appending, group commit, files |
-//! | `index` | the place of each key's record, in 26 bytes per key |
-//! | `accepted` | accepted records for replicas: deletions, whole mutations, promises |
-//! | `forgotten` | the end of records whose slots have left the store |
-//! | `reads` | reads of records into memory |
-//! | `recover` | the start of a store from the files of a directory |
-//! | `begin` | the first segment of a run, also on a full disk |
-//! | `checkpoint` | the index on disk, for a fast start after a clean stop |
-//! | `compact` | moves live records out of files that have few |
-//! | `scrub` | reads all data now and then, to find damage |
-//! | `walks` | reads ahead for walks, in the order of the log |
+//! | `format` | the on-disk format of a segment |
+//! | `log` | appends, group commit, segment files |
+//! | `index` | the location of each key's record, in 26 bytes per key |
+//! | `accepted` | the replication interface: tombstones, full mutations, promises |
+//! | `forgotten` | purging the records of slots that have moved away |
+//! | `reads` | loading records into memory |
+//! | `recover` | recovery from the files of a directory |
+//! | `begin` | starting the first segment of a run, even on a full disk |
+//! | `checkpoint` | the on-disk index, for fast startup after a clean shutdown |
+//! | `compact` | copying live records out of mostly dead segments |
+//! | `scrub` | periodically reading all data to detect corruption |
+//! | `walks` | read-ahead for scans, in WAL order |
 //!
 //! # Invariants
 //!
-//! - The index points at the newest record of each key; the cache holds newest records only.
-//! - A file is reused only when the index points to none of its records, when all records that
-//!   replaced them are durable, and when its header says durably that it is free.
-//! - A tombstone is dropped only when no older file remains, so that no record that it covers can
-//!   come back.
+//! - The index points to the newest record of each key, and the cache holds only newest records.
+//! - A file is recycled only after the index points to none of its records, all records that
+//!   superseded them are durable, and its header durably marks it as free.
+//! - A tombstone is dropped only when no older segment remains, so the records that it shadows
+//!   cannot be resurrected.
 //!
-//! # Traces of deleted records
+//! # Deleted and expired records
 //!
-//! With [`Tombstones::Keep`] the caller decides when an expired record is collected. Until then it
-//! is unchanged; after that its value is gone, and the index holds it as a tombstone with an
-//! expiry. With [`Tombstones::Drop`] the index forgets an expired key, and a deleted one as soon as
-//! the deletion is durable; the floor keeps older mutations out. The log keeps the tombstone, or
-//! makes one from the expired record, while an older file may hold a record of the key.
+//! With [`Tombstones::Keep`], the caller decides when an expired record is reclaimed. Until then
+//! the record is unchanged; afterwards its value is gone and the index holds a tombstone with an
+//! expiry. With [`Tombstones::Drop`], the index drops an expired key, and drops a deleted key as
+//! soon as the deletion is durable; the floor rejects older mutations. The WAL retains the
+//! tombstone, or converts the expired record into one, as long as an older segment may hold a
+//! record of the key.
 
 mod accepted;
 mod ahead;
@@ -94,37 +96,38 @@ use crate::disk::{DirectDisk, Disk, SharedRoom};
 use crate::memory::MemoryStorage;
 use crate::registry::OpenError;
 
-/// Most records read for one step of a walk.
+/// Maximum number of records read for one step of a scan.
 const WALK_LOADS_MAX: usize = 256;
-/// Random draws before a random record is searched in order.
+/// Number of sampling attempts for a random record before falling back to a linear search.
 const DRAW_COUNT_MAX: usize = 64;
-/// Most parts and entries of the index searched for a random record.
+/// Maximum number of index partitions and entries examined by that linear search.
 const RANDOM_PARTS: usize = 4_096;
-/// Size of a tombstone with a key of usual length.
+/// Size of a tombstone with a key of typical length.
 const TOMBSTONE_BYTES: u64 = record_bytes(32) as u64;
-/// Parts of a cleared index that one step frees.
+/// Number of partitions of a cleared index freed per step.
 const PARTS_FREED_PER_STEP: usize = 64;
-/// Least memory that a new key needs, in bytes; most of it is for fields that do not fit into an entry.
+/// Minimum memory reserved for a new key, in bytes. Most of it covers fields that do not fit into
+/// an entry.
 const ENTRY_BYTES: u64 = 64;
 
-/// Options of a store on disk, besides those of all stores.
+/// Options specific to the file store.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// Most bytes of memory for the cache.
+    /// Memory limit of the record cache, in bytes.
     pub cache_bytes_max: u64,
-    /// The moment at which a write counts as done.
+    /// Determines when a write is acknowledged.
     pub durability: Durability,
-    /// Largest size of a log file in bytes: a power of two, at most [`SEGMENT_BYTES_MAX`].
+    /// Maximum size of a WAL segment in bytes: a power of two, at most [`SEGMENT_BYTES_MAX`].
     pub segment_bytes: u32,
-    /// Time in which a scrub reads everything once; zero turns it off.
+    /// Duration of one full scrub pass. Zero disables scrubbing.
     pub scrub_interval: Duration,
     /// Name of the directory, for messages.
     pub directory: String,
-    /// What all logs on the same disk share.
+    /// Free space accounting shared by all WALs on the same disk.
     pub room: SharedRoom,
 }
 
-/// A store on disk.
+/// A log-structured store on disk.
 pub struct FileStorage<D> {
     log: Log<D>,
     index: Index,
@@ -139,30 +142,33 @@ pub struct FileStorage<D> {
     directory: String,
     memory_bytes_max: Option<u64>,
     cache_bytes_max: u64,
-    /// True when memory is above its limit, or cleared memory remains: turns free more.
+    /// True while memory exceeds its limit or cleared memory remains. Each event loop iteration
+    /// frees more.
     is_giving_way: bool,
     floor: Version,
     /// See [`Replicable::cleared`].
     cleared: Version,
     rng: Rng,
-    /// Random draws whose records are being read, or were just read.
+    /// Randomly sampled keys whose records are being read or have just been read.
     draws: VecDeque<Ident>,
     now: WallTime,
     counters: Counters,
     observer: Option<Observer>,
     damaged_count: u64,
-    /// Places where an unknown number of records was lost before the store was opened.
+    /// Number of regions in which an unknown number of records was lost before the store was
+    /// opened.
     lost_count: u64,
-    /// Places of records that reads have found damaged, so that each counts once.
+    /// Locations of the records that reads have found corrupt, so that each is counted once.
     damaged_places: BTreeSet<Place>,
     compacted_bytes: u64,
-    /// Number of snapshots under way: no file may be removed meanwhile.
+    /// Number of snapshots in progress. No file may be removed while it is nonzero.
     pin_count: u32,
-    /// What the log has forgotten.
+    /// The purged token ranges.
     endings: Endings,
-    /// Tombstones that the index forgets when they are durable, oldest first.
+    /// Tombstones to drop from the index once they are durable, oldest first.
     fading: VecDeque<(LogPosition, Ident)>,
-    /// A key that is not in the index may owe that to a write up to here: a removal of everything, or an expiry.
+    /// A key's absence from the index may depend on WAL entries up to this position: a clear, or an
+    /// expired record.
     dropped_at: LogPosition,
 }
 
@@ -173,11 +179,11 @@ struct Counters {
     expired_count: u64,
 }
 
-/// Opens the backend for a registry.
+/// Opens the backend on behalf of a registry.
 pub(crate) fn open_backend(options: &Options) -> Result<Box<dyn Storage>, OpenError> {
     let backend = |error: Box<dyn std::error::Error + Send + Sync>| OpenError::Backend(error);
     let Some(disk_options) = &options.disk else {
-        return Err(backend("the backend `file` needs a data directory".into()));
+        return Err(backend("the `file` backend requires a data directory".into()));
     };
     let DiskOptions { directory, io, sync_method, .. } = disk_options;
     if directory.join(LSM_DIRECTORY).exists() {
@@ -218,14 +224,15 @@ impl<D: Disk> FileStorage<D> {
         Ident { position: self.range.position(token), fingerprint }
     }
 
-    /// The index entry of the key's live record.
+    /// Returns the index entry of the key's live record.
     fn find_live(&self, ident: Ident, now: WallTime) -> Option<Indexed> {
         let known = self.index.find(ident)?;
         let is_live = !known.is_tombstone && !is_past(known.expires_at, now);
         is_live.then_some(known)
     }
 
-    /// The record of an index entry, if it is in memory outside the cache.
+    /// Returns the record of an index entry if it is loaded or still in a write buffer. Does not
+    /// consult the cache.
     fn in_memory(&self, ident: Ident, key: &[u8], known: &Indexed) -> Lookup<'_> {
         let record = if let Some(loaded) = self.reads.loaded(ident, known.place) {
             match loaded.record() {
@@ -245,7 +252,7 @@ impl<D: Disk> FileStorage<D> {
                 version: known.version,
                 expires_at: known.expires_at,
             }),
-            // The index entry belongs to another key with the same identity.
+            // The index entry belongs to another key with the same key id.
             _ => Lookup::Absent,
         }
     }
@@ -286,7 +293,7 @@ impl<D: Disk> FileStorage<D> {
         }
         if is_dead && self.tombstones == Tombstones::Drop {
             self.floor = self.floor.max(mutation.version);
-            // Until the deletion is durable, an answer that shows it has to wait.
+            // A reply that exposes the deletion must wait until the deletion is durable.
             self.fading.push_back((self.log.appended(), ident));
         }
         let before = self.index.put(ident, &known);
@@ -304,7 +311,7 @@ impl<D: Disk> FileStorage<D> {
             }
             self.fading.pop_front();
             let known = self.index.find(ident).filter(|known| known.is_tombstone);
-            // A key that was deleted again is handled later.
+            // A key that was deleted again is handled by its later queue entry.
             let Some(known) = known.filter(|it| self.log.unsettled(it.place).is_none()) else {
                 continue;
             };
@@ -318,7 +325,7 @@ impl<D: Disk> FileStorage<D> {
     fn append(&mut self, append: &Append<'_>) -> Result<Place, Error> {
         let place = self.log.append(append);
         let place = place.map_err(|refusal| self.refused(refusal, append.priority))?;
-        // Records moved by compaction were counted when a client wrote them.
+        // Count client writes only. Compaction appends to the WAL directly.
         self.log.counters.record_count += 1;
         self.log.counters.record_bytes += record_bytes(payload_bytes(append.mutation)) as u64;
         Ok(place)
@@ -327,7 +334,8 @@ impl<D: Disk> FileStorage<D> {
     fn refused(&mut self, refusal: Refusal, priority: Priority) -> Error {
         match refusal {
             Refusal::Busy => Error::Busy(self.reads.wait_for_room()),
-            // A deletion waits for compaction, which then accepts files with a smaller gain.
+            // A deletion waits for compaction, which now also accepts files that reclaim little
+            // space.
             Refusal::Full if priority == Priority::MakesRoom && self.can_gain() => {
                 self.hurry_compaction();
                 Error::Busy(self.reads.wait_for_room())
@@ -337,13 +345,13 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
-    /// Counts a record that the index points to from here on.
+    /// Accounts for a record that the index now points to.
     fn adopt(&mut self, known: &Indexed) {
         self.count_live(known);
         let bytes = record_bytes(known.payload_bytes as usize) as u64;
         let file = self.log.file_mut(known.place.file);
         if known.is_tombstone && known.expires_at.is_none() {
-            // The index has this tombstone, so it is live, and not one that only the log has.
+            // The tombstone is in the index, so it counts as live and not as a WAL-only tombstone.
             file.tombstone_bytes = file.tombstone_bytes.saturating_sub(bytes);
         }
     }
@@ -354,7 +362,7 @@ impl<D: Disk> FileStorage<D> {
         self.log.file_mut(known.place.file).live_bytes += bytes;
     }
 
-    /// Removes a record from the live bytes of its file.
+    /// Subtracts a record from the live bytes of its file.
     fn forsake(&mut self, known: &Indexed) {
         let bytes = record_bytes(known.payload_bytes as usize) as u64;
         let file = self.log.file_mut(known.place.file);
@@ -362,7 +370,7 @@ impl<D: Disk> FileStorage<D> {
         file.live_bytes -= bytes;
     }
 
-    /// Ends an expired record.
+    /// Reclaims an expired record.
     fn expire(&mut self, ident: Ident) {
         self.counters.expired_count += 1;
         if let Some(observer) = &self.observer
@@ -379,7 +387,7 @@ impl<D: Disk> FileStorage<D> {
                 }
                 self.index.remove(ident);
                 self.forsake(&known);
-                // The record covers older ones, and compaction turns it into a tombstone.
+                // The record shadows older ones, so compaction will convert it into a tombstone.
                 let file = self.log.file_mut(known.place.file);
                 file.tombstone_bytes += TOMBSTONE_BYTES;
                 file.tombstone_origin = file.tombstone_origin.max(file.id);
@@ -399,7 +407,7 @@ impl<D: Disk> FileStorage<D> {
         self.index.memory_bytes() + self.cache.bytes()
     }
 
-    /// Makes room in memory for the index entries of new keys, by trimming the cache.
+    /// Trims the cache to free memory for the index entries of new keys.
     fn make_room(&mut self, idents: &[Ident], now: WallTime) -> Result<(), Error> {
         let Some(max_bytes) = self.memory_bytes_max.filter(|_| !idents.is_empty()) else {
             return Ok(());
@@ -412,9 +420,9 @@ impl<D: Disk> FileStorage<D> {
         Err(Error::OutOfMemory { used_bytes: self.memory_bytes(), max_bytes, needed_bytes })
     }
 
-    /// Frees cleared memory, and trims the cache when memory plus `added_bytes` exceeds the limit.
-    /// The work is bounded, and later turns continue it. Returns true when memory is within the
-    /// limit, or will be.
+    /// Frees cleared memory, and trims the cache if memory use plus `added_bytes` exceeds the
+    /// limit. The work per call is bounded, and later event loop iterations continue it. Returns
+    /// true if memory use is, or will be, within the limit.
     fn give_way(&mut self, added_bytes: u64, now: WallTime) -> bool {
         self.index.free_some(PARTS_FREED_PER_STEP);
         let max_bytes = self.memory_bytes_max.unwrap_or(u64::MAX);
@@ -425,12 +433,12 @@ impl<D: Disk> FileStorage<D> {
         is_within || (self.is_giving_way && index_bytes <= max_bytes)
     }
 
-    /// Time to continue the work of [`Self::give_way`].
+    /// Returns the time at which to continue the work of [`Self::give_way`].
     fn way_due_at(&self) -> Option<Instant> {
         self.is_giving_way.then(|| self.log.now())
     }
 
-    /// A random live record.
+    /// Samples a random live record.
     fn draw_live(&mut self, now: WallTime) -> Option<(Ident, Indexed)> {
         let is_live = |known: &Indexed| !known.is_tombstone && !is_past(known.expires_at, now);
         for _ in 0..DRAW_COUNT_MAX {
@@ -446,7 +454,7 @@ impl<D: Disk> FileStorage<D> {
         Entry { token, key, version: known.version, expires_at: known.expires_at }
     }
 
-    /// The parts of the trait that belong to the log and the reads: finished disk operations.
+    /// Dispatches disk completions to the components that submitted the operations.
     fn reap(&mut self) {
         while let Some(completion) = self.log.disk.poll() {
             let (id, result) = (completion.id, completion.result);
@@ -464,7 +472,7 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
-    /// Waits until all appended entries are durable and no operation is under way.
+    /// Blocks until all appended entries are durable and no operation is in flight.
     fn quiesce(&mut self) {
         self.log.request_commit();
         loop {
@@ -486,12 +494,12 @@ impl<D: Disk> FileStorage<D> {
 }
 
 impl<D: Disk> FileStorage<D> {
-    /// True when the record's key is in memory.
+    /// Returns true if the record's key is in memory.
     fn has_key(&self, ident: Ident, known: &Indexed) -> bool {
         self.key_of(ident, known).is_some()
     }
 
-    /// The record's key, if it is in memory.
+    /// Returns the record's key if it is in memory.
     fn key_of(&self, ident: Ident, known: &Indexed) -> Option<&[u8]> {
         if let Some(loaded) = self.reads.loaded(ident, known.place) {
             return loaded.key();

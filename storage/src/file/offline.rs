@@ -1,4 +1,4 @@
-//! Operations on a directory that no node uses: checks and restores.
+//! Offline operations on a data directory that no node is using: verification and restore.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -36,7 +36,7 @@ pub struct ShardReport {
     pub shard: u16,
     /// Segments with records.
     pub segment_count: usize,
-    /// Records, dead ones included.
+    /// Records, including dead ones.
     pub record_count: u64,
     /// Keys with a value.
     pub key_count: u64,
@@ -44,9 +44,9 @@ pub struct ShardReport {
     pub payload_bytes: u64,
     /// Bytes of the live records.
     pub live_bytes: u64,
-    /// Size of the log's files, in bytes.
+    /// Size of the WAL's files, in bytes.
     pub disk_bytes: u64,
-    /// Bytes of writes that were under way when the log ended.
+    /// Bytes of torn writes, which were in flight when the WAL was last written.
     pub torn_bytes: u64,
     /// The highest version.
     pub version_max: Version,
@@ -61,13 +61,13 @@ pub struct Restored {
     pub key_count: u64,
     /// Bytes of their keys and values.
     pub payload_bytes: u64,
-    /// Places in the source that could not be read.
+    /// Regions of the source that could not be read.
     pub damaged_count: u64,
-    /// Keys that the source should have, and whose records were not found.
+    /// Keys that the source's index lists but whose records were not found.
     pub missing_count: u64,
     /// Shards of the source that were read.
     pub read_shard_count: u64,
-    /// Live records in these shards, those of other slots included.
+    /// Live records in those shards, including records of other slots.
     pub read_record_count: u64,
 }
 
@@ -79,28 +79,28 @@ pub enum OfflineError {
     Disk {
         /// Path of the directory.
         directory: String,
-        /// The error of the operating system.
+        /// The operating system's error.
         #[source]
         source: std::io::Error,
     },
-    /// A shard's log could not be read.
+    /// A shard's WAL could not be read.
     #[error("cannot read {directory}")]
     Open {
         /// Path of the directory.
         directory: String,
-        /// Reason why it does not open.
+        /// The reason why the shard could not be opened.
         #[source]
         source: OpenFailure,
     },
-    /// The files of a shard could not be brought here.
+    /// The files of a shard could not be fetched.
     #[error("{0}")]
     Fetch(String),
-    /// The new directory accepts no more writes.
+    /// A write to the new directory was rejected.
     #[error("cannot write to {directory}")]
     Write {
         /// Path of the directory.
         directory: String,
-        /// Reason of the refusal.
+        /// The reason for the rejection.
         #[source]
         source: Error,
     },
@@ -134,7 +134,7 @@ fn disk(path: &Path) -> Result<DirectDisk, OfflineError> {
     opened.map_err(|source| OfflineError::Disk { directory: path.display().to_string(), source })
 }
 
-/// Opens a shard without changing it.
+/// Opens a shard read-only.
 pub(super) fn view(
     directory: &Directory,
     index: u16,
@@ -147,7 +147,8 @@ pub(super) fn view(
         .map_err(|source| OfflineError::Open { directory: path.display().to_string(), source })
 }
 
-/// True when the shards of a directory hold nothing but this backend's files: no records of another one.
+/// Returns true if the shards of a directory contain only this backend's files, and no data of
+/// another backend.
 #[must_use]
 pub fn has_only_logs(directory: &Directory) -> bool {
     let is_log = |entry: std::io::Result<std::fs::DirEntry>| {
@@ -157,11 +158,12 @@ pub fn has_only_logs(directory: &Directory) -> bool {
         .all(|index| std::fs::read_dir(directory.shard(index)).is_ok_and(|mut it| it.all(is_log)))
 }
 
-/// Verifies all data of one shard of a directory, values included. Changes nothing.
+/// Verifies all data of one shard, including the values, without modifying anything.
 ///
 /// # Errors
 ///
-/// [`OfflineError`] when the shard cannot be read at all. Damage is in the report, and not an error.
+/// [`OfflineError`] if the shard cannot be read at all. Corruption is listed in the report and is
+/// not an error.
 pub fn check_shard(directory: &Directory, index: u16) -> Result<ShardReport, OfflineError> {
     let (mut store, recovered) = view(directory, index, Timestamp(u64::MAX))?;
     let mut report = ShardReport {
@@ -186,8 +188,8 @@ pub fn check_shard(directory: &Directory, index: u16) -> Result<ShardReport, Off
     Ok(report)
 }
 
-/// True when the bytes of a log's file have lost records. Unlike [`check_shard`] it builds no index, so a node can
-/// afford it while it serves.
+/// Returns true if the segment in `bytes` has lost records. Unlike [`check_shard`], this builds no
+/// index, so it is cheap enough to run on a serving node.
 #[must_use]
 pub fn has_damaged_records(bytes: &[u8]) -> bool {
     let Some(headers) = bytes.get(..DATA_START) else { return true };
@@ -198,14 +200,14 @@ pub fn has_damaged_records(bytes: &[u8]) -> bool {
     let Some(id) = segment else { return true };
     let data_end = read_trailer(id, bytes).map(|trailer| trailer.data_end as usize);
     let Some(data) = bytes.get(..data_end.unwrap_or(bytes.len())) else { return true };
-    // The tokens are not looked at.
+    // The tokens are unused, so any token key will do.
     let scanned = scan(id, data, &TokenKey::new([0; TokenKey::BYTES]));
     let is_short = data_end.map_or(scanned.has_damaged_tail, |end| scanned.end < end);
     is_short || !scanned.holes.is_empty()
 }
 
 impl<D: Disk> FileStorage<D> {
-    /// The files with records, in the order of the log.
+    /// Returns the files that hold records, in WAL order.
     pub(super) fn file_numbers(&self) -> Vec<FileId> {
         let numbered = self.log.files.iter().enumerate();
         let with_records = numbered.filter_map(|(number, file)| {
@@ -239,7 +241,7 @@ impl<D: Disk> FileStorage<D> {
                 segment: Some(id.0),
                 offset: file_bytes,
                 bytes: 0,
-                what: "the contents of the segment, which are not those of its records",
+                what: "the table of contents, which does not match the segment's records",
             });
         }
         for (offset, bytes) in holes {
@@ -259,8 +261,8 @@ impl<D: Disk> FileStorage<D> {
         Ok(())
     }
 
-    /// True when the contents of a segment, which a node trusts without reading the records, match
-    /// the records. Contents that are missing or damaged are reported elsewhere.
+    /// Returns true if a segment's table of contents, which recovery trusts without reading the
+    /// records, matches the records. A missing or corrupt table of contents is reported elsewhere.
     fn contents_agree(
         &mut self,
         file: FileId,
@@ -283,7 +285,7 @@ impl<D: Disk> FileStorage<D> {
         );
         let last = entries.iter().zip(&scanned.entries).rfind(|(entry, _)| entry.kind.has_key());
         let has_tokens = is_of_key && last.is_none_or(|(entry, (_, it))| entry.token == it.token);
-        // Tokens from another key are computed again when a node opens the segment.
+        // Tokens computed with another key are recomputed when a node opens the segment.
         let comparable = |entry: &Entry| match entry.kind {
             Kind::Forgotten => *entry,
             kind if kind.has_key() && has_tokens => *entry,
@@ -297,7 +299,7 @@ impl<D: Disk> FileStorage<D> {
         OfflineError::Open { directory: self.directory.clone(), source }
     }
 
-    /// Notes the deletions of wanted keys in a file, up to a timestamp.
+    /// Collects the deletions of wanted keys in a file, up to the timestamp `cut`.
     fn note_deleted(
         &mut self,
         file: FileId,
@@ -352,33 +354,35 @@ impl<D: Disk> FileStorage<D> {
     }
 }
 
-/// The versions that a restore takes.
+/// The range of versions that a restore includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Window {
-    /// The last flush: versions up to it are left out.
+    /// Version of the last flush. Versions up to it are excluded.
     pub cleared: Version,
-    /// The highest timestamp that counts.
+    /// The highest timestamp included.
     pub cut: Timestamp,
 }
 
 impl Window {
-    /// All versions up to the timestamp `cut`.
+    /// Returns the window of all versions up to the timestamp `cut`.
     #[must_use]
     pub const fn up_to(cut: Timestamp) -> Self {
         Self { cleared: Version::ZERO, cut }
     }
 
-    /// Leaves out the versions that a flush has removed, unless it came after the cut.
+    /// Excludes the versions that a flush removed, unless the flush came after the cut.
     ///
-    /// The logs alone do not tell: a member that has not heard of the flush still has old records, while the others
-    /// drop their record of it once nothing older is left in their files.
+    /// The WALs alone are not enough to determine this. A member that missed the flush still has
+    /// the old records, while the other members drop their flush record once nothing older remains
+    /// in their files.
     #[must_use]
     pub fn after_flush(self, cleared: Version) -> Self {
         let is_before = cleared.timestamp <= self.cut;
         if is_before { Self { cleared: self.cleared.max(cleared), ..self } } else { self }
     }
 
-    /// The window of snapshots that were taken together; `None` without any.
+    /// Returns the window of a set of snapshots that were taken together, or `None` if the set is
+    /// empty.
     pub fn of<'n>(notes: impl IntoIterator<Item = &'n SnapshotNote>) -> Option<Self> {
         notes.into_iter().fold(None, |window, note| {
             let cleared = note.part.as_ref().map_or(Version::ZERO, |part| part.cleared);
@@ -387,13 +391,13 @@ impl Window {
     }
 }
 
-/// Fills a new directory with the combined records of its sources within a window: one
-/// directory, or those of the members of a cluster, some of which may lack records that others
-/// have. The number of shards may differ.
+/// Fills a new directory with the merged records of its sources, restricted to a window. The
+/// sources are either one directory or the directories of a cluster's members, some of which may be
+/// missing records that others have. The shard counts may differ.
 ///
 /// # Errors
 ///
-/// [`OfflineError`]; the new directory cannot be used then.
+/// [`OfflineError`]; the new directory is then unusable.
 pub fn restore(
     from: &[Directory],
     window: Window,
@@ -411,23 +415,23 @@ pub fn restore(
     source.fill(window, to, method)
 }
 
-/// A copy of a shard's log.
+/// A copy of a shard's WAL.
 #[derive(Debug)]
 pub struct ShardCopy<D> {
-    /// The disk with its files.
+    /// The disk that holds the WAL's files.
     pub disk: D,
-    /// Options of the store on disk.
+    /// Options specific to the file store.
     pub setup: Setup,
-    /// Options of the store.
+    /// General options of the store.
     pub options: Options,
 }
 
-/// Visits the records that copies of the logs of a cluster's members have together within a window: those
-/// that [`restore`] writes. Of a key that several of them have, each one's record is visited.
+/// Visits the records that [`restore`] would write from copies of the WALs of a cluster's members,
+/// restricted to a window. If several copies have a key, each of their records is visited.
 ///
 /// # Errors
 ///
-/// [`OfflineError`], when a copy cannot be read.
+/// [`OfflineError`] if a copy cannot be read.
 pub fn read_copies<D: Disk + Clone>(
     copies: &[ShardCopy<D>],
     window: Window,
@@ -448,19 +452,19 @@ pub fn read_copies<D: Disk + Clone>(
     Ok(restored)
 }
 
-/// The shards whose records are combined.
+/// The shards whose records are merged.
 pub(super) struct Source<'a, D> {
     pub(super) shard_count: usize,
-    /// True when several shards may have copies of one key.
+    /// True if several shards may be replicas of the same key.
     pub(super) are_copies: bool,
-    /// Opens a shard for reading. The one before is closed by then.
+    /// Opens a shard read-only. The previous shard is closed before the next is opened.
     pub(super) view: &'a dyn Fn(usize) -> Result<(FileStorage<D>, Recovered), OfflineError>,
-    /// Whether the records that a shard has of a key count.
+    /// Returns true if the given shard's records of the given key are included.
     pub(super) is_wanted: &'a dyn Fn(usize, &[u8]) -> bool,
 }
 
 impl<D: Disk> Source<'_, D> {
-    /// Writes the combined records into a new directory.
+    /// Writes the merged records into a new directory.
     pub(super) fn fill(
         &self,
         window: Window,
@@ -475,8 +479,8 @@ impl<D: Disk> Source<'_, D> {
         Ok(restored)
     }
 
-    /// Visits the live records, without those that another shard knows to be deleted. Returns what was found, and the
-    /// highest version that a shard has promised.
+    /// Visits the live records, except those that another shard has deleted. Returns statistics,
+    /// and the highest version that any shard has promised.
     fn visit(
         &self,
         Window { cleared, cut }: Window,
@@ -510,13 +514,17 @@ impl<D: Disk> Source<'_, D> {
                 visited.map_err(|source| store.unread(source))??;
             }
             restored.missing_count += missing_count;
-            tracing::info!(shard = number, of = self.shard_count, "read");
+            tracing::info!(
+                shard = number,
+                of = self.shard_count,
+                "finished reading a source shard"
+            );
         }
         Ok((restored, promised))
     }
 }
 
-/// Keys deleted in one source: another one may have an older value.
+/// Keys deleted in one source, for which another source may still have an older value.
 #[derive(Debug)]
 struct Deleted {
     keys: BTreeMap<Box<[u8]>, Version>,
@@ -543,7 +551,7 @@ impl Targets {
         Ok(Self { shards: shards.collect::<Result<_, _>>()?, token_key: to.token_key() })
     }
 
-    /// Number of keys, and bytes of keys and values.
+    /// Returns the number of keys, and the bytes of keys and values.
     fn totals(&self) -> (u64, u64) {
         let stats = self.shards.iter().map(|target| target.store.stats());
         stats.fold((0, 0), |(keys, bytes), it| (keys + it.key_count, bytes + it.payload_bytes))
@@ -556,8 +564,8 @@ impl Targets {
         self.shards[usize::from(shard.0)].write(token, mutation)
     }
 
-    /// Closes all shards after each has promised the highest version that any source has promised:
-    /// one source shard may hold tokens of every new shard.
+    /// Makes each shard promise the highest version that any source promised, and closes it. Every
+    /// shard needs the promise because one source shard may hold tokens of all new shards.
     pub(super) fn close(mut self, promised: Version) -> Result<(), OfflineError> {
         self.shards.iter_mut().try_for_each(|target| target.promise(promised))?;
         self.shards.iter_mut().try_for_each(Target::close)
@@ -614,7 +622,7 @@ impl Target {
 
     fn wait(&mut self) {
         self.store.turn(Instant::ZERO);
-        // The error that no operation is under way means that there is room.
+        // Ignore the error: if no operation is in flight, space is already available.
         let _ = self.store.log.disk.wait();
         self.store.turn(Instant::ZERO);
         while self.store.poll_ready().is_some() {}
@@ -622,7 +630,7 @@ impl Target {
 
     fn close(&mut self) -> Result<(), OfflineError> {
         self.store.close();
-        // A log without room has not failed: it waits, with the last records.
+        // A WAL that is out of space has not failed, but its last records are still unwritten.
         let is_whole = self.store.durable() >= self.store.appended();
         let source = match self.store.has_failed() {
             false if is_whole => return Ok(()),

@@ -1,7 +1,8 @@
-//! Restores some slots only, so that the members of a new cluster can restore at the same time.
+//! Restores a subset of the slots, so that the members of a new cluster can restore in parallel.
 //!
-//! All copies of a key are in one slot, and a shard is a range of slots. So the records of a slot are combined as
-//! [`restore`](super::restore) combines all, and shards without a wanted slot are not opened.
+//! All replicas of a key are in the same slot, and a shard is a range of slots. The records of each
+//! slot are therefore merged exactly as in a full [`restore`](super::restore), and shards without a
+//! wanted slot are never opened.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ use super::offline::{OfflineError, Restored, Source, Window, view};
 use crate::directory::Directory;
 use crate::disk::SyncMethod;
 
-/// The slots that are taken from one snapshot.
+/// The slots to restore from one snapshot.
 #[derive(Clone, Copy, Debug)]
 pub struct Portion<'a> {
     /// The snapshot.
@@ -21,21 +22,21 @@ pub struct Portion<'a> {
 }
 
 impl Portion<'_> {
-    /// The shards of the snapshot that have some of the slots.
+    /// Returns the snapshot's shards that contain any of the slots.
     fn shards(&self) -> BTreeSet<u16> {
         let count = self.snapshot.shard_count();
         self.slots.iter().map(|slot| ShardRange::owner(slot.first(), count).0).collect()
     }
 }
 
-/// Fills a new directory with the combined records of the portions within a window.
+/// Fills a new directory with the merged records of the portions, restricted to a window.
 ///
-/// `fetch` is called with the number of a portion and that of a shard, each time before the shard is read. No other
-/// shard is open then.
+/// `fetch` is called with the portion's index and the shard's index before each read of a shard. No
+/// other shard is open during the call.
 ///
 /// # Errors
 ///
-/// [`OfflineError`]; the new directory cannot be used then.
+/// [`OfflineError`]; the new directory is then unusable.
 pub fn restore_portions(
     from: &[Portion<'_>],
     fetch: &dyn Fn(usize, u16) -> Result<(), String>,

@@ -1,7 +1,7 @@
-//! Reads records from disk for commands that need them.
+//! Loads records from disk for the commands that need them.
 //!
-//! A [`Ticket`] stands for one or more records. They stay in memory until it is released, however
-//! often they are read; then they may move into the cache.
+//! A [`Ticket`] represents one or more records. They stay in memory until the ticket is released,
+//! however often they are read, and may then move into the cache.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -17,30 +17,30 @@ use super::log::State;
 use crate::backend::{ReadError, Ticket};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, Op, OpId};
 
-/// Bytes first read of a record when only its key is needed.
+/// Size of the initial read when only a record's key is needed.
 const KEY_READ_BYTES: usize = BLOCK_BYTES;
 
-/// A record in the buffer of a read, or only its beginning.
+/// A record, or a prefix of it, within a read buffer.
 struct ReadBytes {
     bytes: Rc<Buffer>,
     start: usize,
     is_whole: bool,
 }
 
-/// A record in memory.
+/// A record loaded into memory.
 #[derive(Clone)]
 pub(super) struct Loaded {
     bytes: Rc<Buffer>,
     start: usize,
     place: Place,
     segment: SegmentId,
-    /// True when the whole record is there, and its checksum is valid.
+    /// True if the entire record was read and its checksum is valid.
     is_whole: bool,
     user_count: u32,
 }
 
 impl Loaded {
-    /// The record, if it is whole.
+    /// Returns the record if it was read in full.
     pub(super) fn record(&self) -> Option<Record<'_>> {
         let bytes = self.is_whole.then(|| &self.bytes[self.start..])?;
         parse_record(self.segment, bytes)
@@ -51,7 +51,7 @@ impl Loaded {
     }
 }
 
-/// A read under way.
+/// An in-flight read.
 struct Reading {
     ident: Ident,
     known: Indexed,
@@ -62,7 +62,7 @@ struct Reading {
 
 #[derive(Default)]
 struct Pending {
-    /// Number of reads still under way.
+    /// Number of reads still in flight.
     left: usize,
     error: Option<ReadError>,
     idents: Vec<Ident>,
@@ -72,19 +72,19 @@ struct Pending {
 /// The reason for a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// For a client: the record is worth a place in the cache.
+    /// A client request. The record is a candidate for the cache.
     Use,
-    /// For a walk: the record is only passed on.
+    /// A scan. The record is not cached.
     #[default]
     Visit,
-    /// For the scrub: only the state of the record matters, and the ticket is not reported.
+    /// A scrub. Only the record's integrity matters, and the ticket is not reported.
     Look,
 }
 
-/// Most tickets that retry for room in the log in one turn.
+/// Maximum number of tickets waiting for WAL space that are woken per event loop iteration.
 const ROOM_COUNT: usize = 256;
 
-/// Reads under way, and records in memory.
+/// In-flight reads and loaded records.
 #[derive(Default)]
 pub(super) struct Reads {
     next_ticket: u64,
@@ -92,7 +92,7 @@ pub(super) struct Reads {
     pending: BTreeMap<Ticket, Pending>,
     loaded: BTreeMap<Ident, Loaded>,
     ready: VecDeque<(Ticket, Result<(), ReadError>)>,
-    /// Tickets that wait for room in the log.
+    /// Tickets waiting for space in the WAL.
     room: VecDeque<Ticket>,
     pub(super) count: u64,
     pub(super) error_count: u64,
@@ -104,26 +104,27 @@ impl Reads {
         Ticket(self.next_ticket)
     }
 
-    /// A ticket that becomes ready when the log has room.
+    /// Returns a ticket that becomes ready when the WAL has space.
     pub(super) fn wait_for_room(&mut self) -> Ticket {
         let ticket = self.ticket();
         self.room.push_back(ticket);
         ticket
     }
 
-    /// Makes the first tickets that wait for room ready. There may be room for only a few: if all
-    /// were ready, thousands of them would retry in vain in each turn.
+    /// Wakes the oldest tickets that are waiting for space. The space may suffice for only a few,
+    /// and waking all of them would cause thousands of futile retries in every event loop
+    /// iteration.
     pub(super) fn room_made(&mut self) {
         let count = self.room.len().min(ROOM_COUNT);
         self.ready.extend(self.room.drain(..count).map(|ticket| (ticket, Ok(()))));
     }
 
-    /// True when a ticket waits for room.
+    /// Returns true if any ticket is waiting for space.
     pub(super) fn wants_room(&self) -> bool {
         !self.room.is_empty()
     }
 
-    /// Makes the ticket of a walk ready.
+    /// Makes the ticket of a scan ready.
     pub(super) fn tell(&mut self, ticket: Ticket, result: Result<(), ReadError>) {
         self.ready.push_back((ticket, result));
     }
@@ -132,17 +133,17 @@ impl Reads {
         self.ready.pop_front()
     }
 
-    /// True when a ticket is not ready yet.
+    /// Returns true if the ticket belongs to a load and has not been released.
     pub(super) fn is_pending(&self, ticket: Ticket) -> bool {
         self.pending.contains_key(&ticket)
     }
 
-    /// The record in memory, if it is at the place in the index.
+    /// Returns the loaded record if it was read from `place`, the record's current location.
     pub(super) fn loaded(&self, ident: Ident, place: Place) -> Option<&Loaded> {
         self.loaded.get(&ident).filter(|loaded| loaded.place == place)
     }
 
-    /// True when an operation is a read for a ticket.
+    /// Returns true if the operation is a read for a ticket.
     pub(super) fn contains(&self, id: OpId) -> bool {
         self.reading.contains_key(&id)
     }
@@ -156,7 +157,7 @@ pub(super) struct Wanted {
 }
 
 impl<D: Disk> FileStorage<D> {
-    /// Starts to read records.
+    /// Starts reading records.
     pub(super) fn start_loading(&mut self, wanted: Vec<Wanted>, purpose: Purpose) -> Ticket {
         let ticket = self.reads.ticket();
         self.reads.pending.insert(ticket, Pending { purpose, ..Pending::default() });
@@ -174,7 +175,7 @@ impl<D: Disk> FileStorage<D> {
         let mut bytes = Buffer::new();
         let len = record_bytes_max(known.payload_bytes as usize).min(staged.len());
         bytes.extend_from_slice(&staged[..len]);
-        // The record was written in this run, and is still in memory.
+        // The record was written in this run and is still in a write buffer.
         self.take_in(
             ident,
             known.place,
@@ -198,7 +199,7 @@ impl<D: Disk> FileStorage<D> {
         self.reads.reading.insert(id, Reading { ident, known, ticket, start, needs_value });
     }
 
-    /// Handles the end of a read. Returns false for another operation.
+    /// Handles the completion of a read. Returns false if the operation is not a read for a ticket.
     pub(super) fn complete_read(
         &mut self,
         id: OpId,
@@ -213,7 +214,7 @@ impl<D: Disk> FileStorage<D> {
         let mut again = None;
         let error = match (result, buffer) {
             _ if current.is_none_or(|it| it.place != known.place) => {
-                // The record was moved or written again, if the key still exists.
+                // The record was relocated or overwritten. Read it again if the key still exists.
                 again = current.filter(|it| !self.load_staged(ident, it, ticket));
                 None
             }
@@ -240,12 +241,13 @@ impl<D: Disk> FileStorage<D> {
                 }
             }
             (Err(error), _) => Some(self.unreadable(known.place, error)),
-            (Ok(()), None) => unreachable!("a read gives its buffer back"),
+            (Ok(()), None) => unreachable!("a completed read returns its buffer"),
         };
         if let Some(known) = again {
             self.start_read(ident, known, true, ticket);
         }
-        let pending = self.reads.pending.get_mut(&ticket).expect("a read is waited for");
+        let pending =
+            self.reads.pending.get_mut(&ticket).expect("a read belongs to a pending ticket");
         pending.left -= 1;
         if let Some(error) = error {
             pending.error.get_or_insert(error);
@@ -254,7 +256,7 @@ impl<D: Disk> FileStorage<D> {
         true
     }
 
-    /// Decides whether bytes are the record that the index points to.
+    /// Verifies that `bytes` hold the record that the index points to.
     fn judge(&self, ident: Ident, known: &Indexed, bytes: &[u8], needs_value: bool) -> Judgement {
         let segment = self.log.file(known.place.file).id;
         if let Some(record) = read_record(segment, bytes) {
@@ -267,7 +269,7 @@ impl<D: Disk> FileStorage<D> {
         if needs_value || is_whole {
             return Judgement::Bad;
         }
-        // The key comes first, and its hashes prove it.
+        // The key comes first in the record, and can be verified through its hashes.
         match read_key(bytes) {
             Some(key) if self.ident(self.token_key.token(key), key) == ident => {
                 Judgement::Good { is_whole: false }
@@ -294,7 +296,7 @@ impl<D: Disk> FileStorage<D> {
         let file = self.log.disk.name(place.file);
         let offset = u64::from(place.offset);
         self.reads.error_count += 1;
-        tracing::error!(directory = %self.directory, file, offset, %error, "a record cannot be read");
+        tracing::error!(directory = %self.directory, file, offset, %error, "cannot read a record");
         ReadError::Disk { file, offset, reason: error.to_string() }
     }
 
@@ -316,7 +318,7 @@ impl<D: Disk> FileStorage<D> {
         self.reads.pending.get_mut(&ticket).expect("the ticket is open").idents.push(ident);
     }
 
-    /// Makes a ticket ready when all its reads have ended.
+    /// Makes a ticket ready if all its reads have completed.
     fn settle(&mut self, ticket: Ticket) {
         let pending = self.reads.pending.get_mut(&ticket).expect("a ticket lives until released");
         if pending.left > 0 {
@@ -330,7 +332,7 @@ impl<D: Disk> FileStorage<D> {
         self.reads.ready.push_back((ticket, result));
     }
 
-    /// Reads a record, and blocks the caller.
+    /// Reads a record, blocking the caller.
     pub(super) fn read_now(&mut self, ident: Ident, known: &Indexed) -> Result<Ticket, ReadError> {
         let ticket = self.reads.ticket();
         self.reads.pending.insert(ticket, Pending { purpose: Purpose::Use, ..Pending::default() });
@@ -360,10 +362,10 @@ impl<D: Disk> FileStorage<D> {
         Ok(ticket)
     }
 
-    /// Drops the records read for a ticket.
+    /// Drops the records loaded for a ticket.
     pub(super) fn release_loaded(&mut self, ticket: Ticket) {
         let Some(pending) = self.reads.pending.remove(&ticket) else { return };
-        assert_eq!(pending.left, 0, "a ticket is released after it was ready");
+        assert_eq!(pending.left, 0, "a ticket must be ready before it is released");
         for ident in pending.idents {
             let loaded = self.reads.loaded.get_mut(&ident).expect("a held record is loaded");
             loaded.user_count -= 1;
@@ -388,14 +390,14 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
-    /// True while reads are under way.
+    /// Returns true while reads are in flight.
     pub(super) fn is_reading(&self) -> bool {
         !self.reads.reading.is_empty() || self.walks.is_reading()
     }
 }
 
 enum Judgement {
-    /// The record, or at least its key.
+    /// The record, or at least its key, is valid.
     Good {
         is_whole: bool,
     },
@@ -404,8 +406,8 @@ enum Judgement {
     Bad,
 }
 
-/// The blocks around `len` bytes at `place`: their offset, the position of the bytes in them, and a
-/// buffer.
+/// Returns the blocks that cover `len` bytes at `place`: their file offset, the position of the
+/// bytes within them, and a buffer of their size.
 pub(super) fn extent(place: Place, len: usize) -> (u64, usize, Buffer) {
     let start = place.offset as usize % BLOCK_BYTES;
     let offset = place.offset as usize - start;
@@ -419,7 +421,7 @@ const _: () = assert!(KEY_READ_BYTES > RECORD_HEADER_BYTES);
 mod tests {
     use super::*;
 
-    /// Who waits for room tries again in order and a bounded number at a time.
+    /// Waiters for space retry in order, a bounded number at a time.
     #[test]
     fn waiters_for_room_retry_in_bounded_batches() {
         let mut reads = Reads::default();

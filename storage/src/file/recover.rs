@@ -1,22 +1,21 @@
 //! Recovery: rebuilds a store from the files of its directory.
 //!
-//! 1. The first block of each file tells its segment; the last block tells whether the segment is sealed.
-//! 2. The segments are read in the order of their numbers: only the contents of sealed ones, and
-//!    all data of the others, of which there are one or two.
-//! 3. The newest record of each key goes into the index; older records are dead.
-//! 4. A new segment is begun: the segments found are not appended to.
+//! 1. A file's header identifies its segment, and its last block shows whether it is sealed.
+//! 2. Segments are read in order: only the table of contents of sealed segments, and all data of
+//!    the one or two unsealed ones.
+//! 3. The newest record of each key goes into the index. Older records are dead.
+//! 4. A new segment is started. The recovered segments are not appended to.
 //!
-//! # Torn tail or damage
+//! # Torn writes and corruption
 //!
-//! The last commits may be incomplete. Their writes were never acknowledged as durable, so the log
-//! is cut off at the beginning of the first commit that is not whole. But if a later commit says
-//! that the log was durable beyond a place, or the segment is sealed, invalid bytes there *were*
-//! valid once. That is damage: it is reported, counted and left as it is, and all other records are
-//! used.
+//! The last commits may be incomplete. They were never acknowledged as durable, so the WAL is
+//! truncated at the first incomplete commit. However, if the segment is sealed or a later commit
+//! states that the WAL was durable beyond a location, invalid bytes there *were* once valid. Such
+//! corruption is reported, counted and left in place, and all other records are used.
 //!
-//! The cut is final: before the store serves any client, the header of the new segment says durably
-//! where the log before it ends. A recovery that comes before the old segments are sealed finds
-//! that end, and only judges the log after it.
+//! Truncation is final: before the store serves a client, the new segment's header durably records
+//! where the preceding WAL ends. A recovery that runs before the old segments are sealed finds that
+//! end, and examines only the WAL after it for torn writes.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -45,12 +44,12 @@ use crate::backend::{Eviction, Keyspace as _, LogPosition, Options, Tombstones};
 use crate::disk::{BLOCK_BYTES, Disk, FileId, Op};
 use crate::memory::MemoryStorage;
 
-/// Most records that go into the index together; they take as much memory as they do there.
+/// Maximum records per bulk load. A batched record uses as much memory as an indexed one.
 const GATHERED_MAX: usize = 1 << 23;
-/// Number of segments from which on progress is logged.
+/// Progress is logged if a store has at least this many segments.
 const PROGRESS_FROM: usize = 16;
 
-/// A damaged place in a log.
+/// A corrupt region of a WAL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
     /// Name of the file.
@@ -59,19 +58,19 @@ pub struct Damage {
     pub segment: Option<u32>,
     /// Offset in the file, in bytes.
     pub offset: u64,
-    /// Length in bytes; 0 when it is not known.
+    /// Length in bytes; 0 if unknown.
     pub bytes: u64,
     /// Description of the damaged part.
     pub what: &'static str,
 }
 
-/// Damage to the contents, whose data is also in the records.
-const CONTENTS: &str = "the contents of the segment";
-/// Damage to one header, whose data is also in the other one.
+/// Corruption of the table of contents, which can be rebuilt from the records.
+const CONTENTS: &str = "the table of contents of the segment";
+/// Corruption of one header copy, which the other copy makes up for.
 pub(super) const ONE_HEADER: &str = "one of the two headers of the segment";
 
 impl Damage {
-    /// True when records may be lost without another trace.
+    /// Returns true if records may have been lost without any other trace.
     fn costs_records(&self) -> bool {
         ![CONTENTS, ONE_HEADER].contains(&self.what)
     }
@@ -82,24 +81,23 @@ impl Damage {
 pub struct Recovered {
     /// Segments with records.
     pub segment_count: usize,
-    /// Segments, of these, without contents.
+    /// Segments that were scanned because they had no table of contents.
     pub scanned_count: usize,
-    /// True when the last run was closed cleanly, and has left its index.
+    /// True if the index was loaded from the checkpoint of a clean shutdown.
     pub has_checkpoint: bool,
     /// Records found.
     pub record_count: u64,
-    /// Bytes of incomplete commits that were cut off.
+    /// Bytes of torn commits that were truncated.
     pub torn_bytes: u64,
     /// The damage found.
     pub damages: Vec<Damage>,
 }
 
-/// The part of a directory to recover.
+/// Options that select what recovery reads.
 pub(super) struct Extent {
     /// Records with higher timestamps are ignored.
     pub(super) cut: Timestamp,
-    /// True when no node runs, and none is about to: then a valid checkpoint does not replace the segments' contents,
-    /// and those are checked more closely.
+    /// Set if no node will run on the store: no checkpoint, stricter table of contents checks.
     pub(super) is_offline: bool,
 }
 
@@ -108,7 +106,7 @@ impl<D: Disk> FileStorage<D> {
     ///
     /// # Errors
     ///
-    /// [`OpenFailure`]. Damage within files is reported in [`Recovered`] instead.
+    /// [`OpenFailure`]. Corruption within files is reported in [`Recovered`] instead.
     pub fn open(
         disk: D,
         setup: Setup,
@@ -122,7 +120,7 @@ impl<D: Disk> FileStorage<D> {
         Ok((store, recovered))
     }
 
-    /// Opens the store in a disk's directory for reading only. Changes nothing.
+    /// Opens the store in a disk's directory read-only.
     ///
     /// # Errors
     ///
@@ -198,7 +196,7 @@ impl<D: Disk> FileStorage<D> {
         Ok((store, recovered))
     }
 
-    /// Uses the data of a checkpoint.
+    /// Initializes the store from a checkpoint.
     fn take_over(&mut self, loaded: checkpoint::Loaded, recovered: Recovered) -> Recovered {
         let checkpoint::Loaded { index, version_max, floor, promised } = loaded;
         self.index = index;
@@ -219,7 +217,7 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
-    /// Begins the first segment of this run.
+    /// Starts the first segment of this run.
     fn begin(&mut self) -> Result<(), OpenFailure> {
         for number in 0..self.log.files.len() {
             let file = FileId(u32::try_from(number).expect("fewer files than 2^32"));
@@ -237,14 +235,14 @@ impl<D: Disk> FileStorage<D> {
             self.go_on_in_last()?;
         }
         if self.log.disk.files().iter().any(|(file, _)| *file == FileId::CHECKPOINT) {
-            // From here on the checkpoint is out of date.
+            // The checkpoint is now stale.
             self.log.discard(FileId::CHECKPOINT);
         }
         Ok(())
     }
 }
 
-/// The size of log files, if they can have it.
+/// Validates and returns the segment size.
 fn checked_bytes(setup: &Setup) -> Result<usize, OpenFailure> {
     let bytes = setup.segment_bytes;
     let is_valid = is_segment_size(bytes as usize);
@@ -256,7 +254,7 @@ struct Recovery<'a, D> {
     recovered: Recovered,
     cleared: Version,
     extent: Extent,
-    /// The first segment of each run, with the end of the log before it.
+    /// The first segment of each run, with the location at which the preceding WAL ends.
     ends: Vec<(SegmentId, (SegmentId, u32))>,
     /// Records that are not in the index yet.
     gathered: Gathered,
@@ -311,7 +309,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             tracing::info!(
                 directory = %self.store.directory,
                 segments = done, of = count, records = self.recovered.record_count,
-                "recovering"
+                "recovering the write-ahead log"
             );
         }
     }
@@ -337,9 +335,9 @@ impl<'a, D: Disk> Recovery<'a, D> {
         Ok(scanned)
     }
 
-    /// Scans segments whose contents are damaged and which no commit calls sealed: their contents
-    /// were being written when the log ended. Whole contents may not be durable, so they are
-    /// synced: from here on commits say that their segment is sealed.
+    /// Scans segments with an invalid table of contents that no commit reports as sealed: sealing
+    /// was interrupted. A valid table of contents may not be durable yet, so it is synced, because
+    /// new commits will report its segment as sealed.
     fn scan_half_sealed(
         &mut self,
         found: &[SurveyedSegment],
@@ -359,8 +357,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         Ok(())
     }
 
-    /// Makes a file durable. A killed process may leave written data without a sync, which must be
-    /// durable before any client sees it.
+    /// Syncs a file, so that clients never see unsynced data left by a killed process.
     fn sync(&mut self, file: FileId) -> Result<(), OpenFailure> {
         let disk = &mut self.store.log.disk;
         let id = disk.start(Op::Sync { file });
@@ -375,7 +372,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         }
     }
 
-    /// Takes in a sealed segment, of which only the contents were read. If they are damaged, it is scanned.
+    /// Loads a sealed segment from its table of contents, or scans it if that is corrupt.
     fn take_sealed(
         &mut self,
         found: &SurveyedSegment,
@@ -405,8 +402,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
         Ok(())
     }
 
-    /// Whether the last token of a segment's contents was computed from the store's key. The first segment of a node
-    /// that has joined a cluster names the key from before, and early snapshots have that key, too.
+    /// Returns true if the last token in a table of contents matches the store's token key. After a
+    /// node joins a cluster, its first segment and early snapshots still name the old key.
     fn are_tokens_present(
         &mut self,
         found: &SurveyedSegment,
@@ -424,7 +421,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         Ok(key.is_none_or(|key| self.store.token_key.token(key) == last.token))
     }
 
-    /// Scans a sealed segment whose contents are damaged, or have tokens from another key.
+    /// Scans a sealed segment whose table of contents is corrupt or uses another token key.
     fn scan_sealed(&mut self, found: &SurveyedSegment) -> Result<Vec<Entry>, OpenFailure> {
         let trailer = found.trailer.as_ref().expect("the segment is sealed");
         let len = (trailer.data_end as usize).clamp(DATA_START, found.bytes);
@@ -441,7 +438,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let file = self.store.log.disk.name(found.file);
         tracing::error!(
             directory = %self.store.directory,
-            file, segment = found.id.0, offset, bytes, what, "the log is damaged"
+            file, segment = found.id.0, offset, bytes, what, "the write-ahead log is damaged"
         );
         self.store.log.file_mut(found.file).state = State::Damaged;
         self.recovered.damages.push(Damage {
@@ -453,8 +450,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         });
     }
 
-    /// Judges the segments of which all commits were read. Returns their records that count; `None` for a segment
-    /// without any commit.
+    /// Classifies the scanned segments. Returns the valid entries of each, `None` if no commits.
     fn judge_scanned(
         &mut self,
         found: &[SurveyedSegment],
@@ -496,7 +492,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         Some(entries)
     }
 
-    /// Takes in the records of a segment.
+    /// Adds the records of a segment to the load batch.
     fn gather(&mut self, found: &SurveyedSegment, entries: impl Iterator<Item = Entry>) {
         let mut count = 0;
         for entry in entries {
@@ -520,8 +516,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
         }
     }
 
-    /// The end of a segment according to an earlier recovery; beyond every segment if that has
-    /// found it whole. `None` in the last run, which no recovery has seen yet.
+    /// Returns the end of a segment as determined by an earlier recovery, or `usize::MAX` if that
+    /// found it complete. Returns `None` in the last run, which no recovery has seen yet.
     fn known_end(&self, id: SegmentId) -> Option<usize> {
         let next = self.ends.iter().find(|(first, _)| *first > id)?;
         let (last, offset) = next.1;
@@ -532,7 +528,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         })
     }
 
-    /// Distinguishes a torn tail from damage. Returns the entries that count.
+    /// Distinguishes torn writes from corruption, and returns the valid entries.
     fn judge(
         &mut self,
         found: &SurveyedSegment,
@@ -547,7 +543,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             Some(end) => hole.offset < end,
             None => hole.offset < claimed || (is_passed && hole.is_followed),
         };
-        // A cut ends the whole run.
+        // A truncation discards the rest of the run.
         let mut end = match known_end {
             Some(end) => scan.end.min(end),
             None if *is_cut => DATA_START,
@@ -571,7 +567,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             tracing::info!(
                 directory = %self.store.directory,
                 file = self.store.log.disk.name(found.file), offset = end,
-                "writes that were under way when the log ended, and not acknowledged, are cut off"
+                "truncating a torn write that was never acknowledged as durable"
             );
         }
         let version_max = scan.version_max;
@@ -585,8 +581,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
         kept.map(|(_, entry)| entry).collect()
     }
 
-    /// Takes in what an entry says besides its record. Returns the record, if it can be that of its key.
-    // As for `Gathered::add`.
+    /// Applies an entry's side effects, and returns its record if it may be its key's newest.
+    // Inlined for the same reason as `Gathered::add`.
     #[inline(always)]
     fn judge_entry(
         &mut self,
@@ -595,7 +591,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         entry: &Entry,
     ) -> Option<(Ident, Indexed)> {
         if entry.kind == Kind::Promise {
-            // A promise above the cut counts, too: a larger promise does no harm.
+            // A promise above the cut also counts, because a higher promise is harmless.
             self.store.log.promised = self.store.log.promised.max(entry.version);
             return None;
         }
@@ -635,7 +631,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         Some((ident, known))
     }
 
-    /// Adds records to the index that are the newest of their keys so far.
+    /// Merges the batched records into the index, keeping the newest record of each key.
     fn merge_gathered(&mut self) {
         let store = &mut *self.store;
         let mut index = std::mem::replace(&mut store.index, Index::without_parts());
@@ -644,7 +640,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             Merged::Outdated(known) => store.forsake(known),
         });
         store.index = index;
-        assert_eq!(self.gathered.len(), 0, "all of them went into the index");
+        assert_eq!(self.gathered.len(), 0, "the merge drains the batch");
     }
 
     fn finish(&mut self) {
@@ -670,29 +666,28 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 let file = store.log.file_mut(known.place.file);
                 file.tombstone_bytes += bytes;
                 if known.expires_at.is_some() {
-                    // An ended record has no origin, so the segment that holds it counts.
+                    // An expired record has no origin, so use the segment that holds it.
                     file.tombstone_origin = file.tombstone_origin.max(file.id);
                 }
             }
             store.floor = store.log.version_max;
         }
         store.floor = store.floor.max(self.cleared);
-        // Later files have the floor of unknown keys. It does not prove that the removed records
-        // are gone: the record that removes them may be damaged, or was not durable when those
-        // files were begun (seed 0x604bb2).
+        // The floor in later headers does not prove that cleared records are gone: the clear record
+        // may be corrupt, or was not durable when those segments began (seed 0x604bb2).
         store.cleared = self.cleared;
         store.log.floor = store.floor;
     }
 }
 
-/// The place of a sealed segment's contents.
+/// Returns the byte range of a sealed segment's table of contents.
 pub(super) fn contents_stretch(found: &SurveyedSegment) -> Stretch {
     let trailer = found.trailer.as_ref().expect("the segment is sealed");
     let len = contents_bytes(trailer.count as usize).min(found.bytes - DATA_START);
     (found.file, (found.bytes - len) as u64, len)
 }
 
-/// The fingerprint, which distinguishes keys with the same token.
+/// Returns the fingerprint of a key, which distinguishes keys with the same token.
 pub(super) fn fingerprint(token_key: &TokenKey, key: &[u8]) -> u32 {
     (token_key.fingerprint(key) >> (64 - FINGERPRINT_BITS)) as u32
 }

@@ -1,8 +1,8 @@
-//! Reads a segment record by record, when its contents are missing or damaged.
+//! Reads a segment record by record, for when its table of contents is missing or corrupt.
 //!
-//! A scan finds every valid record, and the places between them that hold other bytes. Whether such
-//! a place is a torn tail or damage is decided in [`recover`](super::recover), which also knows the
-//! other segments.
+//! A scan finds every valid record, and the holes between them that contain other bytes. Whether a
+//! hole is a torn write or corruption is decided by [`recover`](super::recover), which also sees
+//! the other segments.
 
 use gridkv_cluster::{Token, TokenKey, Version};
 
@@ -14,15 +14,15 @@ use super::format::{
 use super::recover::fingerprint;
 use crate::disk::BLOCK_BYTES;
 
-/// Bytes that are not a valid part of the segment.
+/// A range of invalid bytes within a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Hole {
-    /// Start of the commit that contains it, or would.
+    /// Start of the commit that contains, or should contain, the hole.
     pub(super) commit_at: usize,
     /// Start of the invalid bytes.
     pub(super) offset: usize,
     pub(super) bytes: usize,
-    /// True when a valid commit follows in the segment.
+    /// True if a valid commit follows in the segment.
     pub(super) is_followed: bool,
 }
 
@@ -34,18 +34,19 @@ pub(super) struct Scan {
     pub(super) holes: Vec<Hole>,
     /// End of the last valid commit.
     pub(super) end: usize,
-    /// Valid commits, with their offsets.
+    /// The offset and index of each valid commit.
     pub(super) commits: Vec<(usize, u32)>,
-    /// Places up to which commits say that segments were durable.
+    /// The durable locations recorded in the commit headers.
     pub(super) claims: Vec<(SegmentId, u32)>,
     pub(super) version_max: Version,
     /// All segments before this one were sealed.
     pub(super) sealed_before: SegmentId,
-    /// True when a damaged commit follows the end.
+    /// True if a corrupt commit follows `end`.
     pub(super) has_damaged_tail: bool,
 }
 
-/// Scans a segment, from its first byte to the last place where a commit can end.
+/// Scans a segment. `bytes` must span from its first byte to the last offset at which a commit can
+/// end.
 pub(super) fn scan(segment: SegmentId, bytes: &[u8], token_key: &TokenKey) -> Scan {
     let mut scan = Scan { end: DATA_START, ..Scan::default() };
     let mut at = DATA_START;
@@ -138,7 +139,7 @@ fn scan_commit(
     }
 }
 
-/// The entry of a record in the contents of its segment.
+/// Builds the table of contents entry of a record.
 pub(super) fn entry_of(record: &Record<'_>, offset: usize, token_key: &TokenKey) -> Entry {
     let mutation = &record.mutation;
     let (token, fingerprint) = match record.header.kind {
@@ -154,7 +155,7 @@ pub(super) fn entry_of(record: &Record<'_>, offset: usize, token_key: &TokenKey)
         version: mutation.version,
         expires_at: mutation.expires_at,
         kind: record.header.kind,
-        // Entries of values have no room for an origin, and values cover no other record.
+        // Entries of values have no space for an origin, and values shadow no other record.
         origin: match record.header.kind {
             Kind::Value | Kind::Ended => SegmentId(0),
             _ => record.header.origin,

@@ -1,21 +1,21 @@
-//! The scrub: reads all data on disk again and again, so that damage is found while other nodes
-//! still have the damaged records.
+//! The scrub: continuously rereads all data on disk, so that corruption is detected while other
+//! replicas still have the affected records.
 //!
 //! ```text
-//!   next file -> commit after commit, a chunk at a time -> next file -> ...
-//!                      | one is damaged
+//!   next file -> verify its commits, one chunk at a time -> next file -> ...
+//!                      | a commit is corrupt
 //!                      v
-//!                   each record of the file that the index points to is read by itself
+//!                   individually read each record of the file that the index points to
 //! ```
 //!
-//! A record that is damaged counts as missing from then on when copies are compared:
-//! [`walk_versions`] omits it, and [`apply`] accepts it again with its old version.
+//! From then on, anti-entropy treats a corrupt record as missing: [`walk_versions`] omits it, and
+//! [`apply`] accepts it again with the same version.
 //!
-//! # Pace
+//! # Pacing
 //!
-//! A round over all data takes the configured interval. The reads of chunks are spread evenly over
-//! it: 100 GB in a week are 170 kB per second. Each run begins with a random file, so that a store
-//! which is opened every day also reaches all of its files.
+//! One pass over all data takes the configured interval, and the chunk reads are spread evenly over
+//! it. For example, 100 GB in a week is 170 kB per second. Each run starts at a random file, so
+//! that a store that is restarted daily still covers all of its files.
 //!
 //! [`walk_versions`]: crate::Replicable::walk_versions
 //! [`apply`]: crate::Records::apply
@@ -33,20 +33,20 @@ use super::{FileStorage, WALK_LOADS_MAX};
 use crate::backend::{Records as _, Ticket};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, OpId};
 
-/// Bytes read at once, unless a commit is longer.
+/// Bytes per read, unless a single commit is longer.
 const CHUNK_BYTES: usize = 128 << 10;
-/// Without data to read, the scrub looks again after its interval divided by this.
+/// When it has nothing to read, the scrub checks again this many times per interval.
 const LOOKS_PER_INTERVAL: u32 = 64;
 
 pub(super) struct Scrub {
-    /// Time for a round over all data; zero turns the scrub off.
+    /// Duration of one pass over all data. Zero disables the scrub.
     interval: Duration,
     next_at: Instant,
-    /// The last file; the next one has a higher number.
+    /// The most recently scrubbed file. The pass continues with the next higher number.
     last: Option<FileId>,
     work: Option<Work>,
     reading: Option<Reading>,
-    /// Bytes that were found intact.
+    /// Bytes verified as intact.
     pub(super) verified_bytes: u64,
 }
 
@@ -59,9 +59,10 @@ struct Work {
 
 #[derive(Clone, Copy, Debug)]
 enum Next {
-    /// Read the commit at `offset` and later ones: `bytes` bytes.
+    /// Read `bytes` bytes of commits, starting at `offset`.
     Commits { offset: usize, bytes: usize },
-    /// The file is damaged: check its records one by one, in the order of the index, from a position on.
+    /// The file is corrupt. Check its records one by one in index order, starting at position
+    /// `from`.
     Records { from: u64 },
 }
 
@@ -74,9 +75,9 @@ enum Reading {
 /// The result of verifying a chunk.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
-    /// This many bytes are whole, valid commits.
+    /// This many bytes consist of complete, valid commits.
     Good(usize),
-    /// The first commit is longer than the chunk, with this many bytes.
+    /// The first commit has this many bytes and is longer than the chunk.
     Longer(usize),
     Bad,
 }
@@ -93,12 +94,12 @@ impl Scrub {
         }
     }
 
-    /// True when an operation belongs to the scrub.
+    /// Returns true if the operation is the scrub's read.
     pub(super) fn is_for(&self, id: OpId) -> bool {
         self.reading == Some(Reading::Commits(id))
     }
 
-    /// Notes that the records of a ticket were checked.
+    /// Records that the reads of a ticket have completed.
     pub(super) fn end_look(&mut self, ticket: Ticket) {
         self.reading.take_if(|it| *it == Reading::Records(ticket));
     }
@@ -107,7 +108,7 @@ impl Scrub {
         self.reading.is_some()
     }
 
-    /// Time of the next step, if no other event comes first.
+    /// Returns the deadline of the next step, if no other event occurs first.
     pub(super) fn due_at(&self) -> Option<Instant> {
         let is_waiting = !self.interval.is_zero() && !self.is_reading();
         is_waiting.then_some(self.next_at)
@@ -115,14 +116,14 @@ impl Scrub {
 }
 
 impl<D: Disk> FileStorage<D> {
-    /// Does the next step when it is due.
+    /// Performs the next scrub step if it is due.
     pub(super) fn scrub(&mut self) {
         if self.scrub.due_at().is_none_or(|at| at > self.log.now()) {
             return;
         }
         let work = self.scrub.work.take().or_else(|| self.next_file());
         let Some(Work { file, id, next }) = work else { return self.scrub_later() };
-        // The file may have been freed and reused.
+        // The file may have been freed and recycled.
         let found =
             self.log.files[file.0 as usize].filter(|it| it.id == id && is_worth_reading(it));
         let Some(found) = found else { return };
@@ -144,12 +145,12 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
-    /// Schedules the next look when there is no data to read.
+    /// Schedules the next check when nothing is available to read.
     fn scrub_later(&mut self) {
         self.scrub.next_at = self.log.now() + self.scrub.interval / LOOKS_PER_INTERVAL;
     }
 
-    /// The file after the last one, or the first.
+    /// Selects the next file to scrub, wrapping around at the end.
     fn next_file(&mut self) -> Option<Work> {
         let count = self.log.files.len();
         let random = || self.rng.usize(..count.max(1));
@@ -163,10 +164,10 @@ impl<D: Disk> FileStorage<D> {
         Some(Work { file, id: self.log.file(file).id, next })
     }
 
-    /// Handles the end of a chunk's read.
+    /// Handles the completion of a chunk read.
     pub(super) fn complete_scrub(&mut self, result: &io::Result<()>, buffer: Option<Buffer>) {
         self.scrub.reading = None;
-        let work = self.scrub.work.take().expect("the scrub has read for a file");
+        let work = self.scrub.work.take().expect("a scrub read is in flight");
         let Work { file, id, next: Next::Commits { offset, .. } } = work else {
             unreachable!("records are read for a ticket")
         };
@@ -182,7 +183,7 @@ impl<D: Disk> FileStorage<D> {
             }
             Verdict::Longer(bytes) if bytes <= left => Next::Commits { offset, bytes },
             Verdict::Longer(_) | Verdict::Bad => {
-                // A file that is still written to keeps its state.
+                // A file that is still being written keeps its state.
                 if self.log.file(file).state == State::Sealed {
                     self.leave_alone(file, offset, "a commit is damaged");
                 }
@@ -193,14 +194,14 @@ impl<D: Disk> FileStorage<D> {
         self.scrub.work = Some(Work { next, ..work });
     }
 
-    /// The share of a round's time for `bytes` bytes.
+    /// Returns the share of the scrub interval that corresponds to `bytes` bytes.
     fn time_for(&self, bytes: usize) -> Duration {
         let files = self.log.files.iter().flatten().filter(|file| is_worth_reading(file));
         let total: u64 = files.map(|file| u64::from(file.data_end)).sum();
         self.scrub.interval.mul_f64((bytes as f64 / total.max(1) as f64).min(1.0))
     }
 
-    /// Reads the next records that the index has in a damaged file, and so finds those that are lost.
+    /// Reads the next batch of indexed records in a corrupt file, to find out which are lost.
     fn look_at_records(&mut self, file: FileId, id: SegmentId, from: u64) {
         let mut found = Vec::new();
         let next = self.index.walk(from, u64::MAX, WALK_LOADS_MAX, &mut |ident, known| {
@@ -216,7 +217,7 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
-    /// Writes a record that is damaged on disk again, if it is in memory.
+    /// Rewrites a record that is corrupt on disk, if the cache holds it.
     pub(super) fn mend_from_cache(&mut self, ident: Ident, known: &Indexed) {
         let token = self.range.token_at(ident.position);
         let key = token.and_then(|token| Some((token, self.cache.key_of_token(token)?.to_vec())));
@@ -226,13 +227,13 @@ impl<D: Disk> FileStorage<D> {
         let record = self.cache.kept(token, &key).filter(|it| it.version == known.version);
         let Some(archive) = record.map(|it| mutation::encode(&it.mutation(&key))) else { return };
         let mutation = mutation::access(&archive).expect("a local archive is valid");
-        // If there is no room, the next round tries again.
+        // If the WAL has no space, the next pass retries.
         let applied = self.apply(token, &mutation, self.now);
-        tracing::info!(directory = %self.directory, ?applied, "a damaged record was in memory");
+        tracing::info!(directory = %self.directory, ?applied, "rewriting a damaged record from the cache");
     }
 }
 
-/// True when a file may have live records, and is not about to be freed.
+/// Returns true if a file may hold live records and is not about to be freed.
 const fn is_worth_reading(file: &File) -> bool {
     matches!(file.state, State::Active | State::Closing | State::Sealed | State::Damaged)
 }

@@ -1,4 +1,4 @@
-//! The implementation of [`Storage`] for a store on disk.
+//! The [`Storage`] implementation of the file store.
 
 use std::time::Duration;
 
@@ -19,11 +19,11 @@ use crate::backend::{
 use crate::disk::{BLOCK_BYTES, Disk, FileId};
 use crate::table::item::{KEY_LEN_MAX, VALUE_LEN_MAX};
 
-/// A search for expired records frees one part of a cleared index per this many slots that it checks.
+/// The expiry sweep frees one partition of a cleared index per this many slots of its budget.
 const SLOTS_PER_FREED_PART: usize = 256;
-/// Most bytes of records that are read for one ticket, unless one record has more.
+/// Maximum bytes of records loaded for one ticket. A single record may exceed it.
 const LOADED_BYTES_MAX: usize = 64 << 20;
-/// Random draws that are remembered while their records are read.
+/// Maximum number of randomly sampled keys remembered while their records are read.
 const DRAWS_KEPT_MAX: usize = 255;
 
 impl<D: Disk> FileStorage<D> {
@@ -36,7 +36,8 @@ impl<D: Disk> FileStorage<D> {
         Ok(())
     }
 
-    /// True when the index may take a new key although the memory limit is reached: see [`Reserve`].
+    /// Returns true if the index may accept a new key even though the memory limit is reached. See
+    /// [`Reserve`].
     fn may_exceed_limit(&self, mutation: &Mutation<'_>, reserve: Option<Reserve>) -> bool {
         let Some(max_bytes) = self.memory_bytes_max else { return true };
         let Some(reserve) = reserve else {
@@ -49,7 +50,7 @@ impl<D: Disk> FileStorage<D> {
         reserve.admits(mutation.value.map(|_| entry_bytes * totals.key_count), max_bytes)
     }
 
-    /// Merges a mutation; `reserve` is set for a repair.
+    /// Applies a mutation if it is newer than the stored record. `reserve` is set for a repair.
     fn merge(
         &mut self,
         token: Token,
@@ -69,7 +70,7 @@ impl<D: Disk> FileStorage<D> {
             known = self.index.find(ident);
         }
         let newest = known.map_or(self.floor, |known| known.version);
-        // A damaged record is accepted again with the same version.
+        // A corrupt record is accepted again with the same version.
         let is_lost = || known.is_some_and(|known| self.damaged_places.contains(&known.place));
         if mutation.version < newest || (mutation.version == newest && !is_lost()) {
             return Ok(Applied::Superseded);
@@ -114,7 +115,7 @@ impl<D: Disk> Records for FileStorage<D> {
         match found {
             Lookup::Found(_) => self.counters.hit_count += 1,
             Lookup::Absent => self.counters.miss_count += 1,
-            // The lookup is counted after the record was read.
+            // The lookup is counted when it is retried after the read.
             Lookup::OnDisk | Lookup::Unknown => {}
         }
         self.in_memory(ident, key, &known)
@@ -182,7 +183,7 @@ impl<D: Disk> Records for FileStorage<D> {
             let applied = self.apply(*token, mutation, now);
             assert!(
                 matches!(applied, Ok(Applied::Won { .. })),
-                "an admitted write wins: {applied:?}"
+                "an admitted write must be applied: {applied:?}"
             );
         }
         self.log.set_joined(false);
@@ -309,7 +310,8 @@ impl<D: Disk> Log for FileStorage<D> {
 
     fn roll(&mut self) -> Result<(), Error> {
         if self.log.promised > Version::ZERO && !self.log.has_promise() {
-            // The files of a snapshot must contain the promise, whichever of them are left by then.
+            // A snapshot's files must contain the promise, whichever older files have been freed by
+            // then.
             self.append_promise(self.log.promised)?;
         }
         self.log.force_roll().map_err(|refusal| self.refused(refusal, Priority::Ordinary))
@@ -319,7 +321,8 @@ impl<D: Disk> Log for FileStorage<D> {
         let numbered = self.log.files.iter().enumerate();
         let names = numbered.filter_map(|(number, file)| {
             let is_begun = file.is_some_and(|it| {
-                // A file that is leaving is not needed, and may be gone before it gets a second name.
+                // A file that is being released is not needed, and may vanish before it can be
+                // linked.
                 it.has_records() && !matches!(it.state, State::Active | State::Leaving)
             });
             is_begun.then(|| FileId(u32::try_from(number).unwrap_or(u32::MAX)))
@@ -422,7 +425,7 @@ impl<D: Disk> Replicable for FileStorage<D> {
         if totals.key_count + totals.tombstone_count > 0 {
             return false;
         }
-        // What was forgotten by tokens of the key before stays so.
+        // Records purged under the previous token key must stay purged.
         while !self.endings.is_empty()
             && let Err(refusal) = self.end_records(Token::MIN, Token::MAX)
         {
@@ -493,7 +496,8 @@ impl<D: Disk> Keyspace for FileStorage<D> {
 
     fn random(&mut self, now: WallTime) -> Step<Option<Entry<'_>>> {
         self.now = now;
-        // A record that was read for a draw is as random for whoever comes first.
+        // A record loaded for one caller's sample is equally random for whichever caller comes
+        // first.
         let is_read = |ident: &Ident| {
             self.find_live(*ident, now).is_some_and(|known| self.has_key(*ident, &known))
         };
@@ -515,7 +519,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
 
     fn idle_time(&self, token: Token, key: &[u8], now: WallTime) -> Option<Duration> {
         let cached = self.cache.idle_time(token, key, now);
-        // A record outside the cache was not used for a long time.
+        // A record that is not cached has not been accessed for a long time.
         let long = Duration::from_secs(u64::from(crate::table::STAMP_AGE_MAX));
         cached.or_else(|| self.find_live(self.ident(token, key), now).map(|_| long))
     }
@@ -527,13 +531,13 @@ impl<D: Disk> Keyspace for FileStorage<D> {
     fn record_bytes(&self, token: Token, key: &[u8], now: WallTime) -> Option<u64> {
         let known = self.find_live(self.ident(token, key), now)?;
         let cached = self.cache.record_bytes(token, key, now).unwrap_or(0);
-        // One of the two, as it is one record.
+        // Report the larger size rather than the sum, because both hold the same record.
         Some(cached.max(record_bytes(known.payload_bytes as usize) as u64))
     }
 
     fn clear(&mut self, version: Version) -> Result<(), Error> {
         if self.floor >= version && !self.index.has_through(version) {
-            // As after a start: the record of the removal is not needed any more.
+            // Nothing is left to remove, as after a restart, so no clear record is needed.
             self.cleared = self.cleared.max(version);
             return Ok(());
         }
@@ -558,12 +562,12 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         for file in self.log.files.iter_mut().flatten() {
             file.live_bytes = 0;
             if file.id < cleared && is_newest {
-                // This removal covers everything that their tombstones cover.
+                // The clear record shadows everything that this file's tombstones shadow.
                 file.tombstone_bytes = 0;
             }
         }
         left.iter().for_each(|(_, known)| self.count_live(known));
-        // Others may need the space.
+        // Other shards may need the space.
         self.hurry_compaction();
         Ok(())
     }
@@ -574,7 +578,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
             key_count: totals.key_count,
             expiring_key_count: totals.expiring_key_count,
             expiry_sum_ms: totals.expiry_sum_ms,
-            // Otherwise tombstones only exist until they are durable.
+            // With `Tombstones::Drop`, tombstones exist only until they are durable.
             tombstone_count: match self.tombstones {
                 Tombstones::Keep => totals.tombstone_count,
                 Tombstones::Drop => 0,

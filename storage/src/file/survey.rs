@@ -1,4 +1,4 @@
-//! Finds the state of each file in a directory, from its first and last blocks.
+//! The first phase of recovery: determines the state of each file from its first and last blocks.
 
 use gridkv_cluster::Version;
 
@@ -18,11 +18,11 @@ pub(super) struct SurveyedSegment {
     /// Size of the file, in bytes.
     pub(super) bytes: usize,
     pub(super) trailer: Option<Trailer>,
-    /// Identifier of the key of the tokens in its contents.
+    /// Id of the hash key used for the tokens in the table of contents.
     pub(super) token_key: u64,
-    /// In the first segment of a run: the end of the log before it.
+    /// In the first segment of a run, the location at which the preceding WAL ends.
     pub(super) before: Option<(SegmentId, u32)>,
-    /// True when one of its two headers is missing.
+    /// True if one of the two header copies is blank.
     pub(super) is_half: bool,
 }
 
@@ -35,11 +35,11 @@ pub(super) struct Survey {
     pub(super) floor: Version,
     pub(super) promised: Version,
     pub(super) damages: Vec<Damage>,
-    /// The highest segment that a header names.
+    /// The highest segment number in any header.
     pub(super) segment_max: SegmentId,
-    /// Size of the checkpoint, if there is one.
+    /// Size of the checkpoint file, if one exists.
     pub(super) checkpoint_bytes: Option<u64>,
-    /// Files whose header was being written when the log ended; they hold no data that counts.
+    /// Files whose header write was interrupted. They hold no needed data.
     pub(super) half_free: Vec<FileId>,
 }
 
@@ -47,12 +47,13 @@ pub(super) struct Survey {
 enum Head {
     /// Both copies are the same.
     Whole(SegmentHeader),
-    /// One copy is damaged.
+    /// One copy is corrupt.
     Patched(SegmentHeader),
-    /// One copy is missing: a crash has interrupted the first header of a new file, or the copy is damaged.
+    /// One copy is blank: either a crash interrupted the first header write of a new file, or the
+    /// copy is corrupt.
     Half(SegmentHeader),
-    /// A crash has interrupted the write of a header, so the copies differ: the file has no records
-    /// yet, or none that are needed. Values that only grow are taken from both copies.
+    /// A crash tore the header write, so the copies differ. The file has no records yet, or none
+    /// that are needed. Monotonic values are taken from both copies.
     Torn([SegmentHeader; HEADER_COUNT]),
     Blank,
     Unknown(u32),
@@ -69,8 +70,8 @@ impl Head {
             [FirstBlock::Header(one), FirstBlock::Header(other)] if one == other => {
                 Self::Whole(one)
             }
-            // One copy says that the file is free, or the other that a segment begins there; the
-            // file was free before that, too.
+            // The torn write either freed the file or started a segment in a free file. In both
+            // cases the file holds no needed records.
             [FirstBlock::Header(one), FirstBlock::Header(other)] => Self::Torn([one, other]),
             [FirstBlock::Blank, FirstBlock::Blank] => Self::Blank,
             [FirstBlock::Unknown(format), _] | [_, FirstBlock::Unknown(format)] => {
@@ -164,7 +165,7 @@ impl Survey {
         Ok(())
     }
 
-    /// Takes those values from a header that only grow.
+    /// Merges the monotonically increasing values of a header.
     fn raise(&mut self, header: &SegmentHeader) {
         self.version_max = self.version_max.max(header.version_max);
         self.floor = self.floor.max(header.floor);
@@ -172,7 +173,8 @@ impl Survey {
         self.segment_max = self.segment_max.max(header.segment.unwrap_or_default());
     }
 
-    /// Uses the first of several files with the same segment: the others are copies made by hand.
+    /// Keeps the first of several files with the same segment number. The others can only be manual
+    /// copies, and are reported as damage.
     fn set_copies_aside<D: Disk>(&mut self, disk: &D) {
         let mut last = None;
         self.found.retain(|found| {
@@ -187,7 +189,7 @@ impl Survey {
                     segment: Some(found.id.0),
                     offset: 0,
                     bytes: 0,
-                    what: "the number of the segment, which another file has",
+                    what: "the segment number, which another file also has",
                 });
             }
             is_first
@@ -205,7 +207,7 @@ pub(super) fn header_damage(file: String, segment: Option<SegmentId>, bytes: usi
     }
 }
 
-/// Reads a part of a file, and blocks the caller.
+/// Reads a range of a file, blocking the caller.
 pub(super) fn read<D: Disk>(
     disk: &mut D,
     file: FileId,

@@ -1,24 +1,29 @@
-//! Walks over records on disk: a stretch of the index at a time, read in the order of the log.
+//! Read-ahead for scans of on-disk records: one window of the index at a time, read in WAL order.
 //!
-//! A walk goes through keys in the order of their tokens, and in this order they lie all over the log. So a step does not
-//! read its own records one by one. It has a stretch of the index read, which is much longer than the step, with as few
-//! reads as the places of the records allow:
+//! A scan visits keys in token order, and in that order their records are scattered across the WAL.
+//! A step therefore does not read its records individually. It requests a *window* of the index,
+//! usually much longer than the step, which is read with as few disk reads as the locations of its
+//! records allow:
 //!
 //! ```text
-//!   index   a  b  c  d  e  f  ...        a stretch: the next keys of a walk
-//!   log     [ d  a ... b ]   [ f  c e ]  two reads
+//!   index   a  b  c  d  e  f  ...        a window: the next keys of a scan
+//!   WAL     [ d  a ... b ]   [ f  c e ]  two reads
 //! ```
 //!
-//! Only keys are kept, or keys and values for the walks of replicas. Later steps, and other walks, find them in memory.
+//! A window retains only keys or, for replication scans, keys and values. Later steps and other
+//! scans find them in memory.
 //!
 //! # Invariants
 //!
-//! - A stretch that was read has all records that the index had when it was selected, whoever else uses them. It stays
-//!   until its tickets are released. So a step that is run again after its ticket was ready makes progress.
-//! - A key belongs to its hashes, wherever its record has moved since. A value belongs to its version.
-//! - Stretches are read in the order in which they were asked for.
-//! - Memory does not depend on the number of keys or walks: reads under way, keys of a stretch, and stretches that nobody
-//!   waits for are bounded. Stretches beyond the first few are as short as a step.
+//! - A window that has been read contains all records that the index had when it was selected,
+//!   regardless of who else uses them, and stays in memory until its tickets are released. A step
+//!   that is repeated after its ticket became ready therefore makes progress.
+//! - A cached key is identified by its hashes and stays valid if its record moves. A cached value
+//!   is valid only for its version.
+//! - Windows are read in the order in which they were requested.
+//! - Memory use does not depend on the number of keys or scans. In-flight reads, the keys of a
+//!   window, and unreferenced windows are all bounded. Windows beyond the first few are only as
+//!   long as a step.
 
 mod chunk;
 mod stretch;
@@ -40,40 +45,42 @@ use crate::backend::{ReadError, Ticket};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, Op, OpId};
 use crate::table::item::KEY_LEN_MAX;
 
-/// Most keys of a stretch.
+/// Maximum number of keys in a window.
 const COUNT_MAX: usize = 32 << 10;
-/// Keys of a stretch that are selected in one turn, which takes less than a millisecond.
+/// Number of keys selected for a window per event loop iteration, which takes less than a
+/// millisecond.
 const COUNT_PER_TURN: usize = 4 << 10;
-/// A stretch has this many times as many keys as the one before it, up to [`COUNT_MAX`].
+/// Growth factor from one window of a scan to the next, up to [`COUNT_MAX`] keys.
 const GROWTH: usize = 8;
-/// Bytes of a log that is read as a whole rather than here and there.
+/// A WAL of up to this many bytes is cheap to read in full, so its windows start at the maximum
+/// size.
 const SMALL_LOG_BYTES: u64 = 64 << 20;
-/// Unread stretches beyond which further ones are short.
+/// With this many unread windows, further windows are only as long as a step.
 const LONG_COUNT_MAX: usize = 4;
-/// Bytes and number of the reads under way.
+/// Limits on the bytes and the number of in-flight reads.
 const UNDER_WAY_BYTES_MAX: usize = 4 << 20;
 const UNDER_WAY_COUNT_MAX: usize = 64;
-/// Memory of stretches that nobody waits for, and the time for which they are kept.
+/// Memory limit and retention time for unreferenced windows.
 const KEPT_BYTES_MAX: usize = 8 << 20;
 const KEPT_TIME: Duration = Duration::from_secs(5);
-/// Buffers that are kept for further reads.
+/// Number of buffers pooled for further reads.
 const BUFFER_COUNT_MAX: usize = 4;
-/// First bytes of a record that mostly contain its key.
+/// Length of a record prefix that usually contains the key.
 const KEY_BYTES_GUESS: usize = 512;
-/// First bytes of a record that always contain its key.
+/// Length of a record prefix that always contains the key.
 const KEY_BYTES_MAX: usize = RECORD_HEADER_BYTES + KEY_LEN_MAX;
-/// Cursors of clients stand at tokens that are multiples of this.
+/// Client cursors can only represent tokens that are multiples of this.
 const STOP: u64 = 1 << 11;
 
-/// The stretches of all walks.
+/// The read-ahead windows of all scans.
 #[derive(Default)]
 pub(super) struct Walks {
-    /// In the order in which they were asked for.
+    /// The windows, in the order in which they were requested.
     stretches: Vec<Stretch>,
     last_number: u64,
     under_way: BTreeMap<OpId, Chunk>,
     under_way_bytes: usize,
-    /// Stretches by the tickets that keep them.
+    /// The number of the window that each ready ticket holds in memory.
     held: BTreeMap<Ticket, u64>,
     buffers: Vec<Buffer>,
 }
@@ -83,36 +90,37 @@ impl Walks {
         !self.under_way.is_empty()
     }
 
-    /// True when an operation is a read for a walk.
+    /// Returns true if the operation is a read for a scan.
     pub(super) fn is_for(&self, id: OpId) -> bool {
         self.under_way.contains_key(&id)
     }
 
-    /// True when the next turn has keys to select.
+    /// Returns true if the next event loop iteration has keys to select.
     pub(super) fn is_selecting(&self) -> bool {
         self.stretches.iter().any(|it| it.selecting.is_some())
     }
 
-    /// Memory in bytes.
+    /// Returns the memory used, in bytes.
     pub(super) fn bytes(&self) -> usize {
         let buffers: usize = self.buffers.iter().map(Buffer::capacity).sum();
         let stretches: usize = self.stretches.iter().map(Stretch::memory_bytes).sum();
         self.under_way_bytes + buffers + stretches
     }
 
-    /// The key with these hashes, if a walk has read it.
+    /// Returns the key with these hashes, if a scan has read it.
     pub(super) fn key(&self, ident: Ident) -> Option<&[u8]> {
         self.stretches.iter().find_map(|it| it.find(ident)).map(|found| found.key)
     }
 
-    /// The record of a version, without its expiry, if a walk has read it.
+    /// Returns the record with this version, without its expiry, if a scan has read it.
     pub(super) fn record(&self, ident: Ident, version: Version) -> Option<Mutation<'_>> {
         let with_values = self.stretches.iter().filter(|it| it.content == Content::Records);
         let mut found = with_values.filter_map(|it| it.find(ident));
         found.find(|found| found.version == version).filter(|found| found.value.is_some())
     }
 
-    /// The end of what was read from a position on; `None` if it was not.
+    /// Returns the end of the range that has been read starting at position `from`, or `None` if
+    /// `from` has not been read.
     fn read_until(&self, content: Content, from: u64) -> Option<u64> {
         let read = self.stretches.iter().filter(|it| it.content == content && it.is_read());
         read.filter(|it| it.spans(from)).map(|it| it.end.unwrap_or(u64::MAX)).max()
@@ -129,17 +137,18 @@ impl Walks {
         self.under_way_bytes < UNDER_WAY_BYTES_MAX && self.under_way.len() < UNDER_WAY_COUNT_MAX
     }
 
-    /// Ends the hold of a ticket. Returns false for the ticket of another read.
+    /// Releases a ticket's hold on its window. Returns false if the ticket does not belong to a
+    /// scan.
     fn release(&mut self, ticket: Ticket, now: Instant) -> bool {
         let Some(number) = self.held.remove(&ticket) else { return false };
         let stretch = self.stretches.iter_mut().find(|it| it.number == number);
-        let stretch = stretch.expect("a stretch stays until its tickets are released");
+        let stretch = stretch.expect("a window outlives its tickets");
         stretch.held_count -= 1;
         stretch.used_at = now;
         while self.kept_bytes() > KEPT_BYTES_MAX {
             let kept = (0..self.stretches.len()).filter(|at| self.stretches[*at].is_kept());
             let oldest = kept.min_by_key(|at| self.stretches[*at].used_at);
-            self.stretches.remove(oldest.expect("a stretch is kept"));
+            self.stretches.remove(oldest.expect("an unreferenced window exists"));
         }
         true
     }
@@ -155,7 +164,7 @@ impl Walks {
         }
     }
 
-    /// Reads nothing more. No walk may go on after that.
+    /// Cancels all reads that have not started. No scan may continue afterwards.
     pub(super) fn give_up(&mut self) {
         for stretch in &mut self.stretches {
             stretch.selecting = None;
@@ -165,7 +174,7 @@ impl Walks {
 }
 
 impl<D: Disk> FileStorage<D> {
-    /// Has the keys from a position on read, of which `first` is needed.
+    /// Requests the keys from position `from` onwards. The caller needs at least the key `first`.
     pub(super) fn fetch_keys(&mut self, from: u64, first: Ident, budget: usize) -> Ticket {
         let ticket = self.reads.ticket();
         let being_read = |it: &&mut Stretch| {
@@ -184,7 +193,7 @@ impl<D: Disk> FileStorage<D> {
         ticket
     }
 
-    /// Has these records read: all that a walk of a replica wants from one position to another.
+    /// Requests the given records: all that a replication scan wants between two positions.
     pub(super) fn fetch_records(
         &mut self,
         from: u64,
@@ -205,7 +214,7 @@ impl<D: Disk> FileStorage<D> {
         ticket
     }
 
-    /// The number of keys for a stretch that begins at a position.
+    /// Returns the number of keys for a window that starts at position `from`.
     fn count_max(&self, from: u64, budget: usize) -> usize {
         let stretches = &self.walks.stretches;
         if stretches.iter().filter(|it| !it.is_read()).count() >= LONG_COUNT_MAX {
@@ -215,13 +224,14 @@ impl<D: Disk> FileStorage<D> {
         if files.map(|file| u64::from(file.data_end)).sum::<u64>() <= SMALL_LOG_BYTES {
             return COUNT_MAX;
         }
-        // Who has come here step by step will probably go on.
+        // A scan that has consumed the previous window will probably continue.
         let before = stretches.iter().find(|it| it.end == Some(from));
         before.map_or(budget, |it| it.count_max * GROWTH).clamp(budget, COUNT_MAX)
     }
 
-    /// What a step can show up to a record that is not in memory: the number of records, and the next token. `None` if the
-    /// step has to have something read first.
+    /// Shortens a step so that it ends before a record that is not in memory. Returns the number of
+    /// records to visit and the token at which to resume, or `None` if the step must wait for a
+    /// read first.
     pub(super) fn cut_before<T>(
         &self,
         content: Content,
@@ -232,7 +242,7 @@ impl<D: Disk> FileStorage<D> {
     ) -> Option<(usize, Token)> {
         let read_until = self.walks.read_until(content, from)?;
         let missing = position(&found[missing]);
-        // Keys with one position are shown together.
+        // Keys with the same position are visited together.
         let count = found.partition_point(|it| position(it) < missing);
         let last = position(found[..count].last()?);
         let end = if read_until > last { missing.min(read_until) } else { missing };
@@ -242,7 +252,7 @@ impl<D: Disk> FileStorage<D> {
         Some((count, if is_between { stop } else { token }))
     }
 
-    /// Goes on with all walks. Called in each turn.
+    /// Advances the read-ahead of all scans. Called once per event loop iteration.
     pub(super) fn go_on_walking(&mut self) {
         if self.walks.stretches.is_empty() {
             return;
@@ -252,13 +262,13 @@ impl<D: Disk> FileStorage<D> {
         self.walks.forget_unused(self.log.now());
     }
 
-    /// Selects the next keys of one stretch.
+    /// Selects the next keys for one window.
     fn select_keys(&mut self) {
         let Some(at) = self.walks.stretches.iter().position(|it| it.selecting.is_some()) else {
             return;
         };
         let mut stretch = self.walks.stretches.remove(at);
-        let from = stretch.selecting.take().expect("the stretch is being selected");
+        let from = stretch.selecting.take().expect("the window is being selected");
         let budget = (stretch.count_max - stretch.count()).min(COUNT_PER_TURN);
         let next = self.index.walk(from, u64::MAX, budget, &mut |ident, known| {
             if self.shows_key(&known) {
@@ -276,13 +286,13 @@ impl<D: Disk> FileStorage<D> {
         self.walks.stretches.insert(at, stretch);
     }
 
-    /// True when a walk over keys shows the record.
+    /// Returns true if a key scan includes the record.
     pub(super) fn shows_key(&self, known: &Indexed) -> bool {
         let is_live = !known.is_tombstone && !is_past(known.expires_at, self.now);
         is_live && !self.damaged_places.contains(&known.place)
     }
 
-    /// Starts reads, of the oldest stretch first, and reports what was read.
+    /// Submits reads, oldest window first, and makes the tickets of completed windows ready.
     fn read_on(&mut self) {
         while self.walks.has_room() {
             let mut stretches = self.walks.stretches.iter();
@@ -316,13 +326,15 @@ impl<D: Disk> FileStorage<D> {
         self.walks.under_way.insert(id, chunk);
     }
 
-    /// The next records that one read brings; `None` if the others are in memory or gone.
+    /// Collects the next records that a single read can cover. Returns `None` if all remaining
+    /// records are in memory or gone.
     fn next_chunk(&self, stretch: &mut Stretch) -> Option<Chunk> {
         let mut chunk: Option<Chunk> = None;
         while let Some(Unread { item, whole_bytes, .. }) = stretch.unread.last().copied() {
             let known =
                 stretch.ident(item).and_then(|ident| Some((ident, self.index.find(ident)?)));
-            // Others may have been deleted since, or the stretch was shortened.
+            // The key may have been deleted since it was selected, or the window may have been
+            // shortened.
             let Some((ident, known)) = known else {
                 stretch.unread.pop();
                 continue;
@@ -354,7 +366,8 @@ impl<D: Disk> FileStorage<D> {
         chunk
     }
 
-    /// Keeps what a walk needs of a record. Returns false if it is not in the bytes.
+    /// Stores the key or record that the scan needs in the window. Returns false if `bytes` do not
+    /// contain it.
     fn take(&self, stretch: &mut Stretch, segment: SegmentId, part: &Part, bytes: &[u8]) -> bool {
         let is_meant = |key: &&[u8]| self.ident(self.token_key.token(key), key) == part.ident;
         if !part.needs_value {
@@ -368,20 +381,20 @@ impl<D: Disk> FileStorage<D> {
         record.is_some_and(|it| stretch.put(part.item, &it))
     }
 
-    /// Handles the end of a read for a walk.
+    /// Handles the completion of a read for a scan.
     pub(super) fn complete_chunk(
         &mut self,
         id: OpId,
         result: &io::Result<()>,
         buffer: Option<Buffer>,
     ) {
-        let chunk = self.walks.under_way.remove(&id).expect("a read ends once");
+        let chunk = self.walks.under_way.remove(&id).expect("a read completes only once");
         self.walks.under_way_bytes -= chunk.len();
         self.log.file_mut(chunk.file).reader_count -= 1;
         let segment = self.log.file(chunk.file).id;
         let mut stretches = self.walks.stretches.iter();
         let at = stretches.position(|it| it.number == chunk.stretch);
-        let at = at.expect("a stretch stays while it is read");
+        let at = at.expect("a window outlives its reads");
         let mut stretch = self.walks.stretches.remove(at);
         stretch.reading_count -= 1;
         let bytes = buffer.filter(|_| result.is_ok());
@@ -393,7 +406,8 @@ impl<D: Disk> FileStorage<D> {
             let whole_bytes = record_bytes_max(part.known.payload_bytes as usize);
             let whole_bytes =
                 if part.needs_value { whole_bytes } else { whole_bytes.min(KEY_BYTES_MAX) };
-            // Another record of the chunk may be at fault, or the key is long.
+            // Retry the record on its own: the error may be due to another record in the chunk, or
+            // the key may be long.
             if chunk.parts.len() > 1 || part.bytes < whole_bytes {
                 stretch.put_back(part, whole_bytes);
             } else if let Some(error) = self.lost(part, result) {
@@ -408,7 +422,7 @@ impl<D: Disk> FileStorage<D> {
         self.read_on();
     }
 
-    /// The error for a record that cannot be read; `None` if it is not needed any more.
+    /// Returns the error for an unreadable record, or `None` if the record is no longer needed.
     fn lost(&mut self, part: &Part, result: &io::Result<()>) -> Option<ReadError> {
         self.index.find(part.ident).filter(|it| it.place == part.known.place)?;
         if let Err(error) = result {
@@ -419,7 +433,7 @@ impl<D: Disk> FileStorage<D> {
         Some(error)
     }
 
-    /// Releases a ticket of a walk. Returns false for the ticket of another read.
+    /// Releases a scan's ticket. Returns false if the ticket does not belong to a scan.
     pub(super) fn release_walk(&mut self, ticket: Ticket) -> bool {
         self.walks.release(ticket, self.log.now())
     }

@@ -1,15 +1,17 @@
-//! Records that must be in memory: the tree does not have them yet, or somebody is using them.
+//! Resident records: those that must stay in memory because the tree does not have them yet or
+//! because they are in use.
 //!
 //! ```text
 //!   written ---> batch ---> tree           read ---> used ---> released
-//!      '---- here until then ----'          '---- here until then ----'
+//!      '-------- resident -------'          '-------- resident -------'
 //! ```
 //!
 //! # Invariants
 //!
-//! - What is here is the newest state of its key, whatever the tree has.
-//! - A key is here for as long as a write of it is not in the tree, it is pinned, or a read of it is under way: the
-//!   read may have begun before a write, and must not bring back what was there.
+//! - A resident entry is the newest state of its key, regardless of what the tree has.
+//! - A key stays resident as long as one of its writes is not in the tree, it is pinned, or a read
+//!   of it is in flight. The read may have started before a write, and must not reinstate the old
+//!   record.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
@@ -24,9 +26,9 @@ use crate::backend::LogPosition;
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) key: Box<[u8]>,
-    /// `None` when the key has no record.
+    /// `None` if the key has no record.
     pub(super) stored: Option<Stored>,
-    /// The position of its last write; zero when it was read.
+    /// Position of the key's last write; zero if the entry came from a read.
     pub(super) written_at: LogPosition,
     pin_count: u32,
 }
@@ -38,7 +40,7 @@ impl Entry {
     }
 }
 
-/// The entries of a token: nearly always one.
+/// The entries of one token, almost always exactly one.
 type Entries = SmallVec<[Entry; 1]>;
 
 #[derive(Debug, Default)]
@@ -46,7 +48,7 @@ pub(super) struct Fresh {
     by_token: BTreeMap<Token, Entries>,
     /// Tokens of writes that are not in the tree yet, oldest first.
     written: VecDeque<(LogPosition, Token)>,
-    /// Everything up to here is in the tree.
+    /// All writes up to this position are in the tree.
     settled: LogPosition,
     bytes: u64,
 }
@@ -60,12 +62,12 @@ impl Fresh {
         self.by_token.get(&token)?.iter().find(|entry| *entry.key == *key)
     }
 
-    /// Memory of the entries, in bytes.
+    /// Returns the memory used by the entries, in bytes.
     pub(super) const fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Whether writes wait for the tree.
+    /// Returns true if any write is not in the tree yet.
     pub(super) fn has_written(&self) -> bool {
         !self.written.is_empty()
     }
@@ -89,7 +91,7 @@ impl Fresh {
         (&mut entries[at], &mut self.bytes)
     }
 
-    /// Takes over a write.
+    /// Records a write.
     pub(super) fn write(
         &mut self,
         token: Token,
@@ -104,7 +106,8 @@ impl Fresh {
         self.written.push_back((at, token));
     }
 
-    /// Pins a key `count` times. `stored` is what was read of it, and holds unless the key is here.
+    /// Pins a key `count` times. `stored` is the result of reading it, and is ignored if the key is
+    /// already resident.
     pub(super) fn pin(&mut self, token: Token, key: &[u8], stored: Option<Stored>, count: u32) {
         let is_known = self.find(token, key).is_some();
         let (entry, bytes) = self.entry(token, key);
@@ -116,18 +119,19 @@ impl Fresh {
         }
     }
 
-    /// Ends one pin of a key. Returns its entry if it may leave.
+    /// Releases one pin of a key. If the key no longer needs to be resident, removes and returns
+    /// its entry.
     pub(super) fn unpin(&mut self, token: Token, key: &[u8], is_read: bool) -> Option<Entry> {
         let settled = self.settled;
         let (entry, _) = self.entry(token, key);
-        entry.pin_count = entry.pin_count.checked_sub(1).expect("a pin ends once");
+        entry.pin_count = entry.pin_count.checked_sub(1).expect("the key is pinned");
         let may_leave = entry.pin_count == 0 && entry.written_at <= settled && !is_read;
         may_leave.then(|| self.remove(token, key))
     }
 
     fn remove(&mut self, token: Token, key: &[u8]) -> Entry {
-        let entries = self.by_token.get_mut(&token).expect("the key is fresh");
-        let at = entries.iter().position(|entry| *entry.key == *key).expect("the key is fresh");
+        let entries = self.by_token.get_mut(&token).expect("the key is resident");
+        let at = entries.iter().position(|entry| *entry.key == *key).expect("the key is resident");
         let entry = entries.swap_remove(at);
         if entries.is_empty() {
             self.by_token.remove(&token);
@@ -136,8 +140,9 @@ impl Fresh {
         entry
     }
 
-    /// Called when the tree has all writes up to `through`. Removes what may leave, except keys that `is_read` names,
-    /// and hands it to `take`.
+    /// Records that the tree has all writes up to `through`. Removes the entries that no longer
+    /// need to be resident and passes them to `take`, except for keys for which `is_read` reports
+    /// an in-flight read.
     pub(super) fn settle(
         &mut self,
         through: LogPosition,
@@ -160,7 +165,7 @@ impl Fresh {
         }
     }
 
-    /// The records with versions up to this one.
+    /// Returns the records with versions up to `version`.
     pub(super) fn up_to(&self, version: Version) -> Vec<(Token, Box<[u8]>, RecordMeta)> {
         let all =
             self.by_token.iter().flat_map(|(token, it)| it.iter().map(move |it| (*token, it)));
@@ -171,7 +176,7 @@ impl Fresh {
         known.filter(|(_, _, known)| known.version <= version).collect()
     }
 
-    /// Forgets all records, with a write at this position.
+    /// Marks all resident keys as deleted by a write at position `at`.
     pub(super) fn clear(&mut self, at: LogPosition) {
         self.written.clear();
         self.bytes = 0;
@@ -184,7 +189,7 @@ impl Fresh {
         }
     }
 
-    /// Removes a key that was only kept because of a read.
+    /// Removes a key that was resident only because of an in-flight read.
     pub(super) fn drop_read(&mut self, token: Token, key: &[u8]) {
         let settled = self.settled;
         if self.find(token, key).is_some_and(|it| it.pin_count == 0 && it.written_at <= settled) {

@@ -1,9 +1,10 @@
-//! Tickets, and what they wait for.
+//! Tickets of the LSM store, and the operations that they wait for.
 //!
 //! # Invariants
 //!
-//! - Each key is read by one reader at a time.
-//! - A ticket becomes ready once, when all its keys are pinned in memory, or with the first error.
+//! - At most one read per key is in flight.
+//! - A ticket becomes ready exactly once: when all its keys are pinned in memory, or at the first
+//!   error.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,13 +17,14 @@ use crate::backend::{ReadError, Ticket};
 /// A key with its token.
 pub(super) type Name = (Token, Box<[u8]>);
 
-/// What a ticket that was not released yet holds.
+/// The resources held by an unreleased ticket.
 #[derive(Debug, Default)]
 pub(super) struct TicketState {
-    /// Keys pinned for it.
+    /// Keys pinned for the ticket.
     pub(super) pinned: SmallVec<[Name; 1]>,
     missing_count: usize,
-    /// A walk that begins here finds its blocks in the cache, once they were read.
+    /// The start token of a scan whose blocks are fetched into the cache, and whether the fetch has
+    /// completed.
     blocks: Option<(Token, bool)>,
 }
 
@@ -30,17 +32,17 @@ pub(super) struct TicketState {
 pub(super) struct Loads {
     last: u64,
     held: BTreeMap<Ticket, TicketState>,
-    /// Tickets by the keys that are being read for them.
+    /// The tickets waiting for each key that is being read.
     reading: BTreeMap<Name, SmallVec<[Ticket; 1]>>,
-    /// Requests to readers that were not answered.
+    /// Number of outstanding requests to the reader threads.
     asked_count: usize,
     ready: VecDeque<(Ticket, Result<(), ReadError>)>,
-    /// Tickets of writes that wait for room in memory.
+    /// Tickets of writes that are waiting for free memory.
     room: Vec<Ticket>,
 }
 
 impl Loads {
-    /// A ticket that holds nothing yet, and is not ready.
+    /// Creates a ticket that holds nothing and is not ready.
     fn ticket(&mut self) -> Ticket {
         self.last += 1;
         let ticket = Ticket(self.last);
@@ -48,7 +50,8 @@ impl Loads {
         ticket
     }
 
-    /// A ticket that is ready when all `names` were read. Returns also the names that no reader has.
+    /// Creates a ticket that becomes ready when all `names` have been read. Also returns the names
+    /// that are not being read already.
     pub(super) fn wait_for(&mut self, names: Vec<Name>) -> (Ticket, Vec<Name>) {
         let ticket = self.ticket();
         let held = self.held.get_mut(&ticket).expect("the ticket is open");
@@ -68,7 +71,7 @@ impl Loads {
         (ticket, new)
     }
 
-    /// A ticket for blocks from a token on.
+    /// Creates a ticket for fetching the blocks that start at token `from`.
     pub(super) fn wait_for_blocks(&mut self, from: Token) -> Ticket {
         let ticket = self.ticket();
         self.held.get_mut(&ticket).expect("the ticket is open").blocks = Some((from, false));
@@ -76,28 +79,28 @@ impl Loads {
         ticket
     }
 
-    /// Lets a ticket hold blocks that another one holds.
+    /// Marks a ticket as holding blocks that were fetched for another ticket.
     pub(super) fn share_blocks(&mut self, ticket: Ticket, from: Token) {
         if let Some(held) = self.held.get_mut(&ticket) {
             held.blocks = Some((from, true));
         }
     }
 
-    /// A ticket that is ready when writes were taken over by the tree.
+    /// Creates a ticket that becomes ready when the tree has absorbed pending writes.
     pub(super) fn wait_for_room(&mut self) -> Ticket {
         let ticket = self.ticket();
         self.room.push(ticket);
         ticket
     }
 
-    /// A ticket that is ready with an error.
+    /// Creates a ticket that is immediately ready with an error.
     pub(super) fn fail(&mut self, error: ReadError) -> Ticket {
         let ticket = self.ticket();
         self.ready.push_back((ticket, Err(error)));
         ticket
     }
 
-    /// A ticket that is ready without being polled: its caller has waited.
+    /// Creates a ticket for a key that was read synchronously. It is never reported as ready.
     pub(super) fn hold_now(&mut self, name: Name) -> Ticket {
         let ticket = self.ticket();
         self.held.get_mut(&ticket).expect("the ticket is open").pinned.push(name);
@@ -108,7 +111,7 @@ impl Loads {
         self.ready.extend(self.room.drain(..).map(|ticket| (ticket, Ok(()))));
     }
 
-    /// Whether the blocks from a token on were read for a ticket that is still held.
+    /// Returns true if the blocks starting at `from` were fetched for a ticket that is still held.
     pub(super) fn has_blocks(&self, from: Token) -> bool {
         self.held.values().any(|held| held.blocks == Some((from, true)))
     }
@@ -117,7 +120,7 @@ impl Loads {
         !self.reading.is_empty() && self.reading.contains_key(&(token, key.into()))
     }
 
-    /// Called when a key was read. Returns how many tickets have to pin it.
+    /// Handles the completion of a key's read. Returns the number of tickets that must pin it.
     pub(super) fn on_read(&mut self, name: &Name, result: &Result<(), ReadError>) -> u32 {
         let mut pin_count = 0;
         for ticket in self.reading.remove(name).unwrap_or_default() {
@@ -126,7 +129,7 @@ impl Loads {
                 held.pinned.push(name.clone());
                 pin_count += 1;
             }
-            // After an error the ticket is ready, whatever else it waits for.
+            // An error makes the ticket ready, even if it is waiting for other keys.
             let is_done = held.missing_count == 1 || result.is_err() && held.missing_count > 0;
             held.missing_count =
                 if result.is_err() { 0 } else { held.missing_count.saturating_sub(1) };
@@ -144,7 +147,7 @@ impl Loads {
         }
     }
 
-    /// A ticket for a question that is asked later: see [`Loads::note_asked`].
+    /// Creates a ticket for a listing that is requested later. See [`Loads::note_asked`].
     pub(super) fn wait_for_listing(&mut self) -> Ticket {
         self.ticket()
     }
@@ -165,17 +168,17 @@ impl Loads {
         self.held.remove(&ticket)
     }
 
-    /// Counts a request to a reader that no ticket has counted.
+    /// Counts a reader request that is not already counted by a ticket.
     pub(super) fn note_asked(&mut self) {
         self.asked_count += 1;
     }
 
-    /// Whether readers have requests of this store.
+    /// Returns true if the reader threads have outstanding requests from this store.
     pub(super) fn is_reading(&self) -> bool {
         self.asked_count > 0
     }
 
-    /// Counts an answer of a reader.
+    /// Counts a reply from a reader thread.
     pub(super) fn note(&mut self, done: &Done) {
         let is_read = matches!(done, Done::Read { .. } | Done::Cached { .. } | Done::Listed { .. });
         self.asked_count -= usize::from(is_read);

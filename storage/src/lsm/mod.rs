@@ -1,34 +1,38 @@
-//! The backend `lsm`: more keys than memory can index, in the log-structured merge trees of [`fjall`].
+//! The `lsm` backend, for more keys than memory can index. It stores records in the log-structured
+//! merge trees of [`fjall`].
 //!
 //! ```text
-//!   get ---> fresh --> cache --(neither)--> unknown: load, then get again
-//!   apply -> the present record, as for get -> who wins? -> fresh, batch
-//!   turn --> batch to the writer; wanted records to the readers; what they have done
+//!   get ---> resident --> cache --(neither)--> unknown: load, then get again
+//!   apply -> look up the current record as for get -> compare versions -> resident, batch
+//!   turn --> send the batch to the writer and reads to the readers; process their completions
 //! ```
 //!
-//! | module | has |
+//! | module | responsibility |
 //! |---|---|
-//! | `record` | the bytes in the trees |
-//! | `fresh` | records that must be in memory |
-//! | `loads` | tickets, and what they wait for |
-//! | `names` | walks in the order of keys |
-//! | `scan` | walks in the order of tokens |
-//! | `store` | the backend's face |
-//! | `threads` | everything that blocks |
+//! | `record` | the encoding of keys and values in the trees |
+//! | `fresh` | records that must stay in memory |
+//! | `loads` | tickets and the operations that they wait for |
+//! | `names` | scans in key order |
+//! | `scan` | scans in token order |
+//! | `store` | the `Storage` implementation |
+//! | `threads` | all blocking work |
 //!
-//! Nothing in memory grows with the number of keys, so only the disk knows whether a key exists: a lookup of a key
-//! that was not used lately is [`Lookup::Unknown`], and a write of it is [`Error::Busy`], until the record was read.
+//! No in-memory structure grows with the number of keys, so only the disk knows whether a key
+//! exists. Until its record has been read, a lookup of a key that was not used recently returns
+//! [`Lookup::Unknown`], and a write to it returns [`Error::Busy`].
 //!
-//! # What a batch has
+//! # Batches
 //!
-//! All writes between two turns are one batch, together with the store's [`StoreState`]: counts, floor and promises are
-//! always those of the records beside them, after any crash.
+//! All writes between two event loop iterations form one atomic batch, which also includes the
+//! store's [`StoreState`]. After any crash, the counts, floor and promise are therefore consistent
+//! with the records.
 //!
-//! # What blocks the core
+//! # Blocking on the core
 //!
-//! A walk first has a reader bring its blocks into the cache, and then reads them from there on the core, where it
-//! sees the writes of this moment. [`Replicable::walk_versions`] and the steps that forget or collect records cannot wait:
-//! they read on the core at once, and have the next blocks fetched ahead.
+//! A scan first has a reader thread fetch its blocks into the cache, and then reads them from the
+//! cache on the core, where it also sees the latest writes. [`Replicable::walk_versions`] and the
+//! steps that purge or reclaim records cannot wait. They read synchronously on the core and
+//! prefetch the next blocks.
 
 mod fresh;
 mod loads;
@@ -66,12 +70,13 @@ use crate::memory::MemoryStorage;
 use crate::registry::{Backend, OpenError, Retention};
 use crate::table::item::{KEY_LEN_MAX, VALUE_LEN_MAX};
 
-/// Share of the memory for the cache that is for whole records; the rest is for blocks of the trees.
+/// The record cache gets this fraction (one in this many bytes) of the cache memory. The rest
+/// caches tree blocks.
 const RECORDS_SHARE: u64 = 4;
-/// Most bytes of writes that wait for the tree, unless memory is limited to less.
+/// Maximum bytes of writes waiting for the tree, unless the memory limit implies less.
 const FRESH_BYTES_MAX: u64 = 32 << 20;
 
-/// A store with its records in trees on disk.
+/// A store that keeps its records in LSM trees on disk.
 pub(crate) struct LsmStorage {
     trees: Trees,
     writer: Writer,
@@ -87,33 +92,35 @@ pub(crate) struct LsmStorage {
     cache_bytes_max: u64,
     memory_bytes_max: Option<u64>,
     fresh: Fresh,
-    /// Records that were used lately, and that the trees have.
+    /// Recently used records that are also in the trees.
     cache: MemoryStorage,
     loads: Loads,
     listings: Listings,
     state: StoreState,
-    /// Records with versions up to `cleared` that are still in the trees: the next token to look at.
+    /// While records with versions up to `cleared` remain in the trees, the token at which their
+    /// removal resumes.
     clearing_from: Option<Token>,
-    /// The trees were emptied at this version: a read from before may still come in.
+    /// The version at which the trees were emptied. A read started before that may still complete.
     wiped: Version,
     cleared_at: LogPosition,
     pending: Pending,
     appended: LogPosition,
     written: LogPosition,
     durable: LogPosition,
-    /// Whether the writer has a batch.
+    /// True while the writer thread is processing a job.
     is_writing: bool,
     must_sync: bool,
-    /// Room on the disk at the last look.
+    /// Free disk space at the last check, in bytes.
     room_bytes: u64,
     has_failed: bool,
-    /// Where the next record that expires is looked for in `expiries`. Those before have ended.
+    /// The key in `expiries` at which the expiry sweep resumes. Earlier entries have been
+    /// reclaimed.
     expiries_from: Vec<u8>,
-    /// The first expiry of the batch that is being written.
+    /// The earliest expiry key in the batch that is being written.
     written_expiry: Option<Vec<u8>>,
-    /// Random draws whose blocks are being read, or were just read.
+    /// Random samples whose blocks are being read or have just been read.
     draws: VecDeque<Draw>,
-    /// The record that was drawn last.
+    /// The most recently sampled record.
     drawn: Option<ScannedRecord>,
     rng: Rng,
     now: WallTime,
@@ -121,7 +128,7 @@ pub(crate) struct LsmStorage {
     observer: Option<Observer>,
 }
 
-/// A random draw that needs blocks which are being read.
+/// A random sample that is waiting for its blocks to be read.
 #[derive(Clone, Copy, Debug)]
 struct Draw {
     from: Token,
@@ -131,11 +138,11 @@ struct Draw {
 /// Writes for the next batch.
 struct Pending {
     batch: Box<fjall::OwnedWriteBatch>,
-    /// A job that goes before it.
+    /// A job that must run before the batch.
     before: Option<Job>,
     write_count: u64,
     bytes: u64,
-    /// The first expiry among them.
+    /// The earliest expiry key among these writes.
     expiry: Option<Vec<u8>>,
 }
 
@@ -152,11 +159,11 @@ struct Counters {
     written_bytes: u64,
     sync_nanos_last: u64,
     sync_nanos_max: u64,
-    /// Counted by walks too, which do not change the store.
+    /// A `Cell` because scans, which borrow the store immutably, also count damage.
     damaged_count: Cell<u64>,
 }
 
-/// The backend for a registry.
+/// Returns the backend's registry entry.
 pub(crate) fn backend() -> Backend {
     let readers: Arc<Mutex<Option<Readers>>> = Arc::default();
     Backend::new(Retention::Disk, move |options| {
@@ -168,7 +175,7 @@ pub(crate) fn backend() -> Backend {
             Some(readers) => readers.clone(),
             None => readers.insert(Readers::start().map_err(|it| failed(it.into()))?).clone(),
         };
-        let disk = options.disk.as_ref().ok_or("the backend `lsm` needs a data directory");
+        let disk = options.disk.as_ref().ok_or("the `lsm` backend requires a data directory");
         let disk = disk.map_err(|it| failed(it.into()))?;
         let store = LsmStorage::open(options, disk, readers)
             .map_err(|error| failed(format!("{}: {error}", disk.directory.display()).into()))?;
@@ -176,7 +183,7 @@ pub(crate) fn backend() -> Backend {
     })
 }
 
-/// Whether another backend has written to a shard's directory.
+/// Returns true if another backend has written to a shard's directory.
 fn is_others(directory: &Path) -> io::Result<bool> {
     let mut entries = fs::read_dir(directory)?;
     entries.try_fold(false, |is_others, entry| Ok(is_others || entry?.file_name() != LSM_DIRECTORY))
@@ -195,7 +202,8 @@ impl LsmStorage {
             trees.clear()?;
         }
         let (done, received) = mpsc::channel();
-        // Without a ring for its events, a core asks at its next turn.
+        // If no wakeup channel can be created, the core polls for completions in its next
+        // iteration.
         let (bell, rope) = Bell::new(&disk.io).ok().unzip();
         let answers = Answers { done, rope };
         let mut store = Self {
@@ -247,7 +255,8 @@ impl LsmStorage {
         Ok(store)
     }
 
-    /// What the key has; `None` when only the trees know. An error when it has no record.
+    /// Returns the metadata of a key's record from memory: `None` if only the trees know, and
+    /// `Some(None)` if the key has no record.
     fn known(&self, token: Token, key: &[u8]) -> Option<Option<RecordMeta>> {
         if let Some(entry) = self.fresh.find(token, key) {
             return Some(entry.stored.as_ref().map(|stored| stored.known(key.len())));
@@ -261,7 +270,7 @@ impl LsmStorage {
         }))
     }
 
-    /// Puts a record in the place of what the key had, in memory and in the next batch.
+    /// Replaces or removes a key's record, both in memory and in the next batch.
     fn replace(
         &mut self,
         token: Token,
@@ -274,7 +283,7 @@ impl LsmStorage {
         let Trees { records, values, expiries, names, .. } = &self.trees;
         let batch = &mut self.pending.batch;
         let name = known.and_then(|known| known.name());
-        // The trees take no empty key: a walk looks it up.
+        // The trees do not accept an empty key, so a range scan looks it up separately.
         if !key.is_empty() && name != before.and_then(|before| before.name()) {
             let place = record::name(&self.token_key, key);
             match name {
@@ -316,7 +325,7 @@ impl LsmStorage {
         self.fresh.write(token, key, stored, position);
     }
 
-    /// Counts a write of the next batch. Returns its position.
+    /// Counts a write in the next batch and returns its position.
     fn append(&mut self) -> LogPosition {
         if self.pending.is_empty() {
             self.appended.0 += 1;
@@ -325,14 +334,14 @@ impl LsmStorage {
         self.appended
     }
 
-    /// Ends an expired record.
+    /// Reclaims an expired record.
     fn expire(&mut self, token: Token, key: &[u8], known: RecordMeta) {
         self.counters.expired_count += 1;
         let RecordMeta { version, expires_at, .. } = known;
         if let Some(observer) = self.observer.as_ref().filter(|_| version > self.state.cleared) {
             observer(StoreEvent::Removed { token, key: Some(key), cause: RemovalCause::Expired });
         }
-        // A record that was removed leaves nothing, as the floor speaks for it.
+        // A cleared record needs no tombstone, because the floor covers it.
         if self.tombstones == Tombstones::Keep && version > self.state.cleared {
             let ended = Mutation::new(key, None, version).with_expiry(expires_at);
             self.replace(token, key, Some(known), Some(&ended));
@@ -342,7 +351,8 @@ impl LsmStorage {
         }
     }
 
-    /// Applies a mutation to a key whose record is known.
+    /// Applies a mutation to a key whose current record is known. Returns true if it replaced a
+    /// live value.
     fn merge(
         &mut self,
         token: Token,
@@ -365,13 +375,13 @@ impl LsmStorage {
         before.is_some_and(|before| before.is_live(now))
     }
 
-    /// Checks that a write may be taken at all. It needs `free_bytes_min` bytes on the disk.
+    /// Checks that a write can be accepted. It requires `free_bytes_min` bytes of free disk space.
     fn check_room(&mut self, free_bytes_min: u64) -> Result<(), Error> {
         if self.has_failed {
             return Err(Error::LogFailed);
         }
         if self.room_bytes < free_bytes_min {
-            // The writer looks at the disk again.
+            // A sync makes the writer recheck the free space.
             self.must_sync = true;
             return Err(Error::DiskFull);
         }
@@ -420,7 +430,7 @@ impl LsmStorage {
         });
     }
 
-    /// Handles what the threads have done.
+    /// Processes the completions from the background threads.
     fn reap(&mut self) {
         while let Ok(done) = self.done.try_recv() {
             self.on_done(done);
@@ -453,7 +463,7 @@ impl LsmStorage {
                 self.loads.on_listed(ticket, result);
             }
             Done::Failed(error) => {
-                tracing::error!(directory = %self.directory.display(), %error, "the store has failed");
+                tracing::error!(directory = %self.directory.display(), %error, "an LSM write failed; the shard is now read-only");
                 self.has_failed = true;
                 self.is_writing = false;
                 self.loads.room_made();
@@ -468,7 +478,7 @@ impl LsmStorage {
         }
         self.written = through;
         if let Some(expiry) = self.written_expiry.take_if(|_| !self.is_writing) {
-            // The tree has it from here on.
+            // The tree now has this entry, so the expiry sweep must not skip it.
             self.expiries_from = expiry.min(std::mem::take(&mut self.expiries_from));
         }
         let (loads, cache, now) = (&self.loads, &mut self.cache, self.now);
@@ -483,7 +493,7 @@ impl LsmStorage {
 
     fn read_error(&mut self, error: &fjall::Error) -> ReadError {
         self.counters.read_error_count += 1;
-        tracing::error!(directory = %self.directory.display(), %error, "a record cannot be read");
+        tracing::error!(directory = %self.directory.display(), %error, "cannot read a record");
         ReadError::Disk { file: LSM_DIRECTORY.to_owned(), offset: 0, reason: error.to_string() }
     }
 
@@ -492,7 +502,7 @@ impl LsmStorage {
     }
 }
 
-/// Caches a record that leaves the fresh ones.
+/// Caches a record that is no longer resident.
 fn keep(cache: &mut MemoryStorage, token: Token, entry: &fresh::Entry, now: WallTime) {
     let mutation = entry.stored.as_ref().and_then(|stored| stored.mutation(&entry.key));
     if let Some(mutation) = mutation.filter(|mutation| mutation.value.is_some()) {
@@ -520,7 +530,7 @@ impl Pending {
 }
 
 impl Drop for LsmStorage {
-    /// Ends the threads that use the trees, so that the directory can be opened again.
+    /// Stops the threads that use the trees, so that the directory can be reopened.
     fn drop(&mut self) {
         self.writer.end();
         while self.loads.is_reading()

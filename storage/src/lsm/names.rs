@@ -1,11 +1,11 @@
-//! Walks in the order of keys.
+//! Range scans in key order.
 //!
 //! ```text
-//!   range --> waits until the trees have all writes of this moment --> a reader lists keys --> range again: visits
+//!   walk_range --> wait until the trees have all earlier writes --> a reader lists keys --> walk_range again: visit
 //! ```
 //!
-//! The writes that are in memory only are in no order of keys, so a walk lets them reach the trees first. What was
-//! removed since is left out in the end.
+//! Writes that exist only in memory are not ordered by key, so a range scan first waits for them to
+//! reach the trees. Keys removed in the meantime are filtered out at the end.
 
 use std::collections::BTreeMap;
 
@@ -16,21 +16,21 @@ use super::threads::{Trees, Want, damaged};
 use super::{LsmStorage, scan};
 use crate::backend::{KeyRange, LogPosition, Step, Ticket};
 
-/// Bytes of keys after which a step ends: a core copies so much in a fraction of a millisecond.
+/// A step ends after this many bytes of keys, which a core can copy in a fraction of a millisecond.
 const STEP_BYTES: usize = 1 << 20;
 
-/// A question to a reader.
+/// A request to a reader thread to list keys.
 pub(super) struct Query {
     range: KeyRange,
     pub(super) count: usize,
     token_key: TokenKey,
-    /// Records up to this version were removed.
+    /// Records up to this version have been cleared.
     removed: Version,
-    /// Some of them may still be in the trees, so each key is looked up.
+    /// True if some cleared records may still be in the trees, so that each key must be looked up.
     is_sweeping: bool,
 }
 
-/// The answer: keys with their expiries, and the key from which to go on.
+/// The result of a query: keys with their expiries, and the key at which to resume.
 #[derive(Debug, Default)]
 pub(super) struct Listing {
     names: Vec<(Box<[u8]>, Option<WallTime>)>,
@@ -44,7 +44,7 @@ impl Listing {
     }
 }
 
-/// Questions that were not asked yet, and answers whose tickets were not released.
+/// Queries that have not been sent yet, and results whose tickets have not been released.
 #[derive(Default)]
 pub(super) struct Listings {
     pub(super) waiting: Vec<(LogPosition, Ticket, Query)>,
@@ -62,7 +62,8 @@ impl Listings {
         self.by_ticket.remove(&ticket);
     }
 
-    /// The newest answer for a range: an older one, to somebody else, may lack what was written since.
+    /// Returns the newest result for a range. An older result, made for another caller, may be
+    /// missing later writes.
     fn find(&self, range: &KeyRange) -> Option<&Listing> {
         let mut answers = self.by_ticket.values().rev().filter(|(asked, _)| asked == range);
         answers.find_map(|(_, answer)| answer.as_ref())
@@ -92,7 +93,10 @@ impl LsmStorage {
                 visit(key);
             }
         }
-        assert!(listing.next.as_ref().is_none_or(|next| *next > range.first), "a walk goes on");
+        assert!(
+            listing.next.as_ref().is_none_or(|next| *next > range.first),
+            "a range scan makes progress"
+        );
         Step::Done(listing.next.clone())
     }
 
@@ -111,7 +115,8 @@ impl LsmStorage {
         ticket
     }
 
-    /// Asks what the trees can answer by now. After a failure they answer from what they have.
+    /// Sends the queries whose preceding writes have reached the trees. After a failure, all
+    /// queries are sent and see whatever the trees have.
     pub(super) fn send_listings(&mut self) {
         let (written, has_failed) = (self.written, self.has_failed);
         let can_ask = |(at, _, _): &mut (LogPosition, _, _)| has_failed || *at <= written;
@@ -123,7 +128,7 @@ impl LsmStorage {
 }
 
 impl Query {
-    /// Lists keys. Blocks the caller.
+    /// Lists the keys. Blocks the caller.
     pub(super) fn read(self, trees: &Trees) -> fjall::Result<Listing> {
         let mut list = List::new(&self, trees);
         let KeyRange { first, end } = &self.range;
@@ -132,7 +137,8 @@ impl Query {
         {
             list.listing.names.push((Box::default(), known.expires_at));
         }
-        // Keys with one long beginning are in no order there, so all of them are looked at.
+        // Very long keys with a common prefix are not ordered in the tree, so widen the range to
+        // cover all of them.
         let first = &first[..first.len().min(record::CROWDED_BYTES)];
         let end = end.as_ref().and_then(|end| match end.get(..record::CROWDED_BYTES) {
             Some(begin) => KeyRange::of_prefix(begin.to_vec()).end,
@@ -163,7 +169,7 @@ impl Query {
         Ok(list.listing)
     }
 
-    /// The record of a key, if it has a value and was not removed.
+    /// Returns the metadata of a key's record if it has a value and has not been cleared.
     fn look_up(&self, trees: &Trees, key: &[u8]) -> fjall::Result<Option<RecordMeta>> {
         let stored = trees.read(&tree_key(&self.token_key, self.token_key.token(key), key))?;
         let known = stored.map(|stored| stored.known(key.len()));
@@ -171,17 +177,17 @@ impl Query {
     }
 }
 
-/// Keys with the same first [`record::CROWDED_BYTES`] bytes, in their order: the first of them.
+/// The smallest keys, in order, among those that share their first [`record::CROWDED_BYTES`] bytes.
 #[derive(Default)]
 struct Crowd(BTreeMap<Box<[u8]>, Option<WallTime>>);
 
 impl Crowd {
-    /// What its keys have in common; `None` without any.
+    /// Returns the common prefix, or `None` if the group is empty.
     fn begin(&self) -> Option<&[u8]> {
         self.0.first_key_value().and_then(|(key, _)| key.get(..record::CROWDED_BYTES))
     }
 
-    /// Adds a key, and keeps one more than a step of `count` keys can use.
+    /// Adds a key, retaining only one more key than a step of `count` keys can use.
     fn add(&mut self, key: Box<[u8]>, expires_at: Option<WallTime>, count: usize) {
         self.0.insert(key, expires_at);
         if self.0.len() > count.min(STEP_BYTES.div_ceil(record::CROWDED_BYTES)) + 1 {
@@ -190,12 +196,12 @@ impl Crowd {
     }
 }
 
-/// An answer that is being made.
+/// Builds the result of a query.
 struct List<'q> {
     query: &'q Query,
     trees: &'q Trees,
     listing: Listing,
-    /// The number of keys so far, and their bytes, with those that were removed.
+    /// The number and total size of the keys examined so far, including cleared ones.
     looked_at: usize,
     bytes: usize,
 }
@@ -205,7 +211,8 @@ impl<'q> List<'q> {
         Self { query, trees, listing: Listing::default(), looked_at: 0, bytes: 0 }
     }
 
-    /// Adds the next key in order. Returns true when the answer is complete: then the next step begins with this key.
+    /// Adds the next key in order. Returns true if the listing is already full, in which case the
+    /// next step starts at this key.
     fn add(&mut self, key: Box<[u8]>, expires_at: Option<WallTime>) -> fjall::Result<bool> {
         if self.looked_at == self.query.count || self.bytes >= STEP_BYTES {
             self.listing.next = Some(key.into_vec());

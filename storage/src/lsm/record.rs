@@ -1,18 +1,19 @@
-//! Records and the store's state, as bytes in the tree.
+//! The encoding of records and of the store's state in the LSM trees.
 //!
 //! ```text
-//!  tree `records`:  token, 8 | key                        -> tag, 1 | mutation, as `mutation::encode` makes it
-//!  tree `values`:   the same                              -> value of more than INLINE_BYTES_MAX
-//!  tree `expiries`: milliseconds, 8 | key of `records`    -> tag, 1 | mutation without its value
-//!  tree `names`:    key                                   -> nothing, or milliseconds, 8, at which it expires
-//!  tree `state`:    one key                               -> 14 integers
+//!  tree `records`:  token, 8 | key                      -> tag, 1 | mutation (`mutation::encode`)
+//!  tree `values`:   the same                            -> value longer than INLINE_BYTES_MAX
+//!  tree `expiries`: milliseconds, 8 | key in `records`  -> tag, 1 | mutation without its value
+//!  tree `names`:    key                                 -> empty, or expiry in milliseconds, 8
+//!  tree `state`:    a single key                        -> 14 integers of 8 | expiry sum, 16
 //! ```
 //!
-//! So the records are in the order of their tokens, and a walk over them reads no large values. `names` has the live
-//! ones in the order of their keys, and is written only when a key or an expiry comes or goes. Integers are
-//! big-endian in keys, so that their order is that of the bytes. A mutation leaves out the key, which stands beside
-//! it. Only of a key of more than [`KEY_BYTES_MAX`] bytes the tree has the beginning and a hash, and the mutation the
-//! whole.
+//! Records are therefore sorted by token, and scanning them reads no large values. `names` holds
+//! the live keys in key order, and is written only when a key is created or removed or its expiry
+//! changes. Integers in keys are big-endian, so that numeric order matches byte order. A mutation
+//! omits its key, which is already in the tree key. The exception is a key longer than
+//! [`KEY_BYTES_MAX`] bytes: the tree key then holds a prefix and a hash, and the mutation holds the
+//! full key.
 
 use std::borrow::Cow;
 
@@ -20,27 +21,27 @@ use fjall::Slice;
 use gridkv_cluster::{Mutation, NodeId, Timestamp, Token, TokenKey, Version, WallTime, mutation};
 use rkyv::util::AlignedVec;
 
-/// A longer value is kept apart from its record.
+/// Longer values are stored separately from their records.
 pub(super) const INLINE_BYTES_MAX: usize = 1 << 10;
-/// Longest part of a key that the tree has.
+/// Maximum length of the key prefix stored in a tree key.
 const KEY_BYTES_MAX: usize = 4 << 10;
 /// The only key in the tree `state`.
 pub(super) const STATE_KEY: &[u8] = b"state";
 
-/// Longest name: a longer key has its beginning, and a hash.
+/// Maximum length of a key in `names`. A longer key is stored as a prefix and a hash.
 const NAME_BYTES_MAX: usize = u16::MAX as usize;
-/// Length of that beginning: names that share so many bytes may be in another order than their keys.
+/// Length of that prefix. Names that share this many bytes may sort differently from their keys.
 pub(super) const CROWDED_BYTES: usize = NAME_BYTES_MAX - size_of::<u64>();
-/// What `names` has for a record that does not expire, if the key follows.
+/// The expiry stored in `names` for a record that never expires, when the full key must follow it.
 const NEVER: u64 = u64::MAX;
 
 const TOKEN_BYTES: usize = size_of::<u64>();
-/// The mutation is whole.
+/// Tag: the mutation includes its value.
 const WHOLE: u8 = 0;
-/// The value is in `values`, and the mutation has its length.
+/// Tag: the value is in `values`, and the mutation holds only its length.
 const APART: u8 = 1;
 
-/// The key of a record in the tree.
+/// Returns the tree key of a record.
 pub(super) fn tree_key(token_key: &TokenKey, token: Token, key: &[u8]) -> Vec<u8> {
     let (begin, rest) = key.split_at(key.len().min(KEY_BYTES_MAX));
     let mut bytes = Vec::with_capacity(TOKEN_BYTES + begin.len() + size_of::<u64>());
@@ -52,24 +53,24 @@ pub(super) fn tree_key(token_key: &TokenKey, token: Token, key: &[u8]) -> Vec<u8
     bytes
 }
 
-/// The token and the key, or its beginning, in the key of a record.
+/// Splits a tree key into the token and the key (or its prefix).
 pub(super) fn split_tree_key(bytes: &[u8]) -> Option<(Token, &[u8])> {
     let (token, key) = bytes.split_first_chunk()?;
     Some((Token(u64::from_be_bytes(*token)), key))
 }
 
-/// The key in `expiries` for a record.
+/// Returns the key of a record in `expiries`.
 pub(super) fn expiry_key(expires_at: WallTime, tree_key: &[u8]) -> Vec<u8> {
     [&expires_at.as_millis().to_be_bytes(), tree_key].concat()
 }
 
-/// The time and the key of the record in a key of `expiries`.
+/// Splits a key of `expiries` into the expiry and the record's tree key.
 pub(super) fn split_expiry_key(bytes: &[u8]) -> Option<(WallTime, &[u8])> {
     let (time, key) = bytes.split_first_chunk()?;
     Some((WallTime::from_millis(u64::from_be_bytes(*time)), key))
 }
 
-/// The key of a record in `names`.
+/// Returns the key of a record in `names`.
 pub(super) fn name<'a>(token_key: &TokenKey, key: &'a [u8]) -> Cow<'a, [u8]> {
     if key.len() <= NAME_BYTES_MAX {
         return Cow::Borrowed(key);
@@ -78,7 +79,8 @@ pub(super) fn name<'a>(token_key: &TokenKey, key: &'a [u8]) -> Cow<'a, [u8]> {
     Cow::Owned([&key[..CROWDED_BYTES], &hash].concat())
 }
 
-/// What `names` has for a record with this key: its expiry, and a key that is longer than its name.
+/// Encodes a record's value in `names`: its expiry and, if the key is longer than its name, the
+/// full key.
 pub(super) fn encode_named(key: &[u8], expires_at: Option<WallTime>) -> Vec<u8> {
     let millis = expires_at.map_or(NEVER, WallTime::as_millis).to_be_bytes();
     if key.len() > NAME_BYTES_MAX {
@@ -87,7 +89,7 @@ pub(super) fn encode_named(key: &[u8], expires_at: Option<WallTime>) -> Vec<u8> 
     if expires_at.is_some() { millis.to_vec() } else { Vec::new() }
 }
 
-/// The key and the expiry of a record from its name, and from what [`encode_named`] has made.
+/// Decodes a record's key and expiry from its name and the output of [`encode_named`].
 pub(super) fn decode_named(
     name: &[u8],
     bytes: &[u8],
@@ -101,12 +103,12 @@ pub(super) fn decode_named(
     Ok((key.into(), (millis != NEVER).then(|| WallTime::from_millis(millis))))
 }
 
-/// What is known of a record without its value.
+/// The metadata of a record, without its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RecordMeta {
     pub(super) version: Version,
     pub(super) expires_at: Option<WallTime>,
-    /// Length of the value; `None` for a deletion or an ended record.
+    /// Length of the value; `None` for a tombstone or a reclaimed expired record.
     pub(super) value_len: Option<usize>,
     pub(super) key_len: usize,
 }
@@ -125,7 +127,8 @@ impl RecordMeta {
         self.value_len.is_some()
     }
 
-    /// What `names` must have of the record: `None` if nothing.
+    /// Returns the expiry that `names` must hold for the record, or `None` if it must have no
+    /// entry.
     pub(super) fn name(&self) -> Option<Option<WallTime>> {
         self.is_value().then_some(self.expires_at)
     }
@@ -138,7 +141,7 @@ impl RecordMeta {
         self.is_value() && !self.is_expired(now)
     }
 
-    /// Whether the value is in `values`.
+    /// Returns true if the value is stored in `values`.
     pub(super) fn is_apart(&self) -> bool {
         self.value_len.is_some_and(|len| len > INLINE_BYTES_MAX)
     }
@@ -148,16 +151,16 @@ impl RecordMeta {
     }
 }
 
-/// A record as the tree has it.
+/// A record in its stored encoding.
 #[derive(Clone, Debug)]
 pub(super) struct Stored {
     /// The value in `records`.
     pub(super) record: Slice,
-    /// The value in `values`, if the record has one there and it was read.
+    /// The value in `values`, if the record has one there and it has been read.
     pub(super) value: Option<Slice>,
 }
 
-/// The bytes in the tree are no record.
+/// The bytes in the tree are not a valid record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Damaged;
 
@@ -169,14 +172,15 @@ impl Stored {
         }
     }
 
-    /// The record without its value, which counts as kept apart.
+    /// Encodes the record with its value replaced by its length, as if the value were stored
+    /// separately.
     pub(super) fn outline(mutation: &Mutation<'_>) -> Self {
         let length = mutation.value.map_or(0, <[u8]>::len) as u64;
         let length = length.to_be_bytes();
         Self { record: encode(APART, &Mutation { value: Some(&length), ..*mutation }), value: None }
     }
 
-    /// Takes over bytes of the tree, whose key has this end after the token.
+    /// Validates bytes read from the tree. `key` is the part of their tree key after the token.
     pub(super) fn read(record: Slice, key: &[u8]) -> Result<Self, Damaged> {
         let stored = Self { record, value: None };
         let (tag, mutation) = stored.parts().ok_or(Damaged)?;
@@ -195,7 +199,7 @@ impl Stored {
         self.parts().expect("a stored record is valid")
     }
 
-    /// The key, of which the tree has this part.
+    /// Returns the full key, given the part `in_tree` that the tree key holds.
     pub(super) fn key<'a>(&'a self, in_tree: &'a [u8]) -> &'a [u8] {
         let key = self.sound_parts().1.key;
         if key.is_empty() { in_tree } else { key }
@@ -212,7 +216,7 @@ impl Stored {
         known
     }
 
-    /// The mutation that was accepted; `None` when its value has not been read.
+    /// Returns the accepted mutation, or `None` if its value has not been read.
     pub(super) fn mutation<'a>(&'a self, key: &'a [u8]) -> Option<Mutation<'a>> {
         let (tag, mutation) = self.sound_parts();
         let value = if tag == APART { Some(&**self.value.as_ref()?) } else { mutation.value };
@@ -266,7 +270,7 @@ impl Totals {
     }
 }
 
-/// What a store knows besides its records. Each batch of writes has it.
+/// The persistent state of a store other than its records. Every write batch includes it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct StoreState {
     pub(super) version_max: Version,
@@ -274,13 +278,14 @@ pub(super) struct StoreState {
     pub(super) cleared: Version,
     pub(super) promised: Version,
     pub(super) totals: Totals,
-    /// Everything is being removed: a start goes on with it.
+    /// True while the trees are being emptied. Recovery completes the operation.
     pub(super) is_clearing: bool,
-    /// The trees still have records with versions up to `cleared`.
+    /// True while the trees still contain records with versions up to `cleared`.
     pub(super) is_sweeping: bool,
 }
 
-/// Version of these bytes and of the records, and the oldest that is read. Since 3 a value has a type, since 4 it may have receipts.
+/// The format version of the state and the records, and the oldest readable one. Format 3 added
+/// value types, and format 4 added receipts.
 const FORMAT: u64 = 4;
 const FORMAT_MIN: u64 = 2;
 const FIELD_COUNT: usize = 14;
@@ -301,7 +306,7 @@ impl StoreState {
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, Damaged> {
         let (fields, rest) =
             bytes.split_at_checked(FIELD_COUNT * size_of::<u64>()).ok_or(Damaged)?;
-        // Stores that were made before this sum was kept count from zero.
+        // Stores created before this sum was persisted start it at zero.
         let sum = if rest.is_empty() { [0; 16] } else { rest.try_into().map_err(|_| Damaged)? };
         let (fields, expiry_sum_ms) = (fields.as_chunks().0, u128::from_be_bytes(sum));
         let fields: Vec<u64> = fields.iter().map(|it| u64::from_be_bytes(*it)).collect();

@@ -1,4 +1,4 @@
-//! Walks in the order of tokens: what the trees have, and over it what is newer in memory.
+//! Scans in token order, which merge the contents of the trees with the newer records in memory.
 
 use fjall::Slice;
 use gridkv_cluster::anti_entropy::Stretch;
@@ -10,21 +10,21 @@ use super::threads::{Want, damaged};
 use super::{LsmStorage, Trees};
 use crate::backend::{Step, Ticket};
 
-/// Most records that one step of a walk visits.
+/// Maximum number of records visited in one step of a scan.
 pub(super) const STEP_COUNT_MAX: usize = 256;
-/// A step ends after this many bytes of values that are kept apart.
+/// A step ends after this many bytes of separately stored values.
 const STEP_BYTES_MAX: usize = 8 << 20;
 
-/// Steps end at multiples of this, where the cursor of a client can stand.
+/// Steps end at multiples of this, which client cursors can represent.
 const STOP: u64 = 1 << 11;
 
-/// After all keys of `expiries`.
+/// Sorts after every key in `expiries`.
 const LAST_EXPIRY: [u8; 8] = [0xff; 8];
 
-/// A record that a walk has found.
+/// A record found by a scan.
 pub(super) struct ScannedRecord {
     pub(super) token: Token,
-    /// The key, or its beginning.
+    /// The key, or its prefix.
     key: Box<[u8]>,
     pub(super) stored: Stored,
 }
@@ -40,7 +40,8 @@ impl ScannedRecord {
 }
 
 impl LsmStorage {
-    /// The records from one token to another, in order, until about `budget` were looked at; and the next token.
+    /// Returns the records of a token range in order, until about `budget` have been examined, and
+    /// the token at which to resume.
     pub(super) fn scan(
         &self,
         span: Stretch,
@@ -51,7 +52,7 @@ impl LsmStorage {
         Ok((found, next))
     }
 
-    /// As [`LsmStorage::scan`], with records that were cleared.
+    /// Like [`LsmStorage::scan`], but includes cleared records.
     pub(super) fn scan_raw(
         &self,
         Stretch { first, last }: Stretch,
@@ -90,7 +91,7 @@ impl LsmStorage {
                     found.push(ScannedRecord { token, key: entry.key.clone(), stored });
                 }
             }
-            // Keys with one token are few.
+            // Few keys share a token, so this sort is cheap.
             found[begin..].sort_by(|one, other| one.key().cmp(other.key()));
             let apart =
                 found[begin..].iter().map(ScannedRecord::known).filter(RecordMeta::is_apart);
@@ -98,7 +99,7 @@ impl LsmStorage {
         }
     }
 
-    /// As [`LsmStorage::scan`], after a reader has brought the blocks into the cache.
+    /// Like [`LsmStorage::scan`], but first has a reader thread fetch the blocks into the cache.
     pub(super) fn walk_cached(
         &mut self,
         from: Token,
@@ -125,7 +126,7 @@ impl LsmStorage {
         ticket
     }
 
-    /// Has the blocks read that the next step will need.
+    /// Prefetches the blocks that the next step will need.
     pub(super) fn fetch_ahead(&mut self, from: Option<Token>, count: usize) {
         if let Some(from) = from {
             self.loads.note_asked();
@@ -134,13 +135,14 @@ impl LsmStorage {
         }
     }
 
-    /// Keys among `found` whose values have to be read.
+    /// Returns the keys in `found` whose values must still be read.
     pub(super) fn without_values(found: &[ScannedRecord]) -> Vec<Name> {
         let lacks = found.iter().filter(|it| it.stored.mutation(it.key()).is_none());
         lacks.map(|it| (it.token, it.key().into())).collect()
     }
 
-    /// Records that had expired by `now`, the first to expire first; and where to go on.
+    /// Returns the records that have expired by `now`, earliest first, and the key at which to
+    /// resume.
     pub(super) fn expired(
         &self,
         budget: usize,
@@ -158,7 +160,7 @@ impl LsmStorage {
         Ok((found, LAST_EXPIRY.to_vec()))
     }
 
-    /// Whether a record may have expired.
+    /// Returns true if any record may have expired.
     pub(super) fn may_expire(&self, now: WallTime) -> bool {
         split_expiry_key(&self.expiries_from).is_none_or(|(at, _)| at <= now)
     }
@@ -170,7 +172,7 @@ fn read(tree_key: &[u8], record: Slice) -> fjall::Result<ScannedRecord> {
     Ok(ScannedRecord { token, key: key.into(), stored })
 }
 
-/// The records of the tree in a range of tokens.
+/// Iterates over the tree's records in a token range.
 struct InTree {
     records: fjall::Iter,
     next: Option<ScannedRecord>,
@@ -196,12 +198,12 @@ impl InTree {
         Ok(self.next.as_ref())
     }
 
-    /// The token of the next record.
+    /// Returns the token of the next record.
     fn token(&mut self) -> fjall::Result<Option<Token>> {
         Ok(self.fill()?.map(|found| found.token))
     }
 
-    /// The next record, if it has this token.
+    /// Returns the next record if it has this token.
     fn take(&mut self, token: Token) -> fjall::Result<Option<ScannedRecord>> {
         self.fill()?;
         Ok(self.next.take_if(|found| found.token == token))

@@ -1,4 +1,4 @@
-//! The backend's face: [`Storage`] over the trees.
+//! The [`Storage`] implementation of the LSM store.
 
 use std::time::Duration;
 
@@ -17,19 +17,22 @@ use crate::backend::{
     Ticket, Tombstones,
 };
 
-/// Most records that are read for one ticket: nothing in memory tells how long they are.
+/// Maximum number of records read for one ticket. The limit is a count because record sizes are
+/// unknown until they are read.
 const LOADED_COUNT_MAX: usize = 64;
-/// Random draws that are remembered while their blocks are read.
+/// Maximum number of random samples remembered while their blocks are read.
 const DRAWS_KEPT_MAX: usize = 255;
-/// Records from which a random one is drawn.
+/// Number of consecutive records from which a random one is chosen.
 const DRAW_COUNT: usize = 32;
-/// Records that one call of [`Keyspace::clear`] removes at once, if it cannot remove all.
+/// Number of records that [`Keyspace::clear`] examines immediately if it cannot simply empty the
+/// trees.
 const CLEARED_PER_CALL: usize = 4_096;
-/// Such records that each turn removes after that.
+/// Number of records examined in each event loop iteration after that.
 const CLEARED_PER_TURN: usize = 256;
 
 impl LsmStorage {
-    /// Merges a mutation. A value needs `free_bytes_min` bytes on the disk.
+    /// Applies a mutation if it is newer than the stored record. Writing a value requires
+    /// `free_bytes_min` bytes of free disk space.
     fn check_and_merge(
         &mut self,
         token: Token,
@@ -188,7 +191,8 @@ impl Log for LsmStorage {
         if let Some(bell) = &mut self.bell
             && (self.is_writing || self.loads.is_reading())
         {
-            // Only for what is sure to be answered: a core waits for this before it ends.
+            // Arm only while a reply is certain to come, because a core waits for this read before
+            // it shuts down.
             bell.arm();
         }
     }
@@ -213,7 +217,7 @@ impl Log for LsmStorage {
             return None;
         }
         let written_at = self.fresh.find(token, key).map(|entry| entry.written_at);
-        // A key that only the trees have may have been written with the last of their batches.
+        // A key that is not resident may have been written by the most recent batch.
         let position = written_at.unwrap_or(self.written).max(self.cleared_at);
         (position > self.durable).then_some(position)
     }
@@ -269,7 +273,7 @@ impl Replicable for LsmStorage {
         };
         let Some(stored) = &entry.stored else { return Accepted::Nothing };
         let Some(mutation) = stored.mutation(&entry.key) else {
-            unreachable!("a fresh record has its value")
+            unreachable!("a resident record has its value")
         };
         match (Record::of(&mutation), mutation.expires_at) {
             (Some(record), _) => Accepted::Value(record),
@@ -408,7 +412,7 @@ impl Keyspace for LsmStorage {
         };
         let mut collected = 0;
         for it in &found {
-            // What is in memory may be newer than the tree.
+            // The in-memory state may be newer than the tree.
             let known = self.known(it.token, it.key()).unwrap_or_else(|| Some(it.known()));
             if known.is_some_and(|known| known == it.known()) {
                 self.expire(it.token, it.key(), it.known());
@@ -424,7 +428,8 @@ impl Keyspace for LsmStorage {
         if key_count == 0 {
             return Step::Done(None);
         }
-        // Blocks that were read for a draw are as random for whoever comes first.
+        // Blocks fetched for one caller's sample are equally random for whichever caller comes
+        // first.
         let read = self.draws.iter().position(|draw| self.loads.has_blocks(draw.from));
         let draw = read.and_then(|at| self.draws.remove(at)).unwrap_or_else(|| {
             let (first, last) = (self.range.first().0, self.range.last().0);
@@ -443,7 +448,7 @@ impl Keyspace for LsmStorage {
             if looked_at > key_count + tombstone_count {
                 return Step::Done(None);
             }
-            // The first records follow the last ones.
+            // Wrap around to the start of the range.
             let from = next.unwrap_or_else(|| self.range.first());
             self.keep_draw(Draw { from, looked_at: looked_at.max(draw.looked_at + 1) });
             return Step::Loading(self.fetch_blocks(from, DRAW_COUNT));
@@ -456,7 +461,7 @@ impl Keyspace for LsmStorage {
         let Some(entry) = self.fresh.find(token, key) else {
             return self.cache.idle_time(token, key, now);
         };
-        // A record that was only read for this question was not used for a long time.
+        // A record that had to be loaded for this call has not been accessed for a long time.
         let is_written = entry.written_at > LogPosition::default();
         let long = Duration::from_secs(u64::from(crate::table::STAMP_AGE_MAX));
         let idle = if is_written { Duration::ZERO } else { long };
@@ -500,7 +505,7 @@ impl Keyspace for LsmStorage {
         let begun_state = StoreState { is_clearing: true, ..self.state };
         begun.insert(&self.trees.state, record::STATE_KEY, begun_state.encode());
         self.pending.before = Some(Job::Clear { begun });
-        // A position of its own, whether the batch before had one or not.
+        // The clear gets its own position, whether or not the discarded batch had one.
         self.cleared_at = self.append();
         self.fresh.clear(self.cleared_at);
         Ok(())
@@ -579,13 +584,14 @@ impl LsmStorage {
             && self.clearing_from.is_some()
             && self.fresh.find(token, key).is_none()
         {
-            // What takes its place must neither be counted nor expire with it.
+            // Remove the cleared record now, so that its replacement inherits neither its counts
+            // nor its expiry.
             self.replace(token, key, Some(known), None);
         }
         self.fresh.pin(token, key, stored.filter(|_| removed.is_none()), count);
     }
 
-    /// Removes records that a clear has left, and that no lookup shows.
+    /// Removes cleared records that are still in the trees but are already invisible to lookups.
     fn go_on_clearing(&mut self, budget: usize) {
         let Some(from) = self.clearing_from else { return };
         let cleared = self.state.cleared;
@@ -605,7 +611,8 @@ impl LsmStorage {
         }
     }
 
-    /// A step of a walk that cannot wait. After an error the store counts as damaged, since the walk was not whole.
+    /// Runs a scan step for a caller that cannot wait. An error is counted as damage, because the
+    /// scan is then incomplete.
     fn scan_or_note(&self, span: Stretch, budget: usize) -> (Vec<ScannedRecord>, Option<Token>) {
         self.scan(span, budget).unwrap_or_else(|error| {
             self.note_damage(&error);
@@ -614,7 +621,7 @@ impl LsmStorage {
     }
 
     fn note_damage(&self, error: &fjall::Error) {
-        tracing::error!(directory = %self.directory.display(), %error, "records cannot be read");
+        tracing::error!(directory = %self.directory.display(), %error, "cannot read records during a scan");
         self.counters.damaged_count.set(self.counters.damaged_count.get() + 1);
     }
 }

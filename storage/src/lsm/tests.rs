@@ -58,7 +58,8 @@ fn delete(store: &mut dyn Storage, key: &[u8], number: u64) {
     apply(store, &Mutation::new(key, None, version(number)));
 }
 
-/// fjall keeps the values of deleted keys while nothing is written.
+/// Without an explicit reclaim, fjall keeps the values of deleted keys for as long as nothing is
+/// written.
 #[test]
 fn space_of_deleted_values_is_reclaimed() {
     let directory = tempfile::tempdir().unwrap();
@@ -81,8 +82,8 @@ fn space_of_deleted_values_is_reclaimed() {
     assert_eq!(trees.values.blob_file_count(), 0);
 }
 
-/// Takes the store's files at one moment, as a crash of the process would leave them. The threads of fjall go on meanwhile, so a
-/// copy counts only if no file has changed while it was made.
+/// Copies the store's files as a process crash would leave them. fjall's threads keep running, so a
+/// copy is used only if no file changed while it was made.
 fn crash(directory: &TempDir) -> TempDir {
     let from = directory.path().join(LSM_DIRECTORY);
     let listing = || {
@@ -112,7 +113,7 @@ fn crash_keeps_durable_records_counts_and_marks() {
     delete(&mut *store, b"key:7", 302);
     store.promise(version(400)).unwrap();
     wait_until_durable(&mut *store);
-    // What follows is not durable, and may be there or not.
+    // This write is not durable, and may or may not survive.
     set(&mut *store, b"late", b"v", 303);
     let left = crash(&directory);
     let mut after = open(&left, Tombstones::Drop);
@@ -143,7 +144,8 @@ fn flush_survives_a_crash_at_any_point() {
         let mut after = open(&left, Tombstones::Drop);
         let keys = contract::walked(&mut *after, 100, START).len() as u64;
         assert_eq!(keys, after.stats().key_count);
-        // Before the removal has begun on disk, after it, or with what came later.
+        // The crash may come before the clear started on disk, after it, or after the subsequent
+        // write.
         assert!([100, 0, 1].contains(&keys), "{keys} keys");
         assert_eq!(keys < 100, after.floor() == version(200));
     }
@@ -155,7 +157,7 @@ fn flush_survives_a_crash_at_any_point() {
     assert_eq!(after.stats().key_count, 1);
 }
 
-/// A read that began before a write does not bring back what was there.
+/// A read that started before a write does not reinstate the old value.
 #[test]
 fn late_read_revives_no_overwritten_value() {
     let directory = tempfile::tempdir().unwrap();
@@ -167,7 +169,7 @@ fn late_read_revives_no_overwritten_value() {
     });
     let mut store = open(&directory, Tombstones::Drop);
     let token = token_of(b"k");
-    // Its answer is not looked at before the write is in the tree.
+    // This read's result is not processed until the write is in the tree.
     let slow = store.load(token, b"k");
     let quick = store.load_now(token, b"k").unwrap();
     assert_eq!(store.accepted(token, b"k").version(), Ok(version(1)));
@@ -179,7 +181,7 @@ fn late_read_revives_no_overwritten_value() {
     assert_eq!(value_of(&mut *store, b"k", START).as_deref(), Some(&b"new"[..]));
 }
 
-/// Other bytes in the tree are an error and no panic.
+/// Invalid bytes in the tree cause an error, not a panic.
 #[test]
 fn foreign_bytes_are_an_error() {
     let directory = tempfile::tempdir().unwrap();
@@ -203,8 +205,8 @@ fn foreign_bytes_are_an_error() {
 const CLEARED_COUNT: u64 = 6_000;
 const ENDS_AT: WallTime = WallTime::from_millis(1_700_000_001_000);
 
-/// A store from which all records but the newest were removed, so many that most are still in the trees; and the key
-/// of the one that is removed last.
+/// Creates a store in which all records but the newest were cleared, so many that most are still in
+/// the trees. Also returns the key that will be removed last.
 fn cleared_in_part(directory: &TempDir, tombstones: Tombstones) -> (Box<dyn Storage>, Vec<u8>) {
     let mut store = open(directory, tombstones);
     let keys: Vec<Vec<u8>> =
@@ -229,7 +231,7 @@ fn cleared_in_part(directory: &TempDir, tombstones: Tombstones) -> (Box<dyn Stor
     (store, last)
 }
 
-/// A record that replaces a removed one does not expire with it.
+/// A record that replaces a cleared one does not inherit its expiry.
 #[test]
 fn new_record_inherits_no_expiry() {
     let directory = tempfile::tempdir().unwrap();
@@ -259,7 +261,8 @@ fn collected_record_leaves_nothing_below_the_floor() {
     assert_eq!(applied, Ok(crate::backend::Applied::Superseded));
 }
 
-/// A core runs the operations of its stores to their end before it stops.
+/// An idle store must have no I/O in flight, because a core waits for it to complete before
+/// shutting down.
 #[test]
 fn store_at_rest_leaves_no_operation_with_kernel() {
     let directory = tempfile::tempdir().unwrap();
@@ -282,7 +285,8 @@ fn store_at_rest_leaves_no_operation_with_kernel() {
     }
 }
 
-/// Removing records takes many steps when newer ones stay.
+/// If newer records remain, a clear takes many steps, and range scans must hide the keys that are
+/// not removed yet.
 #[test]
 fn range_omits_keys_pending_removal() {
     let directory = tempfile::tempdir().unwrap();
@@ -296,7 +300,7 @@ fn range_omits_keys_pending_removal() {
     store.clear(version(4_999)).unwrap();
     let mut list = || store.walk_range(&KeyRange::default(), 100, START, &mut |_| {});
     assert!(matches!(list(), Some(Step::Loading(_))));
-    // The trees as they are, without the first removals.
+    // Query the trees as they are now, before the first removals are written.
     let names = |listing: names::Listing| listing.keys().map(<[u8]>::to_vec).collect::<Vec<_>>();
     let (_, _, mut query) = store.listings.waiting.pop().unwrap();
     query.count = usize::MAX;

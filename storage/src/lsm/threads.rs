@@ -1,13 +1,14 @@
-//! The threads of the stores: fjall blocks its callers, so no core calls it for anything that may take long.
+//! Background threads of the LSM stores. fjall's calls block, so a core never calls it for anything
+//! that may be slow.
 //!
 //! ```text
-//!   core  --- Job --->  writer, one a store: one batch after the other, made durable as the store is told
-//!         --- Want -->  readers, some a node: records, and the blocks that a walk will need
-//!         <-- Done ---  and the core's bell
+//!   core  --- Job --------->  writer, one per store: writes batches in order, with the configured durability
+//!         --- ReadRequest ->  readers, a pool per node: read records, and the blocks that a scan will need
+//!         <-- Completion ---  followed by a wakeup of the core
 //! ```
 //!
-//! No thread keeps the core's place in the kernel's schedule: they may use all processors of the process, and fjall's
-//! own ones, which flush and compact, give way to all others.
+//! These threads do not inherit the core's CPU affinity and may run on all CPUs of the process.
+//! fjall's own flush and compaction threads run at a lower priority.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -29,25 +30,27 @@ use super::record::{STATE_KEY, StoreState, Stored, split_tree_key};
 use crate::backend::{LogPosition, Ticket};
 use crate::disk::BellRope;
 
-/// Threads that read for all stores of a node.
+/// Number of reader threads shared by all stores of a node.
 const READER_COUNT: usize = 8;
-/// The disk counts as full when it has less room than this: fjall does not survive a write that fails.
+/// The disk counts as full with less free space than this, because fjall does not survive a failed
+/// write.
 pub(super) const ROOM_BYTES_MIN: u64 = 512 << 20;
-/// With less room, deletions are refused, too.
+/// With less free space than this, deletions are also rejected.
 pub(super) const DELETION_BYTES_MIN: u64 = 4 << 20;
-/// Time between two looks at the room on the disk.
+/// Interval between checks of the free disk space.
 const ROOM_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between two attempts to make room on a full disk, and for the files that one of them writes.
+/// Interval between attempts to reclaim space on a full disk, and the time that an attempt waits
+/// for its flush.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(2);
 const FLUSH_TIME_MAX: Duration = Duration::from_secs(10);
-/// Least room in which that is tried.
+/// Minimum free space required for such an attempt.
 const FLUSH_BYTES_MIN: u64 = 64 << 20;
-/// Nice value of the threads that flush and compact.
+/// Nice value of the flush and compaction threads.
 const BACKGROUND_NICE: i32 = 10;
-/// Bits per key in the filters that say which keys a file does not have.
+/// Bits per key in the Bloom filters.
 const FILTER_BITS: f32 = 10.0;
 
-/// The trees of a store.
+/// The LSM trees of a store.
 #[derive(Clone)]
 pub(super) struct Trees {
     pub(super) database: Database,
@@ -55,26 +58,26 @@ pub(super) struct Trees {
     pub(super) values: Keyspace,
     pub(super) expiries: Keyspace,
     pub(super) names: Keyspace,
-    /// The store's state, under one key.
+    /// The store's state, under a single key.
     pub(super) state: Keyspace,
 }
 
 impl Trees {
-    /// Opens the trees in a directory, and creates them if missing.
+    /// Opens the trees in a directory, creating them if necessary.
     ///
     /// # Errors
     ///
-    /// The error of fjall.
+    /// Any error from fjall.
     pub(super) fn open(directory: &Path, cache_bytes: u64) -> fjall::Result<Self> {
         let directory = directory.to_owned();
-        // The threads of fjall take over the schedule of the one that opens it.
+        // fjall's threads inherit the affinity and priority of the thread that opens the database.
         let opening = thread::Builder::new().name("lsm-open".to_owned()).spawn(move || {
             leave_core();
-            // Without the right to change it, they compete with all others.
+            // If the priority cannot be changed, they run at normal priority.
             let _ = rustix::process::nice(BACKGROUND_NICE);
             Self::open_here(&directory, cache_bytes)
         })?;
-        opening.join().unwrap_or_else(|_| Err(io::Error::other("fjall has panicked").into()))
+        opening.join().unwrap_or_else(|_| Err(io::Error::other("fjall panicked").into()))
     }
 
     fn open_here(directory: &Path, cache_bytes: u64) -> fjall::Result<Self> {
@@ -97,15 +100,17 @@ impl Trees {
         Ok(Self { database, records, values, expiries, names, state })
     }
 
-    /// The state of the store; `None` for a new one.
+    /// Reads the store's state. Returns `None` for a new store.
     pub(super) fn read_state(&self) -> fjall::Result<Option<StoreState>> {
         let Some(bytes) = self.state.get(STATE_KEY)? else { return Ok(None) };
         let state = StoreState::decode(&bytes);
-        // Damage of the bytes themselves is found before.
-        state.map(Some).map_err(|_| io::Error::other("another version has written it").into())
+        // fjall detects corruption earlier, so a decoding failure means an unsupported format.
+        state.map(Some).map_err(|_| {
+            io::Error::other("the store was written by an incompatible version of GridKV").into()
+        })
     }
 
-    /// Bytes that can be written to the disk. One that does not say has room.
+    /// Returns the free disk space in bytes, or `u64::MAX` if it cannot be determined.
     pub(super) fn room_bytes(&self) -> u64 {
         let room = rustix::fs::statvfs(self.records.path());
         room.map_or(u64::MAX, |it| it.f_bavail.saturating_mul(it.f_frsize))
@@ -119,20 +124,20 @@ impl Trees {
         self.names.clear()
     }
 
-    /// Makes the space of deleted records free, on a disk with `room_bytes`. Without writes, fjall keeps its journals, and
-    /// the files with their values.
+    /// Reclaims the space of deleted records, on a disk with `room_bytes` free. Without new writes,
+    /// fjall would keep its journals and the files that hold the deleted values.
     pub(super) fn reclaim(&self, room_bytes: u64) -> fjall::Result<()> {
-        // A file whose values are all dead is found with one compaction, and removed with the next.
+        // One compaction detects a file whose values are all dead, and the next removes it.
         for _ in 0..2 {
             self.flush()?;
             let live_bytes = self.read_state()?.unwrap_or_default().totals.payload_bytes;
             if live_bytes >= room_bytes / 4 {
                 return Ok(());
             }
-            // This writes what is live again, and removes all other files.
+            // Rewrites the live data and removes all other files.
             self.all().iter().try_for_each(|tree| tree.major_compact())?;
         }
-        // Removes the journals whose records are in the trees by now.
+        // Removes the journals whose records are now in the trees.
         self.state.rotate_memtable().map(drop)
     }
 
@@ -140,15 +145,17 @@ impl Trees {
         [&self.records, &self.values, &self.expiries, &self.names, &self.state]
     }
 
-    /// Writes what is in memory to the trees' files.
+    /// Flushes the memtables to disk.
     fn flush(&self) -> fjall::Result<()> {
-        // What the last batch has deleted is kept for readers of the moment before, until others follow.
+        // fjall keeps what the last batch deleted for readers of the preceding snapshot, until
+        // further writes follow.
         if let Some(state) = self.state.get(STATE_KEY)? {
             for _ in 0..2 {
                 self.state.insert(STATE_KEY, state.clone())?;
             }
         }
-        // Without anything new there is no compaction. No record has so short a key.
+        // Compaction does not run without a new write, so delete a key that is too short to belong
+        // to a record.
         self.values.remove(STATE_KEY)?;
         for tree in self.all() {
             tree.rotate_memtable()?;
@@ -161,7 +168,7 @@ impl Trees {
         Ok(())
     }
 
-    /// The record of a key, with its value.
+    /// Reads the record of a key, including its value.
     pub(super) fn read(&self, tree_key: &[u8]) -> fjall::Result<Option<Stored>> {
         let stored = |record: Option<fjall::Slice>| {
             let Some(record) = record else { return Ok(None) };
@@ -172,7 +179,7 @@ impl Trees {
         if found.as_ref().is_none_or(|it| !it.known(0).is_apart()) {
             return Ok(found);
         }
-        // Record and value of one moment.
+        // Read the record and its value from one snapshot.
         let snapshot = self.database.snapshot();
         let Some(mut found) = stored(snapshot.get(&self.records, tree_key)?)? else {
             return Ok(None);
@@ -184,27 +191,28 @@ impl Trees {
     }
 }
 
-/// The error for bytes that are no record.
+/// Returns the error for bytes that are not a valid record.
 pub(super) fn damaged() -> fjall::Error {
     io::Error::new(io::ErrorKind::InvalidData, "a record is damaged").into()
 }
 
-/// Runs what calls fjall. A panic there is an error of the store: whoever waits for the thread has to hear of it.
+/// Runs a call into fjall and converts a panic into an error, so that the store waiting for this
+/// thread is notified.
 fn caught<T>(work: impl FnOnce() -> fjall::Result<T>) -> fjall::Result<T> {
     let ended = catch_unwind(AssertUnwindSafe(work));
-    ended.unwrap_or_else(|_| Err(io::Error::other("fjall has panicked").into()))
+    ended.unwrap_or_else(|_| Err(io::Error::other("fjall panicked").into()))
 }
 
-/// Lets a thread that a core has started use all processors of the process.
+/// Allows a thread spawned by a pinned core to run on all CPUs of the process.
 fn leave_core() {
     let process = rustix::process::getpid();
     if let Ok(all) = rustix::thread::sched_getaffinity(Some(process)) {
-        // Where it is not allowed, the thread shares the core's processor.
+        // If this is not permitted, the thread shares the core's CPU.
         let _ = rustix::thread::sched_setaffinity(None, &all);
     }
 }
 
-/// When a batch must be on disk.
+/// Determines when a batch must be durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sync {
     Now,
@@ -212,40 +220,41 @@ pub(super) enum Sync {
     Whenever,
 }
 
-/// Work for the writer.
+/// A job for the writer thread.
 pub(super) enum Job {
-    /// Writes a batch, after which the tree has everything up to `through`. If the memtables then take more than
-    /// `memtable_bytes_max`, they are flushed before the next batch.
+    /// Writes a batch, after which the tree has all writes up to `through`. If the memtables then
+    /// exceed `memtable_bytes_max`, they are flushed before the next batch.
     Write { batch: Box<OwnedWriteBatch>, through: LogPosition, sync: Sync, memtable_bytes_max: u64 },
-    /// Removes all records. `begun` goes first: it says so, in case that the process ends meanwhile.
+    /// Removes all records. `begun` is written first to record the intent, in case the process
+    /// exits during the operation.
     Clear { begun: Box<OwnedWriteBatch> },
     /// Makes everything durable.
     Sync,
 }
 
-/// Work for a reader.
+/// A request to a reader thread.
 pub(super) enum Want {
     Record {
         token: Token,
         key: Box<[u8]>,
         tree_key: Vec<u8>,
     },
-    /// The blocks with this many records from a token on, in the cache.
+    /// Fetches the blocks of `count` records, starting at a token, into the cache.
     Blocks {
         from: Token,
         count: usize,
         ticket: Option<Ticket>,
     },
-    /// Keys in the order of their bytes.
+    /// Lists keys in lexicographic order.
     Names {
         query: Query,
         ticket: Ticket,
     },
 }
 
-/// What a thread has done.
+/// A completion reported by a background thread.
 pub(super) enum Done {
-    /// The end of a job, or of a sync that was due.
+    /// A job or a timed sync has completed.
     Written {
         through: LogPosition,
         is_durable: bool,
@@ -270,7 +279,7 @@ pub(super) enum Done {
     Failed(fjall::Error),
 }
 
-/// The way back to a core.
+/// Sends completions back to a core and wakes it.
 #[derive(Clone)]
 pub(super) struct Answers {
     pub(super) done: mpsc::Sender<Done>,
@@ -279,7 +288,7 @@ pub(super) struct Answers {
 
 impl Answers {
     fn send(&self, done: Done) {
-        // A store that was dropped needs no answer.
+        // The send fails only if the store was dropped.
         let _ = self.done.send(done);
         if let Some(rope) = &self.rope {
             rope.ring();
@@ -287,7 +296,7 @@ impl Answers {
     }
 }
 
-/// The thread that writes for one store.
+/// The writer thread of one store.
 pub(super) struct Writer {
     jobs: Option<Sender<Job>>,
     thread: Option<JoinHandle<()>>,
@@ -306,15 +315,16 @@ impl Writer {
     }
 
     pub(super) fn send(&self, job: Job) {
-        // After a failure nobody listens, and the store knows it.
+        // After a failure the thread has exited, and the store has already been notified.
         let _ = self.jobs.as_ref().map(|jobs| jobs.send(job));
     }
 
-    /// Waits until everything that was sent is done.
+    /// Waits for all submitted jobs to complete, and joins the thread.
     pub(super) fn end(&mut self) {
         self.jobs = None;
         if let Some(thread) = self.thread.take() {
-            // A panic was logged, and the store finds that its last batch is not written.
+            // A panic has already been logged, and the store will see that its last batch was not
+            // written.
             let _ = thread.join();
         }
     }
@@ -324,11 +334,11 @@ struct Writing {
     trees: Trees,
     answers: Answers,
     written: LogPosition,
-    /// Time by which `written` must be on disk; `None` if it is.
+    /// Deadline by which `written` must be durable; `None` if it already is.
     due_at: Option<Instant>,
-    /// When the room on the disk was looked at, and its bytes.
+    /// The time of the last free space check, and its result in bytes.
     room: Option<(Instant, u64)>,
-    /// Up to where writes were when space was last reclaimed, and when that was.
+    /// The write position and the time at which space was last reclaimed.
     reclaimed: (LogPosition, Option<Instant>),
 }
 
@@ -344,13 +354,13 @@ impl Writing {
                 Err(RecvTimeoutError::Timeout) => caught(|| self.sync(false)),
                 Err(RecvTimeoutError::Disconnected) => {
                     if let Err(error) = self.trees.database.persist(PersistMode::SyncAll) {
-                        tracing::error!(%error, "the last writes of a store may be lost");
+                        tracing::error!(%error, "cannot sync an LSM store at shutdown; its last writes may be lost");
                     }
                     return;
                 }
             };
             if let Err(error) = done {
-                tracing::error!(%error, "a store accepts no more writes");
+                tracing::error!(%error, "the LSM writer failed; the store accepts no more writes");
                 return self.answers.send(Done::Failed(error));
             }
         }
@@ -408,11 +418,13 @@ impl Writing {
         self.answers.send(Done::Written { through, is_durable, room_bytes, is_job, nanos });
     }
 
-    /// Returns the room on the disk. If that is too little, the space of recent deletions is made free first.
+    /// Returns the free disk space, after first reclaiming the space of recent deletions if it is
+    /// low.
     fn make_room(&mut self) -> u64 {
         let room_bytes = self.trees.room_bytes();
         let (through, at) = self.reclaimed;
-        // What is in memory is written to new files first, and fjall does not survive a write that fails.
+        // Reclaiming flushes the memtables to new files first, and fjall does not survive a failed
+        // write.
         let needed_bytes = FLUSH_BYTES_MIN + 2 * self.trees.database.write_buffer_size();
         if room_bytes >= ROOM_BYTES_MIN
             || room_bytes < needed_bytes
@@ -422,14 +434,14 @@ impl Writing {
             return room_bytes;
         }
         if let Err(error) = caught(|| self.trees.reclaim(room_bytes)) {
-            tracing::warn!(%error, "the space of deleted records could not be made free");
+            tracing::warn!(%error, "cannot reclaim the space of deleted records");
         }
         self.reclaimed = (self.written, Some(Instant::now()));
         self.trees.room_bytes()
     }
 }
 
-/// The threads that read for all stores of a node.
+/// The pool of reader threads shared by all stores of a node.
 #[derive(Clone)]
 pub(super) struct Readers(Sender<(Want, Trees, Answers)>);
 
@@ -442,7 +454,8 @@ impl Readers {
                 leave_core();
                 while let Ok((want, trees, answers)) = received.recv() {
                     let done = fetch(&trees, want);
-                    // Before the store hears of it: it may close the database then.
+                    // Drop the trees before replying, because the store may close the database as
+                    // soon as it has the reply.
                     drop(trees);
                     answers.send(done);
                 }
@@ -453,7 +466,7 @@ impl Readers {
 
     pub(super) fn send(&self, want: Want, trees: &Trees, answers: &Answers) {
         let sent = self.0.send((want, trees.clone(), answers.clone()));
-        assert!(sent.is_ok(), "the readers live as long as somebody can ask them");
+        assert!(sent.is_ok(), "the reader threads outlive their senders");
     }
 }
 

@@ -1,18 +1,19 @@
 //! Eviction: frees memory when the limit is reached.
 //!
-//! The victim is the least valuable of a few random records, as in Redis. The [policy](Eviction) says which records
-//! count, and what their value is.
+//! As in Redis, the victim is the least valuable of a small random sample of records. The
+//! [policy](Eviction) determines which records are eligible and how they are ranked.
 //!
 //! # New keys
 //!
-//! A lock or a session that was just written has not been used yet. So with LFU the latest writes form a *window*, as
-//! in W-TinyLFU, and are evicted last. Versions follow the order of writes: the window is all above one version, and
-//! takes no memory for each key.
+//! A lock or a session that was just written has no access history yet. With LFU, the most recent
+//! writes therefore form a *window*, as in W-TinyLFU, and are evicted last. Versions follow write
+//! order, so the window is simply everything above one version and needs no per-key memory.
 //!
 //! # Large writes
 //!
-//! One call evicts a bounded number of records. A write that needs more room gets a ticket, and the store goes on
-//! evicting in its turns. A write that would not fit into the empty store evicts nothing.
+//! One call evicts a bounded number of records. A write that needs more memory receives a ticket,
+//! and the store continues evicting in subsequent event loop iterations. A write that would not fit
+//! even into an empty store evicts nothing.
 
 use std::collections::VecDeque;
 
@@ -24,15 +25,17 @@ use crate::lfu::Sketch;
 use crate::table::item::Item;
 use crate::table::{Place, STAMP_AGE_MAX, Table, is_expired, stamp_age};
 
-/// Most keys evicted in one call, unless it has more mutations.
+/// Maximum number of keys evicted per call, unless the call has more mutations than this.
 const EVICTIONS_PER_CALL: usize = 1_024;
-/// Number of keys from which a victim is chosen.
+/// Number of keys sampled to choose a victim.
 const SAMPLE_LEN: usize = 8;
-/// Most buckets for a sample: they may be empty, or hold records that the policy spares.
+/// Maximum number of buckets examined per sample. Buckets may be empty or hold only records that
+/// the policy exempts.
 const SAMPLE_BUCKETS_MAX: usize = 16;
-/// Number of slots searched in order when random draws find no key.
+/// Number of slots searched linearly when random sampling finds no key.
 const SEARCH_SLOTS: usize = 4_096;
-/// The window has at least one in so many keys, and moves in steps of a part of that.
+/// The window covers at least one in `WINDOW_SHARE` keys, and advances in `WINDOW_STEP_COUNT`
+/// steps.
 const WINDOW_SHARE: u64 = 10;
 const WINDOW_STEP_COUNT: usize = 8;
 
@@ -40,18 +43,19 @@ const fn is_volatile(eviction: Eviction) -> bool {
     !matches!(eviction, Eviction::Refuse | Eviction::Lfu | Eviction::Lru | Eviction::Random)
 }
 
-/// Counts of uses, and the window.
+/// The LFU state: access frequencies and the window of new keys.
 pub(super) struct Lfu {
     pub(super) sketch: Sketch,
-    /// The latest timestamp at the end of each step of the window, the oldest first.
+    /// The latest timestamp at the end of each step of the window, oldest first.
     steps: [Timestamp; WINDOW_STEP_COUNT + 1],
     latest: Timestamp,
-    /// New keys in the present step.
+    /// Number of new keys in the current step.
     new_count: u64,
 }
 
 impl Lfu {
-    /// The state for another memory limit. Counts survive if the sketch keeps its size.
+    /// Returns the state for a new memory limit. The counts are preserved if the sketch keeps its
+    /// size.
     pub(super) fn resized(before: Option<Self>, memory_bytes_max: Option<u64>) -> Self {
         before.filter(|lfu| lfu.sketch.fits(memory_bytes_max)).unwrap_or_else(|| Self {
             sketch: Sketch::new(memory_bytes_max),
@@ -61,7 +65,7 @@ impl Lfu {
         })
     }
 
-    /// Takes a new key into the window of a store of `key_count` keys.
+    /// Adds a new key to the window of a store with `key_count` keys.
     pub(super) fn admit(&mut self, timestamp: Timestamp, key_count: u64) {
         self.latest = self.latest.max(timestamp);
         self.new_count += 1;
@@ -73,7 +77,7 @@ impl Lfu {
     }
 }
 
-/// Writes that wait until enough records are evicted.
+/// Writes that are waiting for enough records to be evicted.
 #[derive(Default)]
 pub(super) struct Waiters {
     queue: VecDeque<Waiter>,
@@ -84,7 +88,7 @@ pub(super) struct Waiters {
 struct Waiter {
     ticket: Ticket,
     needed_bytes: u64,
-    /// The tokens of the keys that are written, in order.
+    /// The sorted tokens of the keys being written, which must not be evicted.
     kept: Vec<Token>,
     asked_at: WallTime,
 }
@@ -96,8 +100,8 @@ impl Waiters {
 }
 
 impl MemoryStorage {
-    /// Makes room for a mutation, by eviction if that is allowed. Returns the place of the key's
-    /// item after that.
+    /// Ensures that a mutation fits within the memory limit, evicting if the policy allows it.
+    /// Returns the slot of the key's item, which eviction may have changed.
     pub(super) fn make_room(
         &mut self,
         token: Token,
@@ -117,8 +121,8 @@ impl MemoryStorage {
         })
     }
 
-    /// As [`Self::make_room`], for several mutations at once. None of their keys is evicted, and their deletions make
-    /// room, too.
+    /// Like [`Self::make_room`], for a batch of mutations. None of the batch's keys is evicted, and
+    /// its deletions count as freed memory.
     pub(super) fn make_room_for_all(
         &mut self,
         mutations: &[(Token, Mutation<'_>)],
@@ -133,7 +137,7 @@ impl MemoryStorage {
                 place if mutation.value.is_some() => {
                     added += self.needed_bytes(*token, mutation, place);
                 }
-                // A tombstone may stay.
+                // A deletion may leave a tombstone.
                 Some(place) => {
                     freed += self.table.bytes_at(place).saturating_sub(Table::item_bytes(mutation));
                 }
@@ -146,7 +150,8 @@ impl MemoryStorage {
         made.map(drop).map_err(|refusal| self.wait_for_room(refusal, &kept, now))
     }
 
-    /// A tombstone for an unknown key frees nothing, so it has to fit into the reserve.
+    /// Checks that a tombstone for an unknown key fits into the reserve. Unlike other deletions, it
+    /// frees nothing.
     pub(super) fn check_new_tombstone(&self, mutation: &Mutation<'_>) -> Result<(), Error> {
         let (used_bytes, needed_bytes) = (self.memory_bytes(), Table::item_bytes(mutation));
         match self.memory_bytes_max {
@@ -157,13 +162,15 @@ impl MemoryStorage {
         }
     }
 
-    /// The memory that a write may fill. It leaves the room that was made for waiting writes.
+    /// Returns the memory limit for a write. It excludes the memory already freed for waiting
+    /// writes.
     fn limit(&self) -> u64 {
         let max_bytes = self.memory_bytes_max.unwrap_or(u64::MAX);
         if self.waiters.queue.is_empty() { max_bytes } else { max_bytes.min(self.memory_bytes()) }
     }
 
-    /// Evicts until `needed_bytes` fit below `limit`, as far as one call may. Returns true when it has evicted a record.
+    /// Evicts until `needed_bytes` fit below `limit`, up to the per-call bound. Returns true if any
+    /// record was evicted.
     fn free(
         &mut self,
         needed_bytes: u64,
@@ -177,7 +184,8 @@ impl MemoryStorage {
             return Ok(false);
         }
         let (mut count, count_max) = (0, EVICTIONS_PER_CALL.max(kept.len()));
-        // The memory of cleared tables comes first: it costs no record.
+        // Do not evict while cleared tables hold memory, because freeing that memory loses no
+        // records.
         if self.demolitions.is_empty() && self.can_free(needed_bytes, kept) {
             while count < count_max && !fits(self, limit) && self.evict(kept, now) {
                 count += 1;
@@ -190,7 +198,8 @@ impl MemoryStorage {
         Err(Error::OutOfMemory { used_bytes: self.memory_bytes(), max_bytes, needed_bytes })
     }
 
-    /// True while there is something to free, and `needed_bytes` would fit without any record but `kept`.
+    /// Returns true if anything can still be freed, and `needed_bytes` would fit if only the `kept`
+    /// records remained.
     fn can_free(&self, needed_bytes: u64, kept: &[Token]) -> bool {
         let (mut kept_bytes, mut spared_count) = (0, 0);
         for place in kept.iter().filter_map(|token| self.table.find_token(*token)) {
@@ -207,7 +216,8 @@ impl MemoryStorage {
             && (count > spared_count || !self.demolitions.is_empty())
     }
 
-    /// Turns the refusal of a write into a ticket, if later turns can make room for it.
+    /// Converts an out-of-memory error into a ticket if later event loop iterations can free enough
+    /// memory.
     #[cold]
     pub(super) fn wait_for_room(&mut self, refusal: Error, kept: &[Token], now: WallTime) -> Error {
         let Error::OutOfMemory { needed_bytes, .. } = refusal else { return refusal };
@@ -225,7 +235,7 @@ impl MemoryStorage {
         Error::Busy(ticket)
     }
 
-    /// Evicts some records for the write that has waited longest.
+    /// Evicts a batch of records for the write that has waited longest.
     pub(super) fn evict_for_waiter(&mut self) {
         let Some(waiter) = self.waiters.queue.pop_front() else { return };
         let Waiter { ticket, needed_bytes, ref kept, asked_at } = waiter;
@@ -239,7 +249,7 @@ impl MemoryStorage {
         }
     }
 
-    /// Bytes that the mutation adds to the memory in use; 0 when it does not make the record larger.
+    /// Returns the bytes that the mutation adds to memory use; 0 if it does not enlarge the record.
     fn needed_bytes(&self, token: Token, mutation: &Mutation<'_>, place: Option<Place>) -> u64 {
         let new_bytes = Table::item_bytes(mutation);
         match place {
@@ -248,7 +258,8 @@ impl MemoryStorage {
         }
     }
 
-    /// Evicts one record, but none of the sorted tokens `kept`. Returns false when it finds none.
+    /// Evicts one record whose token is not in the sorted list `kept`. Returns false if it finds
+    /// none.
     pub(super) fn evict(&mut self, kept: &[Token], now: WallTime) -> bool {
         let Some(place) = self.sample_victim(kept, now) else { return false };
         if let Some(lfu) = &mut self.lfu {
@@ -269,7 +280,7 @@ impl MemoryStorage {
         !item.is_tombstone() && (!is_volatile(self.eviction) || item.key_expiry().is_some())
     }
 
-    /// The worth of a record by the policy: the smallest goes first.
+    /// Ranks a record according to the policy. The lowest rank is evicted first.
     fn worth(&self, token: Token, place: Place, now: WallTime) -> (u64, u64) {
         let item = self.table.item(place);
         let written = item.version().timestamp;
@@ -283,7 +294,7 @@ impl MemoryStorage {
         }
     }
 
-    /// The least valuable of a few random records, or one that has expired.
+    /// Samples a few random records and returns the lowest ranked, or the first expired one.
     fn sample_victim(&mut self, kept: &[Token], now: WallTime) -> Option<Place> {
         let mut least: Option<((u64, u64), Place)> = None;
         let mut sampled = 0;
@@ -302,7 +313,7 @@ impl MemoryStorage {
                     least = Some((worth, place));
                 }
                 sampled += 1;
-                // No record is worth less than nothing.
+                // No record can rank below zero, so stop early.
                 if sampled == SAMPLE_LEN || worth == (0, 0) {
                     return least.map(|(_, place)| place);
                 }

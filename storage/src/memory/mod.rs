@@ -1,17 +1,18 @@
-//! The backend `memory`: keeps the records of a shard in RAM only.
+//! The `memory` backend, which keeps a shard's records only in RAM.
 //!
-//! The table stores the items. This module decides which version wins, which records have expired,
-//! and which are evicted at the memory limit.
+//! The table stores the items. This module handles versions, expiry, and eviction.
 //!
 //! # Invariants
 //!
-//! - A record is dead from `expires_at` on: no call for clients shows it, collected or not.
-//!   Replicas get it as it was accepted, since the store does not decide about its end.
-//! - With [`Tombstones::Keep`] only [`Keyspace::collect_expired`] frees the value of an expired record.
+//! - From `expires_at` on, a record is invisible to all client-facing calls, whether or not it has
+//!   been reclaimed. Replicas still receive it as it was accepted, because the store does not
+//!   decide when it finally ends.
+//! - With [`Tombstones::Keep`], only [`Keyspace::collect_expired`] frees the value of an expired
+//!   record.
 //! - A version at or below the floor does not create a record.
-//! - Each change updates the statistics, which are sums over the items in the table.
-//! - After a write that was not refused, memory is within the limit, unless the limit was lowered,
-//!   the write did not make the record larger, or it was a deletion or a repair: see [`Reserve`].
+//! - Every change updates the statistics, which are sums over the items in the table.
+//! - After a successful write, memory use is within the limit. The exceptions are a limit that was
+//!   lowered, a write that did not enlarge the record, a deletion, and a repair; see [`Reserve`].
 
 mod eviction;
 
@@ -37,24 +38,24 @@ use crate::table::{
     Demolition, Locator, Place, Sweep, Table, TokenOf, is_expired, stamp_age, stamp_at,
 };
 
-/// Slots of a cleared table that each write frees.
+/// Number of slots of a cleared table freed per write.
 const RECLAIMED_PER_WRITE: usize = 32;
-/// Cost of a step of [`Table::compact`], in such slots.
+/// Cost of one step of [`Table::compact`], measured in freed slots.
 const COMPACTION_COST: usize = 16;
-/// Slots of a cleared table that each turn frees.
+/// Number of slots of a cleared table freed per event loop iteration.
 const RECLAIMED_PER_TURN: usize = 512;
-/// A sweep for expired records frees one slot of a cleared table per this many slots that it checks.
+/// The expiry sweep frees one slot of a cleared table per this many slots of its budget.
 const RECLAIMED_SHARE: usize = 4;
-/// Most records that [`MemoryStorage::trim`] drops in one call.
+/// Maximum number of records that [`MemoryStorage::trim`] drops per call.
 const TRIMMED_PER_CALL: usize = 256;
-/// Most draws of [`Keyspace::random`] before it searches in order.
+/// Number of sampling attempts in [`Keyspace::random`] before it falls back to a linear search.
 const DRAW_COUNT_MAX: usize = 64;
-/// A record cached for another store takes at most the memory limit divided by this.
+/// A record cached for another store may use at most the memory limit divided by this.
 const KEPT_SHARE: u64 = 16;
-/// Number of slots that [`Keyspace::random`] searches in order.
+/// Number of slots that [`Keyspace::random`] searches linearly.
 const RANDOM_SEARCH_SLOTS: usize = 4_096;
 
-/// A store in memory.
+/// An in-memory store.
 pub struct MemoryStorage {
     table: Table,
     range: ShardRange,
@@ -81,14 +82,14 @@ struct Counters {
 }
 
 impl MemoryStorage {
-    /// An empty store.
+    /// Creates an empty store.
     #[must_use]
     pub fn new(options: &Options) -> Self {
         let token_key = options.token_key.clone();
         Self::with_tokens(options, Arc::new(move |key| token_key.token(key)))
     }
 
-    /// An empty store with another function from keys to tokens.
+    /// Creates an empty store with a custom function from keys to tokens.
     fn with_tokens(options: &Options, token_of: TokenOf) -> Self {
         let mut store = Self {
             table: Table::new(Locator { range: options.range, token_of }),
@@ -110,13 +111,12 @@ impl MemoryStorage {
         store
     }
 
-    /// Place of the key's live record.
+    /// Returns the slot of the key's live record.
     fn find_live(&self, token: Token, key: &[u8], now: WallTime) -> Option<Place> {
         self.table.find(token, key).filter(|place| is_live(self.table.item(*place), now))
     }
 
-    /// Ends an expired record: its value is freed, or the whole item removed. The place is not
-    /// valid after that.
+    /// Reclaims an expired record by freeing its value or the whole item. Invalidates `place`.
     fn expire(&mut self, place: Place) {
         self.note_removal(place, RemovalCause::Expired);
         match self.tombstones {
@@ -128,7 +128,7 @@ impl MemoryStorage {
         }
     }
 
-    /// Counts and reports a value that the store is about to remove by itself.
+    /// Counts and reports a value that is about to be expired or evicted.
     fn note_removal(&mut self, place: Place, cause: RemovalCause) {
         match cause {
             RemovalCause::Expired => self.counters.expired_count += 1,
@@ -146,7 +146,7 @@ impl MemoryStorage {
         self.table.memory_bytes() + demolitions + lfu
     }
 
-    /// Gives memory back: frees about `budget` slots of cleared tables, or moves items together.
+    /// Frees about `budget` slots of cleared tables, or else defragments the heap.
     #[inline]
     fn reclaim(&mut self, budget: usize) {
         if let Some(demolition) = self.demolitions.front_mut() {
@@ -158,7 +158,7 @@ impl MemoryStorage {
         }
     }
 
-    /// The background part of [`Self::reclaim`], which may also make a system call.
+    /// The background counterpart of [`Self::reclaim`], which may also make a system call.
     fn reclaim_in_turn(&mut self) {
         self.reclaim(RECLAIMED_PER_TURN);
         if self.table.has_excess() {
@@ -166,7 +166,7 @@ impl MemoryStorage {
         }
     }
 
-    /// Applies a winning mutation without a value.
+    /// Applies a deletion that has passed the version check.
     fn apply_deletion(&mut self, token: Token, mutation: &Mutation<'_>, place: Option<Place>) {
         match (self.tombstones, place) {
             (Tombstones::Keep, Some(place)) => {
@@ -182,7 +182,7 @@ impl MemoryStorage {
         }
     }
 
-    /// Applies a winning mutation with a value.
+    /// Applies a value that has passed the version check.
     fn apply_value(
         &mut self,
         token: Token,
@@ -203,7 +203,7 @@ impl MemoryStorage {
         Ok(())
     }
 
-    /// Visits items from a token on. Returns the next token.
+    /// Visits the items of a token range, and returns the token at which to resume.
     fn walk_items(
         &self,
         Stretch { first: from, last: to }: Stretch,
@@ -240,15 +240,15 @@ impl MemoryStorage {
         self.table.first_place(segment, bucket, RANDOM_SEARCH_SLOTS, |item| is_live(item, now))
     }
 
-    /// A random item, if one of a few slots holds one.
+    /// Samples a few random slots and returns an item if one is occupied.
     fn draw(&mut self) -> Option<Place> {
         self.table.draw(&mut self.rng)
     }
 }
 
-/// Functions for a store that has its records elsewhere, and uses this one as a cache.
+/// Methods for a disk-backed store that uses this store as its cache.
 impl MemoryStorage {
-    /// Place of the key's live record. Counts as a use of the key, found or not.
+    /// Returns the slot of the key's live record. Counts as an access, even on a miss.
     #[inline]
     pub(crate) fn touch(&mut self, token: Token, key: &[u8], now: WallTime) -> Option<Place> {
         if let Some(lfu) = &mut self.lfu {
@@ -259,7 +259,7 @@ impl MemoryStorage {
         Some(place)
     }
 
-    /// The key's record, expired or not. Has no other effect.
+    /// Returns the key's record, even if it has expired. Has no side effects.
     pub(crate) fn kept(&self, token: Token, key: &[u8]) -> Option<Record<'_>> {
         let place = self.table.find(token, key)?;
         Some(record(self.table.item(place)))
@@ -270,7 +270,7 @@ impl MemoryStorage {
         record(self.table.item(place))
     }
 
-    /// Caches a record, which must be the newest of its key, if it is worth its memory.
+    /// Caches a key's newest record, unless it is too large or does not fit.
     pub(crate) fn keep(&mut self, token: Token, mutation: &Mutation<'_>, now: WallTime) {
         self.reclaim(RECLAIMED_PER_WRITE);
         let place = self.table.find(token, mutation.key);
@@ -288,7 +288,7 @@ impl MemoryStorage {
         }
     }
 
-    /// The key of a record with this token, if there is one.
+    /// Returns the key of a record with this token, if any.
     pub(crate) fn key_of_token(&self, token: Token) -> Option<&[u8]> {
         self.table.find_token(token).map(|place| self.table.item(place).key())
     }
@@ -302,9 +302,8 @@ impl MemoryStorage {
         self.sweep = Sweep::default();
     }
 
-    /// Drops the least used records until at most `bytes` are in use, and at most
-    /// [`TRIMMED_PER_CALL`]. Before that, frees memory of cleared tables. Returns true when another
-    /// call would drop or free more.
+    /// Frees cleared tables, then evicts records until at most `bytes` are in use, but no more than
+    /// [`TRIMMED_PER_CALL`]. Returns true if another call would free more.
     pub(crate) fn trim(&mut self, bytes: u64, now: WallTime) -> bool {
         self.reclaim_in_turn();
         if !self.demolitions.is_empty() {
@@ -318,12 +317,12 @@ impl MemoryStorage {
         self.memory_bytes() > bytes
     }
 
-    /// True when [`Self::reclaim_in_turn`] has work to do.
+    /// Returns true if [`Self::reclaim_in_turn`] has work to do.
     fn is_reclaiming(&self) -> bool {
         !self.demolitions.is_empty() || self.table.is_sparse() || self.table.has_excess()
     }
 
-    /// Memory of the store, in bytes.
+    /// Returns the memory used by the store, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.memory_bytes()
     }
@@ -398,7 +397,7 @@ impl Records for MemoryStorage {
             self.apply_deletion(token, mutation, place);
         } else {
             if let Some(lfu) = &mut self.lfu
-                // A key that is written because it was missed was counted by the lookup.
+                // A write that fills a cache miss was already counted by the lookup.
                 && (replaced || lfu.sketch.frequency(token) == 0)
             {
                 lfu.sketch.record(token);
@@ -417,7 +416,7 @@ impl Records for MemoryStorage {
         reserve: Reserve,
     ) -> Result<Applied, Error> {
         let totals = self.table.totals();
-        // An estimate: the table does not count the memory of tombstones apart.
+        // An estimate: the table does not track the memory of tombstones separately.
         let empty = Mutation::new(&[], Some(&[]), mutation.version);
         let overhead = totals.key_count * (Table::item_bytes(&empty) + Table::slot_bytes());
         let live_bytes =
@@ -449,13 +448,13 @@ impl Records for MemoryStorage {
     }
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
-        // Room was made for all mutations, as far as it can be computed in advance.
+        // Admission has freed memory for all mutations, as far as it can be computed in advance.
         let bound = self.memory_bytes_max.take();
         for (token, mutation) in mutations {
             let applied = self.apply(*token, mutation, now);
             assert!(
                 matches!(applied, Ok(Applied::Won { .. })),
-                "an admitted write wins: {applied:?}"
+                "an admitted write must be applied: {applied:?}"
             );
         }
         self.memory_bytes_max = bound;
@@ -686,7 +685,7 @@ fn entry(token: Token, item: Item<'_>) -> Entry<'_> {
 
 #[inline]
 fn record(item: Item<'_>) -> Record<'_> {
-    let value = item.value().expect("a tombstone is not shown");
+    let value = item.value().expect("a tombstone is never returned as a record");
     Record {
         value,
         value_type: item.value_type(),

@@ -22,12 +22,12 @@ fn key(number: u16) -> [u8; 4] {
     [b'k', b'-', (number >> 8) as u8, number as u8]
 }
 
-/// Tokens of which many are equal, and the others lie close together.
+/// Returns tokens of which many collide and the rest are close together.
 fn crowded(key: &[u8]) -> Token {
     Token(contract::token_of(&key[3..]).0 & 0xffff_0000_0000_00ff)
 }
 
-/// Tokens of one hash tag, except for every eighth key.
+/// Returns tokens that share one hash tag, except for one key in eight.
 fn mostly_tagged(key: &[u8]) -> Token {
     let token = contract::token_of(key).0;
     Token(if token.is_multiple_of(8) { token } else { 0x2a51 << 50 | token >> 14 })
@@ -35,7 +35,7 @@ fn mostly_tagged(key: &[u8]) -> Token {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Writes to keys from the first on.
+    /// Writes `count` consecutive keys, starting at `first`.
     Set {
         first: u16,
         count: u16,
@@ -310,7 +310,7 @@ fn much_used_keys_survive_a_flood_of_others() {
     let mut store = bounded(1 << 20, Eviction::Lfu);
     let mut rng = Rng::with_seed(3);
     for at in 1..100_000 {
-        // A quarter of all accesses are to the hot keys, the others to keys that are used once.
+        // A quarter of the accesses go to the hot keys, and the rest to keys that are used once.
         let number = if rng.u8(..4) == 0 { rng.u64(..HOT_COUNT) } else { HOT_COUNT + at };
         let record = set(number, 100, at);
         if store.get(contract::token_of(&record.0), &record.0, START) == Lookup::Absent {
@@ -325,7 +325,7 @@ fn much_used_keys_survive_a_flood_of_others() {
     assert!(store.frequency(contract::token_of(b"key:1")) >= Some(3));
 }
 
-/// A skewed load hits more often than the share of keys that fit.
+/// Under a skewed load, the hit rate exceeds the share of keys that fit into memory.
 #[test]
 fn skewed_load_beats_the_capacity_share() {
     let mut store = bounded(512 << 10, Eviction::Lfu);
@@ -401,7 +401,7 @@ fn idle_core_takes_cleared_store_down_in_turns() {
     assert_eq!(store.stats().memory_bytes, empty);
 }
 
-/// A walk from outside of the range begins or ends with it.
+/// A scan from below the range starts at its beginning, and a scan from above it ends immediately.
 #[test]
 fn walk_is_clamped_to_the_range() {
     let range = ShardRange::new(1, 3);

@@ -1,10 +1,11 @@
-//! Checks the index with the interleavings of two threads, and all values that the memory model allows.
+//! Model-checks the read index with loom, over the interleavings of two threads and all values that
+//! the memory model allows.
 
 #[allow(
     clippy::duplicate_mod,
     dead_code,
     unreachable_pub,
-    reason = "the crate's own file, made of other parts"
+    reason = "compiles the same source file against loom's atomics"
 )]
 #[path = "ring.rs"]
 mod ring;
@@ -49,7 +50,8 @@ fn read(reader: &IndexReader) -> Option<u64> {
     Some(number)
 }
 
-/// A ring of two entries has record 1. `write` runs beside a read, which must not find that record once it is answered.
+/// Publishes record 1 in a ring of two entries, then runs `write` concurrently with a read. A read
+/// that starts after the write is acknowledged must not find record 1.
 fn race(write: fn(&mut ReadIndex)) {
     let mut builder = ::loom::model::Builder::new();
     builder.preemption_bound = Some(2);

@@ -1,11 +1,13 @@
-//! The read index: copies of a shard's records, which any thread reads without a lock and without a write.
+//! The read index: copies of a shard's records that any thread can read without locking or writing
+//! to shared memory.
 //!
-//! It is a lossy hash index over a circular log with one writer, as in MICA (Lim et al., NSDI 2014). It is a cache: a
-//! reader that finds nothing asks the shard's core. That core publishes a record when all may see it, and withdraws it
-//! before anybody can see a newer one.
+//! It is a lossy hash index over a single-writer circular log, as in MICA (Lim et al., NSDI 2014).
+//! It acts as a cache: on a miss, the reader sends the request to the shard's core. The core
+//! publishes a record only once it may be visible to everyone, and withdraws it before a newer one
+//! can become visible.
 
 mod ring;
-#[expect(unsafe_code, reason = "memory is mapped")]
+#[expect(unsafe_code, reason = "maps memory directly")]
 mod words;
 
 #[cfg(test)]
@@ -15,14 +17,15 @@ mod tests;
 
 pub use self::ring::{Hit, IndexReader, ReadIndex};
 
-/// Smallest size of an index, in bytes.
+/// Minimum size of an index, in bytes.
 const BYTES_MIN: usize = 4 << 10;
-/// Bytes for each bucket: it takes 64 of them, and names eight records.
+/// One bucket is allocated per this many bytes of index. A bucket takes 64 bytes and refers to
+/// eight records.
 const BYTES_PER_BUCKET: usize = 1 << 10;
-/// Number of samples that wait for the core.
+/// Capacity of the buffer of samples that wait for the core.
 const SAMPLE_COUNT: usize = 256;
 
-/// The atomic types of the ring, which are those of `loom` in its checks.
+/// The atomic types of the ring. The model checks substitute those of `loom`.
 mod sync {
     pub(super) use std::sync::Arc;
     pub(super) use std::sync::atomic::{AtomicU64, Ordering, fence};
@@ -30,7 +33,8 @@ mod sync {
     pub(super) use super::words::{Words, zeros};
 }
 
-/// An empty index that takes up to `bytes` bytes. A record takes 24 besides its key and value.
+/// Creates an empty index that uses up to `bytes` bytes. Each record takes 24 bytes in addition to
+/// its key and value.
 #[must_use]
 pub fn read_index(bytes: usize) -> ReadIndex {
     let bytes = bytes.max(BYTES_MIN);

@@ -1,4 +1,4 @@
-//! The shared words of a read index, and the order in which they are written and read.
+//! The shared memory of a read index, and the protocol for writing and reading it.
 //!
 //! ```text
 //!   bucket   8 slots, one cache line;  slot: 63..48 tag of the token, never 0   47..0 position of an entry
@@ -6,37 +6,42 @@
 //!            timestamp | expiry in ms, all ones for none | key | value     each padded to whole words
 //! ```
 //!
-//! A position is the number of a lap times `span`, plus the place of a word; an entry never wraps. Entries before
-//! `oldest` are dead, so one store withdraws all of them. A slot that keeps its tag without an entry is a *ghost*.
+//! A position is the lap number times `span`, plus a word index. An entry never wraps around.
+//! Entries before `oldest` are dead, so a single atomic store withdraws all of them. A slot that
+//! has a tag but no entry is a *ghost*.
 //!
-//! # Why a reader sees neither a torn entry nor a stale one
+//! # Why a reader never sees a torn or stale entry
 //!
 //! All shared data is atomic, so a race is never undefined behaviour.
 //!
-//! - The writer stores an entry, then its slot with `Release`; a reader loads the slot with `Acquire`.
-//! - Before the writer overwrites an entry it moves `oldest` past it, and then comes a `Release` fence. A reader copies,
-//!   then comes an `Acquire` fence, then it loads `oldest`. If it has copied an overwritten word, it sees that move.
-//! - A bucket has one slot at most for a tag, and a withdrawal makes that a ghost. Two keys with one tag displace each
-//!   other: readers compare the whole key.
-//! - Slots keep 48 bits of a position. Each move of `oldest` turns the dead slots of one more bucket into ghosts, so
-//!   none is left when these bits repeat.
+//! - The writer stores an entry and then its slot with `Release`. A reader loads the slot with
+//!   `Acquire`.
+//! - Before the writer overwrites an entry, it advances `oldest` past it and issues a `Release`
+//!   fence. A reader copies the entry, issues an `Acquire` fence, and then loads `oldest`. If it
+//!   copied an overwritten word, it sees that `oldest` has advanced.
+//! - A bucket has at most one slot per tag, and a withdrawal turns that slot into a ghost. Two keys
+//!   with the same tag displace each other, and readers compare the full key.
+//! - Slots hold only 48 bits of a position. Each advance of `oldest` turns the dead slots of one
+//!   more bucket into ghosts, so no dead slot remains by the time those bits wrap around.
 
 use gridkv_cluster::{NodeId, Timestamp, Token, ValueType, Version, WallTime};
 
 use super::sync::{Arc, AtomicU64, Ordering, Words, fence, zeros};
 use crate::backend::Record;
 
-/// Slots of a bucket.
+/// Number of slots per bucket.
 pub(super) const WAYS: usize = 8;
 const WORD_BYTES: usize = size_of::<u64>();
 const HEADER_WORDS: usize = 3;
-/// The bits of a position in a slot. No entry begins at the last word of a lap, so all ones are a ghost.
+/// Mask of the position in a slot. No entry starts at the last word of a lap, so all ones denotes a
+/// ghost.
 const POSITION: u64 = (1 << 48) - 1;
 const LENGTH_BITS: u32 = 24;
 const LENGTH: u64 = (1 << LENGTH_BITS) - 1;
-/// A larger record takes longer to copy than to ask for.
+/// Maximum size of an entry. A larger record takes longer to copy than to request from the core.
 const ENTRY_WORDS_MAX: usize = 32 << 10;
-/// `oldest` moves this many words further than it has to, so that readers seldom lose its cache line.
+/// `oldest` advances up to this many words further than necessary, so that its cache line is rarely
+/// invalidated for readers.
 const STRIDE_WORDS_MAX: usize = 4 << 10;
 
 #[derive(Clone, Copy)]
@@ -46,7 +51,7 @@ pub(super) struct Shape {
     pub(super) sample_count: usize,
 }
 
-/// A word that is written often, on cache lines of its own.
+/// A frequently written word, padded to avoid false sharing.
 #[repr(align(128))]
 struct Padded(AtomicU64);
 
@@ -57,7 +62,7 @@ struct Shared {
     slots: Words,
     bucket_count: usize,
     oldest: AtomicU64,
-    /// Slots that readers have found, in a ring; 0 for none.
+    /// A ring of slots that readers have sampled; 0 marks an empty entry.
     samples: Words,
     sampled_count: Padded,
 }
@@ -68,7 +73,8 @@ impl Shared {
         &self.slots[index * WAYS..][..WAYS]
     }
 
-    /// The bucket and the tag of a token. Its highest bits are no hash.
+    /// Returns the bucket and the tag of a token. The token's highest bits are not a hash, so they
+    /// are not used.
     #[inline]
     fn locate(&self, token: Token) -> (&[AtomicU64], u64) {
         let hash = u64::from((token.0 >> 16) as u32);
@@ -76,20 +82,21 @@ impl Shared {
         (self.bucket_at(index as usize), (token.0 << 48).max(POSITION + 1))
     }
 
-    /// The words from an entry to the end of the lap.
+    /// Returns the words from a position to the end of its lap.
     #[inline]
     fn words_at(&self, position: u64) -> &[AtomicU64] {
         &self.words[(position & (self.span - 1)) as usize..]
     }
 
-    /// The distance of a slot's entry from `oldest`; `None` without a live one.
+    /// Returns the distance of a slot's entry from `oldest`, or `None` if the slot has no live
+    /// entry.
     #[inline]
     fn rank(&self, slot: u64, oldest: u64) -> Option<u64> {
         let distance = slot.wrapping_sub(oldest) & POSITION;
         (slot > POSITION && slot & POSITION != POSITION && distance < self.span).then_some(distance)
     }
 
-    /// Whether all that was loaded of a slot's entry so far is that entry's.
+    /// Returns true if the slot's entry had not been overwritten during any of the preceding loads.
     #[inline]
     fn is_intact(&self, slot: u64) -> bool {
         fence(Ordering::Acquire);
@@ -97,16 +104,16 @@ impl Shared {
     }
 }
 
-/// The core's end of an index. Dropping it withdraws all records.
+/// The writing end of a read index, owned by the core. Dropping it withdraws all records.
 pub struct ReadIndex {
     shared: Arc<Shared>,
     /// Position of the next entry.
     position: u64,
     oldest: u64,
-    /// Whether new entries overwrite live ones.
+    /// True if new entries overwrite live ones.
     is_full: bool,
     swept_bucket: usize,
-    /// The way of a bucket at which the search for a victim begins.
+    /// The way at which the search for a victim starts, like a clock hand.
     hand: usize,
     taken_count: u64,
 }
@@ -116,7 +123,7 @@ impl ReadIndex {
         Shape { word_count, bucket_count, sample_count }: Shape,
         position: u64,
     ) -> Self {
-        assert!(bucket_count <= 1 << 28, "the sweep goes round before positions repeat");
+        assert!(bucket_count <= 1 << 28, "the sweep must complete before positions wrap around");
         let shared = Shared {
             words: zeros(word_count),
             span: word_count.next_power_of_two() as u64,
@@ -137,15 +144,17 @@ impl ReadIndex {
         }
     }
 
-    /// An end for other threads.
+    /// Returns a reader for use by other threads.
     #[must_use]
     pub fn reader(&self) -> IndexReader {
         IndexReader { shared: Arc::clone(&self.shared) }
     }
 
-    /// Offers readers the present record of a key, or that it has none. Only strings are offered.
+    /// Publishes the current record of a key, or the fact that it has none. Only string values are
+    /// published.
     ///
-    /// A full index takes a key the second time, so that keys which are used once displace nothing.
+    /// A full index admits a key only the second time that it is published, so that keys used once
+    /// displace nothing.
     pub fn publish(&mut self, token: Token, key: &[u8], record: Option<Record<'_>>) {
         let value = record.map_or(&[][..], |record| record.value);
         let key_words = key.len().div_ceil(WORD_BYTES);
@@ -171,7 +180,8 @@ impl ReadIndex {
         bucket[way].store(tag | position & POSITION, Ordering::Release);
     }
 
-    /// The way of its bucket that a token gets; `None` if it only leaves a ghost.
+    /// Chooses a way in the token's bucket. Returns `None` if the token is not admitted and only
+    /// leaves a ghost.
     fn admit(&mut self, token: Token) -> Option<usize> {
         let (bucket, tag) = self.shared.locate(token);
         if let Some(way) = bucket.iter().position(|slot| load(slot) & !POSITION == tag) {
@@ -179,7 +189,7 @@ impl ReadIndex {
         }
         self.hand = (self.hand + 1) % WAYS;
         let rank = |way: &usize| self.shared.rank(load(&bucket[*way]), self.oldest);
-        // The first ways are filled first, since readers look there first.
+        // Fill the first ways first, because readers search them first.
         let empty = bucket.iter().position(|slot| load(slot) == 0);
         let way = empty.or_else(|| (self.hand..WAYS).chain(0..self.hand).min_by_key(rank))?;
         if self.is_full && rank(&way).is_none() {
@@ -189,7 +199,7 @@ impl ReadIndex {
         Some(way)
     }
 
-    /// Returns the position of a new entry, after the entries in its place are dead.
+    /// Retires the entries that a new entry will overwrite, and returns its position.
     fn reserve(&mut self, word_count: usize) -> u64 {
         let shared = &*self.shared;
         let fits = word_count <= shared.words_at(self.position).len();
@@ -203,12 +213,13 @@ impl ReadIndex {
         start
     }
 
-    /// Makes the entries before `oldest` dead.
+    /// Marks the entries before `oldest` as dead.
     fn retire(&mut self, oldest: u64) {
         assert!(self.oldest < oldest);
         assert!(oldest <= self.position);
         let shared = &*self.shared;
-        // After a withdrawal of all, the sweep catches up on the moves that it has saved.
+        // A large advance, as in `withdraw_all`, sweeps as many buckets as the skipped advances
+        // would have.
         let count = (oldest - self.oldest).min(shared.span).div_ceil(ENTRY_WORDS_MAX as u64);
         self.oldest = oldest;
         shared.oldest.store(oldest, Ordering::Relaxed);
@@ -224,7 +235,7 @@ impl ReadIndex {
         }
     }
 
-    /// Withdraws the record of a token: a read that begins after this does not find it.
+    /// Withdraws the record of a token. A read that starts afterwards does not find it.
     #[inline]
     pub fn withdraw(&mut self, token: Token) {
         if self.oldest == self.position {
@@ -244,7 +255,7 @@ impl ReadIndex {
         self.is_full = false;
     }
 
-    /// Fetches the bucket of a token into the processor's cache, ahead of a withdrawal.
+    /// Prefetches a token's bucket into the CPU cache, ahead of a withdrawal.
     #[inline]
     pub fn prefetch(&self, token: Token) {
         if self.oldest < self.position {
@@ -252,8 +263,8 @@ impl ReadIndex {
         }
     }
 
-    /// Visits the keys of [samples](Hit::sample) since the last call, as far as they are still known. Returns the number
-    /// of all these samples.
+    /// Visits the keys of the [samples](Hit::sample) taken since the last call, skipping those that
+    /// have been overwritten. Returns the total number of samples, including the skipped ones.
     pub fn take_samples(&mut self, mut visit: impl FnMut(Vec<u8>)) -> u64 {
         let shared = &*self.shared;
         let end = load(&shared.sampled_count.0);
@@ -276,14 +287,15 @@ impl Drop for ReadIndex {
     }
 }
 
-/// A reader's end of an index.
+/// The reading end of a read index.
 #[derive(Clone)]
 pub struct IndexReader {
     shared: Arc<Shared>,
 }
 
 impl IndexReader {
-    /// What was published for a key; `None` if the core has to be asked. The caller judges the expiry.
+    /// Returns the published record of a key, or `None` if the request must go to the core. The
+    /// caller must check the expiry.
     #[inline]
     #[must_use]
     pub fn find(&self, token: Token, key: &[u8]) -> Option<Hit<'_>> {
@@ -292,10 +304,10 @@ impl IndexReader {
         let mut slots = bucket.iter().map(|slot| slot.load(Ordering::Acquire));
         let slot = slots.find(|slot| slot & !POSITION == tag)?;
         shared.rank(slot, load(&shared.oldest))?;
-        // The value is wanted next, and is fetched together with the key.
+        // The value is needed next, so prefetch it together with the key.
         let address = shared.words_at(slot).as_ptr().addr();
         [64, 128].into_iter().for_each(|offset| crate::processor::prefetch_line(address + offset));
-        // Until the entry is known to be intact, its words may be anything.
+        // Until the entry is verified as intact, its words may contain anything.
         let (header, rest) = shared.words_at(slot).split_first_chunk::<HEADER_WORDS>()?;
         let [lengths, timestamp, expiry] = header.each_ref().map(load);
         let (its_key, value) = rest.split_at_checked(key.len().div_ceil(WORD_BYTES))?;
@@ -316,7 +328,7 @@ impl IndexReader {
     }
 }
 
-/// A published record, whose value is still to be copied.
+/// A published record whose value has not been copied yet.
 pub struct Hit<'a> {
     shared: &'a Shared,
     slot: u64,
@@ -324,18 +336,19 @@ pub struct Hit<'a> {
     value_len: Option<usize>,
     /// The version of the value.
     pub version: Version,
-    /// When the value expires.
+    /// Time at which the value expires.
     pub expires_at: Option<WallTime>,
 }
 
 impl Hit<'_> {
-    /// The length of the value in bytes; `None` if the key has none.
+    /// Returns the length of the value in bytes, or `None` if the key has no value.
     #[must_use]
     pub const fn value_len(&self) -> Option<usize> {
         self.value_len
     }
 
-    /// Copies the value, if the key has one. The outer `None` means that the entry was overwritten meanwhile.
+    /// Copies the value, if the key has one. The outer `None` means that the entry was overwritten
+    /// concurrently.
     #[inline]
     #[must_use]
     pub fn value(&self) -> Option<Option<Vec<u8>>> {
@@ -343,7 +356,8 @@ impl Hit<'_> {
         self.shared.is_intact(self.slot).then_some(value)
     }
 
-    /// Copies the value into words that have room for it. Returns false if the entry was overwritten meanwhile.
+    /// Copies the value into `into`, which must be large enough. Returns false if the entry was
+    /// overwritten concurrently.
     #[inline]
     #[must_use]
     pub fn copy_value(&self, into: &mut [[u8; WORD_BYTES]]) -> bool {
@@ -351,7 +365,8 @@ impl Hit<'_> {
         self.shared.is_intact(self.slot)
     }
 
-    /// Reports this read to the core. Returns true when the core should take its samples, before some are lost.
+    /// Reports this read to the core as a sample. Returns true if the core should collect the
+    /// samples now, before some are overwritten.
     #[must_use]
     pub fn sample(&self) -> bool {
         let Shared { samples, sampled_count, .. } = self.shared;
@@ -370,7 +385,7 @@ fn store(words: &[AtomicU64], values: impl Iterator<Item = u64>) {
     values.enumerate().for_each(|(at, value)| words[at].store(value, Ordering::Relaxed));
 }
 
-/// Bytes as words, the last one padded with zeros.
+/// Converts bytes to words, padding the last word with zeros.
 #[inline]
 fn words_of(bytes: &[u8]) -> impl Iterator<Item = u64> {
     let (whole, rest) = bytes.as_chunks::<WORD_BYTES>();

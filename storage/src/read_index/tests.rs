@@ -14,7 +14,8 @@ fn token(number: u64) -> Token {
     Token(xxhash_rust::xxh3::xxh3_64(&number.to_le_bytes()))
 }
 
-/// Keys share tags and buckets, laps are no powers of two, and the bits of positions repeat on the way.
+/// Covers keys that share tags and buckets, lap sizes that are not powers of two, and wraparound of
+/// the position bits.
 #[test]
 fn reader_finds_the_latest_record_or_nothing() {
     for (seed, word_count) in [(1, 64), (2, 200), (3, 1_000)] {
@@ -23,7 +24,7 @@ fn reader_finds_the_latest_record_or_nothing() {
         let mut index = ReadIndex::new(shape, (1 << 48) - (8 << 10));
         let (reader, mut model, mut hit_count) = (index.reader(), BTreeMap::new(), 0);
         for _ in 0..50_000 {
-            // The padding of a key must not count as its zeros.
+            // A key's padding must not be confused with zero bytes of the key.
             let key = vec![rng.u8(..2); rng.usize(..20)];
             let token = token(key.len() as u64 % 18);
             match rng.u8(..100) {

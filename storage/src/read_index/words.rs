@@ -1,6 +1,6 @@
-//! Atomic words whose pages take no memory until they are written.
+//! An array of atomic words whose pages use no memory until they are written.
 //!
-//! They are mapped here because the C library's `calloc` writes the zeros when it uses memory again.
+//! It is mapped directly, because the C library's `calloc` writes the zeros when it reuses memory.
 
 use std::alloc::{Layout, handle_alloc_error};
 use std::ops::Deref;
@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicU64;
 
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
 
-/// They begin at a page, and so at a cache line.
+/// An array of atomic words that is page-aligned, and therefore cache-line-aligned.
 pub(super) struct Words {
     address: usize,
     count: usize,
@@ -19,11 +19,13 @@ pub(super) fn zeros(count: usize) -> Words {
     let layout = Layout::array::<AtomicU64>(count).expect("an index fits the address space");
     let (access, flags) =
         (ProtFlags::READ | ProtFlags::WRITE, MapFlags::PRIVATE | MapFlags::NORESERVE);
-    // SAFETY: a mapping at an address of the kernel's choice touches nothing that exists.
+    // SAFETY: a new mapping at an address chosen by the kernel does not affect existing memory.
     let mapped = unsafe { mmap_anonymous(null_mut(), layout.size(), access, flags) };
     let mapped = mapped.unwrap_or_else(|_| handle_alloc_error(layout));
-    // Reads go anywhere in it, so with small pages most of them would miss the TLB. A kernel may refuse the advice.
-    // SAFETY: the advice changes no content, and is about the new mapping only.
+    // Reads are random, so with small pages most of them would miss the TLB. The kernel may ignore
+    // the advice.
+    //
+    // SAFETY: the advice does not change the contents, and applies only to the new mapping.
     let _ = unsafe { madvise(mapped, layout.size(), Advice::LinuxHugepage) };
     Words { address: mapped.expose_provenance(), count }
 }
@@ -33,14 +35,16 @@ impl Deref for Words {
 
     #[inline]
     fn deref(&self) -> &[AtomicU64] {
-        // SAFETY: the mapping has `count` aligned words, which began as zeros, and lives as long as `self`.
+        // SAFETY: the mapping holds `count` aligned, zero-initialized words, and lives as long as
+        // `self`.
         unsafe { std::slice::from_raw_parts(with_exposed_provenance_mut(self.address), self.count) }
     }
 }
 
 impl Drop for Words {
     fn drop(&mut self) {
-        // SAFETY: it is the whole of this value's mapping, and nothing borrows it any more.
+        // SAFETY: this is exactly the mapping that this value owns, and nothing borrows it any
+        // more.
         let _ = unsafe {
             munmap(with_exposed_provenance_mut(self.address), self.count * size_of::<AtomicU64>())
         };

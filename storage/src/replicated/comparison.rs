@@ -1,7 +1,8 @@
-//! Answers peers that compare their copies of a range with those of this store.
+//! The responder side of anti-entropy: serves peers that compare their replica of a range with this
+//! store.
 //!
-//! A peer also sees records that are not durable yet. It merges records that this store has
-//! accepted, acknowledged or not, as it would if this node went on.
+//! A peer also sees records that are not durable yet. It merges every record that this store has
+//! accepted, acknowledged or not, just as it eventually would if this node kept running.
 
 use gridkv_cluster::anti_entropy::{Stretch, VERSION_COUNT_MAX, Versions, compare};
 use gridkv_cluster::replication::{Answer, Context, Hold, comparable};
@@ -12,11 +13,11 @@ use gridkv_cluster::{Mutation, Token, Version};
 use super::store::Lack;
 use crate::backend::{Step, Storage};
 
-/// Most entries checked for one answer, approximately.
+/// Approximate maximum number of entries examined for one reply.
 const LOOKED_AT_MAX: usize = 32 << 10;
-/// Entries checked in one step.
+/// Number of entries examined per step.
 const STEP_COUNT: usize = 512;
-/// An answer ends when it has this many bytes.
+/// A reply is cut off once it reaches this many bytes.
 const ANSWER_BYTES: usize = 256 << 10;
 
 /// The versions that a store has accepted.
@@ -37,7 +38,7 @@ impl Versions for Accepted<'_> {
     }
 }
 
-/// Answers a question; fails when records have to be read from disk first.
+/// Builds the reply to an anti-entropy request. Fails if records must be read from disk first.
 pub(super) fn answer(
     store: &mut dyn Storage,
     context: &Context<'_>,
@@ -72,8 +73,8 @@ pub(super) fn answer(
     said(ReplyKind::Compared { is_whole }, Some(answer))
 }
 
-/// Records of the peer that were deleted, by deletions that all replicas have forgotten. Only a
-/// store without gaps can tell.
+/// Returns the peer's records that were deleted by tombstones which all replicas have since
+/// garbage-collected. Only a store with complete data can determine this.
 fn gone(
     store: &dyn Storage,
     collected: Version,
@@ -89,12 +90,12 @@ fn gone(
     if accepted.are_damaged() {
         Vec::new()
     } else {
-        // Later comparisons find the others.
+        // Later anti-entropy rounds find the rest.
         theirs.iter().filter(is_gone).take(VERSION_COUNT_MAX).copied().collect()
     }
 }
 
-/// The records that the peer lacks.
+/// Returns the records that the peer is missing.
 fn records(
     store: &mut dyn Storage,
     question: &Question,
@@ -115,13 +116,13 @@ fn records(
         let mut push = |record: &Mutation<'_>| writer.push(record);
         let next = match store.walk_accepted(from, STEP_COUNT, &mut is_beyond, &mut push) {
             Step::Done(next) => next.filter(|next| stretch.contains(*next)),
-            // The records found so far are sent; the others are in memory when the peer asks again.
+            // Send the records found so far. The rest will be in memory when the peer asks again.
             Step::Loading(_) if writer.len() > empty => return Ok(writer.finish(Some(from))),
             Step::Loading(ticket) => return Err(Lack::Ticket(ticket)),
         };
         looked_at += STEP_COUNT;
         let Some(next) = next else { return Ok(writer.finish(None)) };
-        assert!(next > from, "the walk advances");
+        assert!(next > from, "a scan makes progress");
         if writer.len() >= ANSWER_BYTES || looked_at >= LOOKED_AT_MAX {
             return Ok(writer.finish(Some(next)));
         }

@@ -1,25 +1,27 @@
-//! The store of a shard with its replica: requests from coordinators, and the answers that wait for the log.
+//! A shard's store combined with its replica logic: handles requests from coordinators, and holds
+//! the replies until the write-ahead log (WAL) is durable.
 //!
 //! ```text
-//!              ask                                 settle
-//!   message ---------> replica on store -> held ----------> answer
-//!               |          ^                ^ until the log is durable so far
+//!            request                                settle
+//!   message ---------> replica on store -> held ----------> reply
+//!               |          ^                ^ until the WAL is durable up to the reply's position
 //!               v  on_ready|
-//!             waiting, by token, until the store is ready
+//!             queued by token until the store is ready
 //! ```
 //!
-//! A machine without I/O. Its inputs are messages, ready tickets of its store, and the end of the
-//! store's turn; [`Replicated::poll_answer`] returns the answers that may leave. Nodes and the
-//! simulator drive the same machine. `S` is the way back for an answer, which has no meaning here.
+//! This is a state machine without I/O. Its inputs are messages, the store's ready tickets, and the
+//! end of each event loop iteration. [`Replicated::poll_answer`] returns the replies that may be
+//! sent. Nodes and the simulator drive the same machine. `S` is the opaque return address of a
+//! reply.
 //!
 //! # Invariants
 //!
-//! - While a message waits for a token, other requests about the token wait behind it, so that
-//!   messages about a key are answered in the order of their arrival.
-//! - The first message of a queue waits for exactly one ticket, and every ticket becomes ready: so
-//!   every queue ends.
-//! - An answer leaves when the log is durable up to its position. If the log fails before, the
-//!   answer never leaves: after a restart its record may be there or not, so the replica must claim
+//! - While a message for a token is waiting, later requests for that token queue behind it, so
+//!   messages about a key are processed in arrival order.
+//! - The first message of a queue waits for exactly one ticket, and every ticket eventually becomes
+//!   ready, so every queue drains.
+//! - A reply is released when the WAL is durable up to its position. If the WAL fails first, the
+//!   reply is dropped: after a restart its record may or may not exist, so the replica must claim
 //!   neither.
 
 mod comparison;
@@ -41,16 +43,16 @@ use crate::backend::{
 };
 use crate::changes::ChangeLog;
 
-/// An answer to a coordinator.
+/// A reply to a coordinator.
 #[derive(Debug)]
 pub struct Answer<S> {
-    /// The way back to the coordinator, as given to [`Replicated::ask`].
+    /// The return address, as passed to [`Replicated::ask`].
     pub source: S,
-    /// The token that the request was about.
+    /// The token that the request concerned.
     pub token: Token,
-    /// The reply, with the number of its request.
+    /// The reply, including the id of its request.
     pub reply: Reply,
-    /// The archived record in the answer.
+    /// The archived record that accompanies the reply.
     pub record: Option<AlignedVec>,
 }
 
@@ -60,30 +62,30 @@ struct Message<S> {
     mutation: AlignedVec,
 }
 
-/// The messages that wait for a token.
+/// The messages that are waiting for one token.
 struct Queue<S> {
     messages: VecDeque<Message<S>>,
-    /// Tickets that are kept until the first message is answered: if it has to wait again, perhaps
-    /// for room in the log, it still needs the records that were read.
+    /// Tickets held until the first message has been processed. If the message must wait again, for
+    /// example for WAL space, it still needs the records that were loaded.
     kept: Vec<Ticket>,
 }
 
-/// A store with its replica.
+/// A store together with its replica state.
 pub struct Replicated<S> {
     store: Box<dyn Storage>,
     replica: Replica,
-    /// The durability with which the store was opened; it may be changed later.
+    /// The current durability, which starts as the store's own but can be changed.
     durability: Durability,
     store_durability: Durability,
-    /// Log position of the last promise bound.
+    /// WAL position of the most recent promise watermark.
     promise_at: LogPosition,
     queues: BTreeMap<Token, Queue<S>>,
     tickets: BTreeMap<Ticket, Token>,
     waiting_count: usize,
     waiting_bytes: usize,
-    /// Answers by the log position that they wait for, then in the order of their arrival.
+    /// Held replies, ordered by the WAL position that they wait for and then by arrival.
     held: BTreeMap<(LogPosition, u64), Answer<S>>,
-    /// Number of answers that ever had to wait.
+    /// Total number of replies that have ever been held.
     held_count: u64,
     answers: VecDeque<Answer<S>>,
     followers: Followers,
@@ -91,7 +93,7 @@ pub struct Replicated<S> {
 }
 
 impl<S> Replicated<S> {
-    /// A replica on a store that was just opened with this durability.
+    /// Creates a replica on a store that was just opened with the given durability.
     #[must_use]
     pub fn new(store: Box<dyn Storage>, durability: Durability) -> Self {
         Self {
@@ -112,29 +114,30 @@ impl<S> Replicated<S> {
         }
     }
 
-    /// The store, for reading only.
+    /// Returns the store for reading.
     #[must_use]
     #[inline]
     pub fn store(&self) -> &dyn Storage {
         &*self.store
     }
 
-    /// The store, for operations that do not come from coordinators.
+    /// Returns the store, for operations that do not come from coordinators.
     #[inline]
     pub fn store_mut(&mut self) -> &mut dyn Storage {
         &mut *self.store
     }
 
-    /// Sets the durability for all later messages.
+    /// Sets the durability for all subsequent messages.
     pub const fn set_durability(&mut self, durability: Durability) {
         self.durability = durability;
     }
 
-    /// Handles a coordinator's request. `mutation` came with the message, and `token` belongs to its key.
+    /// Handles a coordinator's request. `mutation` is the message's payload, and `token` is the
+    /// token of its key.
     ///
     /// # Panics
     ///
-    /// When an answer was left to poll.
+    /// Panics if a reply has not been polled yet.
     pub fn ask(
         &mut self,
         clock: &mut HybridClock,
@@ -144,7 +147,7 @@ impl<S> Replicated<S> {
         ask: Ask,
         mutation: &Mutation<'_>,
     ) {
-        assert!(self.answers.is_empty(), "answers are handed on before the next message");
+        assert!(self.answers.is_empty(), "all replies must be polled before the next message");
         if let Some(queue) = self.queues.get_mut(&token) {
             let message = Message::new(source, ask, mutation);
             self.waiting_count += 1;
@@ -165,12 +168,12 @@ impl<S> Replicated<S> {
         self.assert_invariants();
     }
 
-    /// Handles a ready ticket of the store. Returns false when no message has waited for it, so
-    /// that it belongs to the caller.
+    /// Handles a ready ticket of the store. Returns false if no message was waiting for the ticket,
+    /// in which case it belongs to the caller.
     ///
     /// # Panics
     ///
-    /// When an answer was left to poll.
+    /// Panics if a reply has not been polled yet.
     pub fn on_ready(
         &mut self,
         clock: &mut HybridClock,
@@ -178,7 +181,7 @@ impl<S> Replicated<S> {
         ticket: Ticket,
         result: &Result<(), ReadError>,
     ) -> bool {
-        assert!(self.answers.is_empty(), "answers are handed on before the next event");
+        assert!(self.answers.is_empty(), "all replies must be polled before the next event");
         let Some(token) = self.tickets.remove(&ticket) else { return false };
         let mut queue = self.queues.remove(&token).expect("a message waits for the ticket");
         if result.is_err() {
@@ -208,13 +211,13 @@ impl<S> Replicated<S> {
         true
     }
 
-    /// Releases the answers that are durable after the store's turn.
+    /// Releases the held replies that have become durable. Call this after driving the store.
     ///
     /// # Panics
     ///
-    /// When an answer was left to poll.
+    /// Panics if a reply has not been polled yet.
     pub fn settle(&mut self) {
-        assert!(self.answers.is_empty(), "answers are handed on before the next event");
+        assert!(self.answers.is_empty(), "all replies must be polled before the next event");
         if self.held.is_empty() {
             return;
         }
@@ -229,42 +232,43 @@ impl<S> Replicated<S> {
         }
     }
 
-    /// The next answer that may leave.
+    /// Returns the next reply that may be sent.
     pub fn poll_answer(&mut self) -> Option<Answer<S>> {
         self.answers.pop_front()
     }
 
-    /// True when no message and no answer waits.
+    /// Returns true if no message or reply is waiting.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.queues.is_empty() && self.held.is_empty() && self.answers.is_empty()
     }
 
-    /// Number of messages that wait.
+    /// Returns the number of waiting messages.
     #[must_use]
     pub const fn waiting_count(&self) -> usize {
         self.waiting_count
     }
 
-    /// Memory of the messages that wait, in bytes.
+    /// Returns the memory used by the waiting messages, in bytes.
     #[must_use]
     pub const fn waiting_bytes(&self) -> usize {
         self.waiting_bytes
     }
 
-    /// Number of answers that wait.
+    /// Returns the number of held replies.
     #[must_use]
     pub fn held_count(&self) -> usize {
         self.held.len()
     }
 
-    /// Number of promises kept by key.
+    /// Returns the number of per-key promises.
     #[must_use]
     pub fn promise_count(&self) -> usize {
         self.replica.promise_count()
     }
 
-    /// The bytes that the last write refused for lack of memory would have added; `None` if there was none.
+    /// Returns the bytes needed by the most recent write that was rejected for lack of memory, or
+    /// `None` if no write was.
     #[must_use]
     pub const fn refused_bytes(&self) -> Option<u64> {
         self.refused_bytes
@@ -275,25 +279,25 @@ impl<S> Replicated<S> {
         self.refused_bytes = Some(needed_bytes);
     }
 
-    /// True when the store has neither values nor tombstones.
+    /// Returns true if the store has neither values nor tombstones.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         let stats = self.store.stats();
         stats.key_count == 0 && stats.tombstone_count == 0
     }
 
-    /// The largest version that the store has ever used, promises included.
+    /// Returns the highest version that the store has ever used, including promises.
     #[must_use]
     pub fn resume_after(&self) -> Version {
         self.store.version_max().max(self.store.promised()).max(self.store.floor())
     }
 
-    /// Removes everything up to `version`, for good.
+    /// Permanently removes all records up to `version`, unless that has already been done.
     ///
     /// # Errors
     ///
-    /// [`Error::Busy`] while the log has no room: nothing was removed, call again. Otherwise as
-    /// [`Keyspace::clear`](crate::Keyspace::clear).
+    /// [`Error::Busy`] while the WAL has no space; nothing was removed, so retry. Otherwise the
+    /// same as [`Keyspace::clear`](crate::Keyspace::clear).
     pub fn clear_through(&mut self, version: Version) -> Result<(), Error> {
         if self.store.cleared() >= version {
             return Ok(());
@@ -301,11 +305,11 @@ impl<S> Replicated<S> {
         self.clear(version)
     }
 
-    /// Removes everything up to `version`, and tells the followers of the store.
+    /// Removes all records up to `version`, and notifies the store's followers.
     ///
     /// # Errors
     ///
-    /// As [`Keyspace::clear`](crate::Keyspace::clear).
+    /// The same as [`Keyspace::clear`](crate::Keyspace::clear).
     pub fn clear(&mut self, version: Version) -> Result<(), Error> {
         self.store.clear(version)?;
         assert!(self.store.floor() >= version, "the floor covers the flush");
@@ -316,12 +320,12 @@ impl<S> Replicated<S> {
         Ok(())
     }
 
-    /// Applies a mutation that does not come from a coordinator, as [`Records::apply`](crate::Records::apply), and tells
-    /// the followers.
+    /// Applies a mutation that does not come from a coordinator, like
+    /// [`Records::apply`](crate::Records::apply), and notifies the followers.
     ///
     /// # Errors
     ///
-    /// As [`Records::apply`](crate::Records::apply).
+    /// The same as [`Records::apply`](crate::Records::apply).
     #[inline]
     pub fn apply(
         &mut self,
@@ -336,39 +340,42 @@ impl<S> Replicated<S> {
         Ok(applied)
     }
 
-    /// Changes a value in place, as [`Records::patch`](crate::Records::patch), and tells the followers. Returns whether
-    /// the store has done it.
+    /// Modifies a value in place, like [`Records::patch`](crate::Records::patch), and notifies the
+    /// followers. Returns true if the store applied the patch.
     #[inline]
     pub fn patch(&mut self, token: Token, key: &[u8], patch: Patch<'_>, now: WallTime) -> bool {
         let record = self.store.patch(token, key, patch, now);
         record.inspect(|record| self.followers.on_applied(token, &record.mutation(key))).is_some()
     }
 
-    /// Applies several mutations as one, after [`Records::admit`](crate::Records::admit) has accepted them: see
-    /// [`Records::apply_all`](crate::Records::apply_all).
+    /// Applies a batch atomically, after [`Records::admit`](crate::Records::admit) has accepted it.
+    /// See [`Records::apply_all`](crate::Records::apply_all).
     pub fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
         self.store.apply_all(mutations, now);
         mutations.iter().for_each(|(token, mutation)| self.followers.on_applied(*token, mutation));
     }
 
-    /// Forgets records as [`Replicable::forget`](crate::Replicable::forget) does, and tells the observer.
+    /// Purges records like [`Replicable::forget`](crate::Replicable::forget), and notifies the
+    /// observer.
     pub fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
         self.followers.notify(StoreEvent::Cleared);
         self.store.forget(first, last, budget)
     }
 
-    /// Tells `observer` of all later changes, as far as the store reports its own.
+    /// Registers `observer` for all subsequent changes. Expirations and evictions are included only
+    /// to the extent that the store reports them.
     pub fn observe(&mut self, observer: Observer) -> Reporting {
         self.followers.observer = Some(Observer::clone(&observer));
         self.store.observe(observer)
     }
 
-    /// Sets the log of changes for followers.
+    /// Sets the change log that followers read.
     pub fn set_changes(&mut self, changes: ChangeLog) {
         self.followers.changes = Some(changes);
     }
 
-    /// Shows followers the changes that no crash can undo. Returns true when there are new ones.
+    /// Makes the changes that may be acknowledged under the current durability visible to
+    /// followers. Returns true if any became visible.
     pub fn show_changes(&mut self) -> bool {
         let Some(changes) = &mut self.followers.changes else { return false };
         let appended = self.store.appended();
@@ -376,7 +383,7 @@ impl<S> Replicated<S> {
         changes.settle(appended, if is_sure { appended } else { self.store.durable() })
     }
 
-    /// The replica's answer, and the log position that must be durable before it leaves.
+    /// Returns the replica's reply, and the WAL position that must be durable before it is sent.
     fn answer(
         &mut self,
         clock: &mut HybridClock,
@@ -405,11 +412,11 @@ impl<S> Replicated<S> {
                 let until = self.held_until(answer.hold, token, mutation.key);
                 Ok((answer, until))
             }
-            Err(Busy) => Err(lack.expect("a store that is busy says why")),
+            Err(Busy) => Err(lack.expect("a busy store records what it is waiting for")),
         }
     }
 
-    /// The log position that an answer waits for; `None` with a durability that does not wait.
+    /// Returns the WAL position that a reply must wait for, or `None` if it need not wait.
     fn held_until(&self, hold: Hold, token: Token, key: &[u8]) -> Option<LogPosition> {
         if self.durability != Durability::Commit {
             return None;
@@ -436,7 +443,7 @@ impl<S> Replicated<S> {
             "a held position was appended"
         );
         if until.is_some() && self.store_durability != Durability::Commit {
-            // Otherwise the store could delay the write.
+            // Otherwise the store might defer the write.
             self.store.request_commit();
         }
         let replication::Answer { reply: Some(reply), record, .. } = answer else { return };
@@ -450,7 +457,7 @@ impl<S> Replicated<S> {
         }
     }
 
-    /// Refuses a message whose record cannot be read.
+    /// Rejects a message whose record cannot be read.
     fn refuse(&mut self, token: Token, message: Message<S>) {
         let Ask { request, epoch, .. } = message.ask;
         if request == 0 {
@@ -467,7 +474,7 @@ impl<S> Replicated<S> {
             Lack::Record(token, key) => self.store.load(token, &key),
         };
         let before = self.tickets.insert(ticket, token);
-        assert!(before.is_none(), "a ticket is given out once");
+        assert!(before.is_none(), "a ticket is issued only once");
     }
 
     /// Removes the first message from a queue.
@@ -495,7 +502,7 @@ impl<S> Message<S> {
         Self { source, ask, mutation: mutation::encode(mutation) }
     }
 
-    /// Memory of the message, in bytes.
+    /// Returns the memory used by the message, in bytes.
     fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.mutation.len()
     }

@@ -1,4 +1,4 @@
-//! A store as the [`Records`] of a replica.
+//! Adapts a store to the [`Records`] interface of a replica.
 
 use gridkv_cluster::replication::{Applied, Records, Unready};
 use gridkv_cluster::wire::message::Reason;
@@ -9,19 +9,19 @@ use crate::backend::{
 };
 use crate::changes::ChangeLog;
 
-/// Something that the store needs before a message can be answered.
+/// What the store must wait for before a message can be processed.
 #[derive(Debug)]
 pub(super) enum Lack {
-    /// The end of the ticket.
+    /// A ticket must become ready.
     Ticket(Ticket),
-    /// The record of a key, from disk.
+    /// The record of a key must be read from disk.
     Record(Token, Vec<u8>),
 }
 
-/// Those who are told of a store's changes.
+/// The consumers of a store's changes.
 #[derive(Default)]
 pub(super) struct Followers {
-    /// For other threads.
+    /// The change log, read by other threads.
     pub(super) changes: Option<ChangeLog>,
     pub(super) observer: Option<Observer>,
 }
@@ -43,16 +43,16 @@ impl Followers {
     }
 }
 
-/// The store, while one message is handled.
+/// A view of the store for the duration of one message.
 pub(super) struct View<'a> {
     pub(super) store: &'a mut dyn Storage,
     pub(super) now: WallTime,
-    /// Set when the message has to wait.
+    /// Set if the message must wait.
     pub(super) lack: &'a mut Option<Lack>,
-    /// Log position of the last promise bound.
+    /// WAL position of the most recent promise watermark.
     pub(super) promise_at: &'a mut LogPosition,
     pub(super) followers: &'a mut Followers,
-    /// What a repair may use.
+    /// The reserve that a repair may use.
     pub(super) reserve: Reserve,
     /// See [`Replicated::refused_bytes`](super::Replicated::refused_bytes).
     pub(super) refused_bytes: &'a mut Option<u64>,

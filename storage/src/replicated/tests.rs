@@ -1,4 +1,4 @@
-//! Tests on a file store on the simulated disk.
+//! Tests that use a file store on the simulated disk.
 
 mod comparison;
 
@@ -21,7 +21,7 @@ use crate::file::{FileStorage, Setup};
 
 const START: WallTime = WallTime::from_millis(1_700_000_000_000);
 const EPOCH: u64 = 1;
-/// Size of the cache in bytes: it holds a few dozen of the values that these tests write.
+/// Size of the cache in bytes, enough for a few dozen of the values that these tests write.
 const CACHE_BYTES: u64 = 32 << 10;
 const TURN_COUNT_MAX: usize = 100_000;
 
@@ -31,7 +31,7 @@ struct World {
     clock: HybridClock,
     view: View,
     now: Instant,
-    /// The answers, with the requests that they belong to.
+    /// The replies received, each with the source of its request.
     answers: Vec<(u32, ReplyKind, Option<AlignedVec>)>,
 }
 
@@ -130,7 +130,7 @@ impl World {
                 wall: START,
             };
             if !self.shard.on_ready(&mut self.clock, &context, ticket, &result) {
-                // The comparison has gone on without it.
+                // The anti-entropy reply was sent without waiting for this ticket.
                 self.shard.store_mut().release(ticket);
             }
             self.take_answers();
@@ -139,7 +139,7 @@ impl World {
         self.take_answers();
     }
 
-    /// Turns the store until nothing waits. Returns the new answers, in order.
+    /// Drives the store until nothing is waiting, and returns the new replies in order.
     fn settled(&mut self) -> Vec<(u32, ReplyKind, Option<AlignedVec>)> {
         for _ in 0..TURN_COUNT_MAX {
             if self.shard.is_settled() {
@@ -160,7 +160,7 @@ impl World {
         world
     }
 
-    /// The first key whose value is in memory, or the first whose value is not.
+    /// Returns the first key whose value is, or is not, in memory.
     fn key(&self, is_in_memory: bool) -> Vec<u8> {
         let mut keys = (0..500).map(|number| format!("key:{number}").into_bytes());
         let store = self.shard.store();
@@ -173,7 +173,7 @@ fn value_of(record: Option<&AlignedVec>) -> Option<Vec<u8>> {
     mutation::access(record?).expect("it was encoded here").value.map(<[u8]>::to_vec)
 }
 
-/// A write is answered when it is durable and not before.
+/// A write is acknowledged only once it is durable.
 #[test]
 fn write_is_answered_only_when_durable() {
     let mut world = World::new(Durability::Commit);
@@ -202,7 +202,7 @@ fn promise_is_told_when_its_bound_is_durable() {
     assert_eq!(world.shard.promise_count(), 2);
 }
 
-/// With a durability that does not wait nothing is held.
+/// With `Durability::None`, no reply is held.
 #[test]
 fn weak_durability_holds_no_answer() {
     let mut world = World::new(Durability::None);
@@ -214,20 +214,20 @@ fn weak_durability_holds_no_answer() {
     assert!(durable < world.shard.store().appended(), "the store takes its time");
 }
 
-/// A durability that is changed holds for a store that was opened with another.
+/// A changed durability takes effect on a store that was opened with a different one.
 #[test]
 fn changed_durability_applies_to_an_open_store() {
     let mut world = World::new(Durability::None);
     world.shard.set_durability(Durability::Commit);
     world.write(1, b"key", b"value", 1);
     assert!(world.answers.is_empty());
-    // By itself the store would only write after a second.
+    // Without a commit request, the store would write only after a second.
     let started_at = world.now;
     assert_eq!(world.settled().len(), 1);
     assert!(world.now.saturating_since(started_at) < Duration::from_millis(500));
 }
 
-/// Messages about a key are answered in their order while others pass.
+/// Messages about one key are processed in order, while messages about other keys overtake them.
 #[test]
 fn messages_keep_their_order_per_key() {
     let mut world = World::with_values_on_disk();
@@ -247,7 +247,7 @@ fn messages_keep_their_order_per_key() {
     assert_eq!((world.shard.waiting_count(), world.shard.waiting_bytes()), (0, 0));
 }
 
-/// What waits again and again for room in the log keeps its order.
+/// Messages that repeatedly wait for WAL space keep their order.
 #[test]
 fn repeated_waits_for_room_keep_order() {
     const COUNT: u32 = 400;
@@ -275,7 +275,7 @@ fn queue_reads_its_record_once() {
     assert_eq!(world.disk.counts().read_count, before + 1);
 }
 
-/// A write that waits for room keeps the records read for the messages before it.
+/// A write that waits for space retains the records loaded for the messages before it.
 #[test]
 fn loaded_record_is_released_after_its_waiters() {
     let mut world = World::new(Durability::Commit);
@@ -293,7 +293,7 @@ fn loaded_record_is_released_after_its_waiters() {
     assert!(world.shard.store().peek(token_of(key), key, START).record().is_err());
 }
 
-/// A message whose record cannot be read is refused and the next goes on.
+/// A message whose record cannot be read is rejected, and the next message proceeds.
 #[test]
 fn unreadable_record_fails_one_message() {
     let mut world = World::with_values_on_disk();
@@ -321,7 +321,7 @@ fn failed_log_releases_no_answer() {
     assert_eq!(world.answers.pop().map(|(source, kind, _)| (source, kind)), Some((3, refused)));
 }
 
-/// Only a node without data can be a newcomer.
+/// Only a node without any data may join a cluster.
 #[test]
 fn empty_store_has_neither_values_nor_tombstones() {
     let mut world = World::new(Durability::None);
@@ -350,7 +350,7 @@ fn new_versions_exceed_writes_promises_and_flushes() {
     assert_eq!(world.shard.resume_after(), later);
 }
 
-/// Otherwise a write could be chosen that is removed at once.
+/// Otherwise consensus could choose a write that is immediately removed.
 #[test]
 fn promises_exceed_accepted_and_flushed_versions() {
     let mut world = World::new(Durability::None);
@@ -366,7 +366,7 @@ fn promises_exceed_accepted_and_flushed_versions() {
     }
 }
 
-/// Clients hear of their writes by the same rule.
+/// Followers see a change under the same durability rule by which clients are acknowledged.
 #[test]
 fn followers_see_changes_at_their_durability() {
     for durability in [Durability::None, Durability::Commit] {

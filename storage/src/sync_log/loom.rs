@@ -1,10 +1,11 @@
-//! Checks the ring with all interleavings of two threads, and all values that the memory model allows.
+//! Model-checks the ring with loom, over all interleavings of two threads and all values that the
+//! memory model allows.
 
 #[allow(
     clippy::duplicate_mod,
     dead_code,
     unreachable_pub,
-    reason = "it is the file that the crate has, once more, made of other parts"
+    reason = "compiles the same source file against loom's atomics"
 )]
 #[path = "ring.rs"]
 mod ring;
@@ -20,7 +21,8 @@ use rkyv::util::AlignedVec;
 
 use self::ring::{Read, Sequence, SyncLog, SyncReader};
 
-/// Most preemptions of a thread. More find no other bugs, and take long.
+/// Maximum number of preemptions per thread. Higher bounds find no further bugs and take much
+/// longer.
 const PREEMPTIONS: usize = 3;
 
 fn check(case: impl Fn() + Send + Sync + 'static) {
@@ -29,7 +31,7 @@ fn check(case: impl Fn() + Send + Sync + 'static) {
     builder.check(case);
 }
 
-/// Content of entry `sequence`: `word_count` equal words.
+/// Returns the contents of entry `sequence`: `word_count` identical words.
 fn entry(sequence: u64, word_count: usize) -> Vec<u8> {
     (100 + sequence).to_ne_bytes().repeat(word_count)
 }
@@ -39,7 +41,8 @@ fn push(log: &mut SyncLog, word_count: usize) {
     assert_eq!(log.push(&entry(next.0, word_count)), next);
 }
 
-/// Reads `count` times from `from` on. Each entry must be whole, and overruns must lead forward.
+/// Reads `count` times, starting at `from`. Every entry must be intact, and every overrun must move
+/// forward.
 fn read_on(reader: &SyncReader, from: u64, count: usize, word_count: usize) -> Sequence {
     let mut from = Sequence(from);
     let mut bytes = AlignedVec::new();
@@ -60,7 +63,7 @@ fn read_on(reader: &SyncReader, from: u64, count: usize, word_count: usize) -> S
     from
 }
 
-/// A ring with `before` entries, into which `during` more are pushed while a reader is in it.
+/// Fills a ring with `before` entries, and then pushes `during` more concurrently with a reader.
 fn race(word_count: usize, slot_count: usize, entry_words: usize, before: usize, during: usize) {
     check(move || {
         let mut log = SyncLog::new(word_count, slot_count);
@@ -73,7 +76,7 @@ fn race(word_count: usize, slot_count: usize, entry_words: usize, before: usize,
         });
         read_on(&reader, from, 2, entry_words);
         let log = other.join().unwrap();
-        // Without a writer, all remaining entries can be read.
+        // Once the writer has finished, all remaining entries can be read.
         let end = read_on(&reader, log.oldest().0, word_count + 1, entry_words);
         assert_eq!(end, log.next());
     });

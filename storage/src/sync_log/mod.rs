@@ -1,13 +1,13 @@
-//! The sync log: the latest mutations of a shard, from which other replicas are brought up to date.
+//! The sync log: a ring buffer of a shard's latest mutations, from which lagging replicas catch up.
 //!
-//! The shard's core appends each mutation that it has applied; any number of readers on other
-//! threads read them at their own pace. An entry needs no allocation, and no thread waits for
-//! another: the newest entry overwrites the oldest, and a reader that was overtaken is told so. It
-//! has to find the missed mutations by a comparison.
+//! The shard's core appends each mutation that it applies, and any number of readers on other
+//! threads consume them at their own pace. Appending does not allocate, and no thread waits for
+//! another: the newest entry overwrites the oldest, and a reader that has been overtaken receives
+//! an overrun. The mutations that it missed must then be recovered by anti-entropy.
 //!
-//! An entry is the archive of a mutation, and is read into a buffer in which
-//! [`gridkv_cluster::mutation::access`] works in place. The log takes the bytes as they are, and
-//! numbers them from 1.
+//! An entry is an archived mutation. It is read into a buffer that
+//! [`gridkv_cluster::mutation::access`] can use in place. The log treats entries as opaque bytes
+//! and numbers them from 1.
 
 mod ring;
 
@@ -21,20 +21,20 @@ use rkyv::util::AlignedVec;
 
 pub use self::ring::{Read, Sequence, SyncLog, SyncReader};
 
-/// Smallest size of a log, in bytes.
+/// Minimum size of a log, in bytes.
 const BYTES_MIN: usize = 64 << 10;
 const WORD_BYTES: usize = size_of::<u64>();
-/// One slot of the index per this many words: few archives are shorter.
+/// The index has one slot per this many words, because few archives are shorter.
 const WORDS_PER_SLOT: usize = 8;
 
-/// The atomic types of the ring, which are those of `loom` in its checks.
+/// The atomic types of the ring. The model checks substitute those of `loom`.
 mod sync {
     pub(super) use std::sync::Arc;
     pub(super) use std::sync::atomic::{AtomicU64, Ordering, fence};
 }
 
-/// An empty log of `bytes` bytes, rounded up to a power of two and to at least 64 KiB. Its index
-/// takes another eighth of that.
+/// Creates an empty log of `bytes` bytes, rounded up to a power of two and to at least 64 KiB. Its
+/// index uses an additional eighth of that size.
 #[must_use]
 pub fn sync_log(bytes: usize) -> (SyncLog, SyncReader) {
     let word_count = bytes.max(BYTES_MIN).next_power_of_two() / WORD_BYTES;
@@ -44,8 +44,8 @@ pub fn sync_log(bytes: usize) -> (SyncLog, SyncReader) {
 }
 
 impl SyncReader {
-    /// The entries from number `from` on, as many as a coordinator sends a peer at a time.
-    /// Overwritten entries are counted.
+    /// Returns the entries starting at number `from`, up to the batch size that a coordinator sends
+    /// to a peer. Overwritten entries are counted as lost.
     #[must_use]
     pub fn slice(&self, from: u64) -> LogSlice {
         let mut slice = LogSlice { next: from, ..LogSlice::default() };

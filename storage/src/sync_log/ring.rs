@@ -1,49 +1,50 @@
-//! A ring of words with one writer, which never waits for its readers.
+//! A single-writer ring of words whose writer never waits for its readers.
 //!
 //! ```text
 //!   words    ... | entry 7   | entry 8     | free or the oldest ... | entry 5 | entry 6 | ...
-//!   starts   [5] [6] [7] [8] [9]     where each entry begins; an entry ends where the next begins
+//!   starts   [5] [6] [7] [8] [9]     where each entry starts; an entry ends where the next starts
 //!   oldest   5, `next` 9
 //! ```
 //!
-//! Positions count words and never wrap; word `p` is in place `p mod words`, the start of entry `s`
-//! in slot `s mod slots`, together with the number of unused bytes in the last word of the entry
-//! before. So an entry is found by its number in one step, however large the ring is. The log
-//! reaches back as far as both words and slots do.
+//! Positions count words and never wrap. Word `p` is stored at index `p mod words`. The start of
+//! entry `s` is stored in slot `s mod slots`, together with the number of unused bytes in the last
+//! word of the previous entry. Looking up an entry by number is therefore `O(1)`. An entry is
+//! retained as long as both its words and its slot are.
 //!
 //! # Why no reader sees a torn entry
 //!
-//! All shared data is atomic, so a race is never undefined behaviour, but may produce a wrong copy.
+//! All shared data is atomic, so a race is never undefined behaviour, although it may produce a
+//! wrong copy.
 //!
-//! - *Published entries are whole.* The writer stores words and start with `Relaxed`, then `next`
-//!   with `Release`. A reader loads `next` with `Acquire`, so it sees all of each entry before it,
-//!   or something newer.
-//! - *Overwriting is noticed.* Before the writer overwrites anything of an entry, words or slot, it
-//!   moves `oldest` beyond that entry, then comes a `Release` fence, then the stores. A reader
-//!   copies, then comes an `Acquire` fence, then it loads `oldest`. If any of its loads has seen
-//!   one of those stores, the two fences order the writer's move of `oldest` before the reader's
-//!   load of it, so the reader sees that its entry is gone, and drops the copy.
+//! - *Published entries are complete.* The writer stores the words and the start with `Relaxed`,
+//!   and then `next` with `Release`. A reader loads `next` with `Acquire`, so it sees every earlier
+//!   entry in full, or newer data.
+//! - *Overwrites are detected.* Before the writer overwrites an entry's words or slot, it advances
+//!   `oldest` past the entry and issues a `Release` fence. A reader copies the entry, issues an
+//!   `Acquire` fence, and then loads `oldest`. If any of its loads saw one of the overwriting
+//!   stores, the two fences order the writer's update of `oldest` before the reader's load. The
+//!   reader therefore sees that the entry is gone, and discards the copy.
 //!
-//! A reader that finds an impossible length copies nothing, and checks `oldest` next.
+//! A reader that finds an impossible length copies nothing and proceeds to check `oldest`.
 //!
-//! # Entries that are too large
+//! # Oversized entries
 //!
-//! An entry larger than a quarter of the ring gets a number and no words: it begins where the next
-//! one begins. Readers are told that they have missed it.
+//! An entry larger than a quarter of the ring is given a number but no words, so it starts where
+//! the next entry starts. Readers receive an overrun for it.
 
 use rkyv::util::AlignedVec;
 
 use super::sync::{Arc, AtomicU64, Ordering, fence};
 
 const WORD_BYTES: usize = size_of::<u64>();
-/// Bits for the number of unused bytes in a word.
+/// Number of bits that encode the count of unused bytes in a word.
 const UNUSED_BITS: u32 = WORD_BYTES.trailing_zeros();
-/// An entry may take at most the size of the ring divided by this.
+/// An entry may use at most the size of the ring divided by this.
 const ENTRY_SHARE: usize = 4;
-/// Words copied at a time.
+/// Number of words copied at a time.
 const CHUNK_WORDS: usize = 32;
 
-/// The number of an entry, from 1 on.
+/// The sequence number of an entry, starting at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Sequence(pub u64);
 
@@ -51,27 +52,27 @@ impl Sequence {
     /// The number of the first entry.
     pub const FIRST: Self = Self(1);
 
-    /// The number after this one.
+    /// Returns the following sequence number.
     #[must_use]
     pub const fn next(self) -> Self {
         Self(self.0 + 1)
     }
 }
 
-/// The result of reading one place of the log.
+/// The result of reading one position of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Read {
-    /// An entry, which is in the buffer.
+    /// The entry was copied into the buffer.
     Entry {
         /// Number of the entry.
         sequence: Sequence,
         /// Number of the entry to read next.
         next: Sequence,
     },
-    /// There is no entry yet.
+    /// No entry exists at this position yet.
     End,
-    /// The entry was overwritten, or never kept: continue with `oldest`. This reader has missed the
-    /// entries before that.
+    /// The entry was overwritten or never retained. Resume at `oldest`; the reader has missed the
+    /// entries before it.
     Overrun {
         /// The oldest entry that may still exist.
         oldest: Sequence,
@@ -81,20 +82,21 @@ pub enum Read {
 struct Shared {
     words: Box<[AtomicU64]>,
     starts: Box<[AtomicU64]>,
-    /// This entry and all later ones were not overwritten.
+    /// This entry and all later ones have not been overwritten.
     oldest: AtomicU64,
-    /// All entries before this one are whole.
+    /// All entries before this one are completely written.
     next: AtomicU64,
 }
 
 impl Shared {
-    #[expect(clippy::cast_possible_truncation, reason = "the bits of the place are meant")]
+    #[expect(clippy::cast_possible_truncation, reason = "only the low bits select the slot")]
     fn start(&self, sequence: u64) -> &AtomicU64 {
         &self.starts[sequence as usize & (self.starts.len() - 1)]
     }
 
-    /// The words from a position on: up to the end of the ring, and the rest from its beginning.
-    #[expect(clippy::cast_possible_truncation, reason = "the bits of the place are meant")]
+    /// Returns `count` words starting at a position, as two slices: up to the end of the ring, and
+    /// the wrapped remainder.
+    #[expect(clippy::cast_possible_truncation, reason = "only the low bits select the word")]
     fn extent(&self, position: u64, count: usize) -> [&[AtomicU64]; 2] {
         assert!(count <= self.words.len());
         let (before, from) = self.words.split_at(position as usize & (self.words.len() - 1));
@@ -107,17 +109,17 @@ impl Shared {
     }
 }
 
-/// The writer's end of a log.
+/// The writing end of a sync log.
 pub struct SyncLog {
     shared: Arc<Shared>,
-    /// Position at which the next entry begins.
+    /// Position at which the next entry starts.
     position: u64,
     oldest: u64,
     next: u64,
 }
 
 impl SyncLog {
-    /// An empty log. Both numbers are powers of two.
+    /// Creates an empty log. Both counts must be powers of two.
     pub(super) fn new(word_count: usize, slot_count: usize) -> Self {
         assert!(word_count.is_power_of_two());
         assert!(word_count >= ENTRY_SHARE);
@@ -134,11 +136,15 @@ impl SyncLog {
         Self { shared: Arc::new(shared), position: 0, oldest: first, next: first }
     }
 
-    /// Appends an entry, whose length is not zero. Returns its number.
+    /// Appends a non-empty entry and returns its sequence number.
     ///
-    /// The call never fails: an entry larger than a quarter of the log is not kept, and readers are told so.
+    /// Never fails. An entry larger than a quarter of the log is not retained, and readers receive
+    /// an overrun for it.
     pub fn push(&mut self, entry: &[u8]) -> Sequence {
-        assert!(!entry.is_empty(), "an entry without words is one that was not kept");
+        assert!(
+            !entry.is_empty(),
+            "an entry must not be empty: zero length marks an oversized entry"
+        );
         let sequence = self.next;
         let is_kept = entry.len().div_ceil(WORD_BYTES) <= self.shared.entry_words_max();
         let entry = if is_kept { entry } else { &[] };
@@ -167,7 +173,7 @@ impl SyncLog {
         Sequence(sequence)
     }
 
-    /// Marks as overwritten every entry that a new one ending at `end` covers.
+    /// Advances `oldest` past every entry that a new entry ending at `end` will overwrite.
     fn give_up_until(&mut self, end: u64) {
         let shared = &*self.shared;
         let before = self.oldest;
@@ -185,34 +191,34 @@ impl SyncLog {
         }
     }
 
-    /// The number of the next entry.
+    /// Returns the sequence number of the next entry.
     #[must_use]
     pub const fn next(&self) -> Sequence {
         Sequence(self.next)
     }
 
-    /// The oldest entry in the log; [`SyncLog::next`] if there is none.
+    /// Returns the oldest entry in the log, or [`SyncLog::next`] if the log is empty.
     #[must_use]
     pub const fn oldest(&self) -> Sequence {
         Sequence(self.oldest)
     }
 
-    /// A reader of the log.
+    /// Returns a reader of the log.
     #[must_use]
     pub fn reader(&self) -> SyncReader {
         SyncReader { shared: Arc::clone(&self.shared) }
     }
 }
 
-/// A reader's end of a log. It keeps no position: the caller says where to read.
+/// The reading end of a sync log. It has no cursor; the caller passes the position to read.
 #[derive(Clone)]
 pub struct SyncReader {
     shared: Arc<Shared>,
 }
 
 impl SyncReader {
-    /// Reads the entry `from` into a buffer, and replaces the buffer's content. The content is
-    /// meaningful only after [`Read::Entry`].
+    /// Reads the entry at `from` into a buffer, replacing the buffer's contents. The contents are
+    /// meaningful only if the result is [`Read::Entry`].
     pub fn read(&self, from: Sequence, into: &mut AlignedVec) -> Read {
         let shared = &*self.shared;
         into.clear();
@@ -242,14 +248,14 @@ impl SyncReader {
         Read::Entry { sequence: from, next: from.next() }
     }
 
-    /// The number of the next entry, or a smaller one.
+    /// Returns the sequence number of the next entry. The value may be stale, and therefore lower.
     #[must_use]
     pub fn next(&self) -> Sequence {
         Sequence(self.shared.next.load(Ordering::Acquire))
     }
 }
 
-/// Packs the start of an entry and the unused bytes of the one before into one word.
+/// Packs the start of an entry and the unused byte count of the previous entry into one word.
 const fn pack(position: u64, unused: usize) -> u64 {
     assert!(unused < WORD_BYTES);
     position << UNUSED_BITS | unused as u64

@@ -1,20 +1,23 @@
 //! Page-granular memory for a table's [heap](super::heap), mapped from the kernel.
 //!
-//! A general-purpose allocator keeps freed blocks resident in per-size-class pages. Values that grow pass through many
-//! size classes, so the resident set can reach twice the live data. The arena instead allocates *extents* (runs of
-//! 4 KiB units) by best fit, coalesces free neighbours, and tracks which free units are still resident.
+//! A general-purpose allocator keeps freed blocks resident in per-size-class pages. Values that
+//! grow pass through many size classes, so the resident set can reach twice the live data. The
+//! arena instead allocates *extents* (runs of 4 KiB units) by best fit, coalesces free neighbours,
+//! and tracks which free units are still resident.
 //!
 //! ```text
 //!   chunk:  | used | used | free, resident | used | free, purged | used | free, never touched ... |
 //! ```
 //!
-//! Resident free units are reused first, because they cause no page fault. Those beyond a budget are *purged* with
-//! `MADV_DONTNEED`. This is the design of jemalloc's extent allocator, with a size budget in place of a decay time.
+//! Resident free units are reused first, because they cause no page fault. Those beyond a budget
+//! are *purged* with `MADV_DONTNEED`. This is the design of jemalloc's extent allocator, with a
+//! size budget in place of a decay time.
 //!
 //! # Invariants
 //!
-//! - After an allocation, resident free memory is at most 1/32 of the used memory plus 512 KiB, unless that allocation
-//!   did not increase the resident set. A deallocation only defers work to [`Arena::purge_step`].
+//! - After an allocation, resident free memory is at most 1/32 of the used memory plus 512 KiB,
+//!   unless that allocation did not increase the resident set. A deallocation only defers work to
+//!   [`Arena::purge_step`].
 //! - No two free extents are adjacent.
 //! - No decision depends on an address, so a simulation replays exactly.
 
@@ -38,7 +41,7 @@ const PURGE_UNITS_MIN: usize = 32;
 /// From this many page faults on, one system call that populates them all is cheaper.
 const POPULATE_UNITS_MIN: usize = 4;
 
-/// A unit of a chunk.
+/// The position of a unit within a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Position {
     chunk: usize,
@@ -55,7 +58,7 @@ struct Chunk {
     has_huge_pages: bool,
 }
 
-/// The words of a bitmap that cover `units`, each with the mask of those units.
+/// Returns the words of a bitmap that cover `units`, each with the mask of those units.
 fn words(units: Range<usize>) -> impl DoubleEndedIterator<Item = (usize, u64)> {
     (units.start / 64..units.end.div_ceil(64)).map(move |word| {
         let below = |unit: usize| !u64::MAX.unbounded_shl(unit.saturating_sub(word * 64) as u32);
@@ -83,22 +86,22 @@ impl Chunk {
         chunk
     }
 
-    /// Applies `advice` to the whole kernel pages within `units`. Errors are ignored: an unsupported advice only costs
-    /// time or memory.
+    /// Applies `advice` to the whole kernel pages within `units`. Errors are ignored: an
+    /// unsupported advice only costs time or memory.
     fn advise(&self, units: Range<usize>, advice: Advice) {
         let page_bytes = rustix::param::page_size();
         let start = (units.start * UNIT_BYTES).next_multiple_of(page_bytes);
         let end = units.end * UNIT_BYTES / page_bytes * page_bytes;
         if start < end {
             let base = with_exposed_provenance_mut(self.address + start);
-            // SAFETY: the range lies in this mapping. Only `purge` passes an advice that changes its contents, and only
-            // for units that are not in use.
+            // SAFETY: the range lies in this mapping. Only `purge` passes an advice that changes
+            // its contents, and only for units that are not in use.
             let _ = unsafe { madvise(base, end - start, advice) };
         }
     }
 
-    /// Huge pages save TLB misses, but the kernel would refill purged units to form them. So a chunk with gaps does not
-    /// use them, and neither does the small first chunk.
+    /// Enables or disables huge pages. They save TLB misses, but the kernel would refill purged
+    /// units to form them, so neither a chunk with gaps nor the small first chunk uses them.
     fn adjust_huge_pages(&mut self) {
         let gap_count = self.unit_count - self.resident_count;
         let gap_count_max = self.unit_count / if self.has_huge_pages { 32 } else { 64 };
@@ -116,7 +119,7 @@ impl Chunk {
         })
     }
 
-    /// Marks units as resident. Returns how many were not.
+    /// Marks units as resident, and returns how many of them were not resident before.
     fn populate(&mut self, units: Range<usize>) -> usize {
         let mut count = 0;
         for (word, mask) in words(units.clone()) {
@@ -133,7 +136,7 @@ impl Chunk {
         count
     }
 
-    /// Returns unused units to the kernel. Returns how many were resident.
+    /// Releases unused units to the kernel, and returns how many of them were resident.
     fn purge(&mut self, units: Range<usize>) -> usize {
         let mut count = 0;
         for (word, mask) in words(units.clone()) {
@@ -155,7 +158,8 @@ impl Drop for Chunk {
     }
 }
 
-/// An allocator of extents. Allocation and deallocation take `O(log n)` for `n` free extents. Dropping it frees all.
+/// An allocator of extents. Allocation and deallocation take `O(log n)` for `n` free extents.
+/// Dropping it frees all extents.
 #[derive(Default)]
 pub(super) struct Arena {
     chunks: Vec<Chunk>,
@@ -163,7 +167,8 @@ pub(super) struct Arena {
     by_address: BTreeMap<usize, usize>,
     /// Free extents with their lengths in units.
     free: BTreeMap<Position, usize>,
-    /// The same by length: those with a resident unit, and those without.
+    /// The free extents by length: those with at least one resident unit (warm), and the rest
+    /// (cold).
     warm: BTreeSet<(usize, Position)>,
     cold: BTreeSet<(usize, Position)>,
     used_count: usize,
@@ -171,8 +176,8 @@ pub(super) struct Arena {
 }
 
 impl Arena {
-    /// Allocates `bytes` bytes, a positive multiple of [`UNIT_BYTES`], and returns their address. The contents are
-    /// unspecified. Aborts the process if the kernel refuses the mapping.
+    /// Allocates `bytes` bytes, a positive multiple of [`UNIT_BYTES`], and returns their address.
+    /// The contents are unspecified. Aborts the process if the kernel refuses the mapping.
     pub(super) fn allocate(&mut self, bytes: usize) -> usize {
         assert!(bytes > 0 && bytes.is_multiple_of(UNIT_BYTES));
         let count = bytes / UNIT_BYTES;
@@ -186,7 +191,8 @@ impl Arena {
         let added = self.chunks[at.chunk].populate(at.unit..at.unit + count);
         self.used_count += count;
         self.resident_count += added;
-        // Purging as much as was added keeps the resident set from growing, at a cost proportional to the request.
+        // Purging as much as was added keeps the resident set from growing, at a cost proportional
+        // to the request.
         let target = self.resident_count - added;
         while self.resident_count > target && self.has_excess() {
             self.purge_step();
@@ -198,7 +204,8 @@ impl Arena {
     ///
     /// # Safety
     ///
-    /// [`Arena::allocate`] must have returned `address` for `bytes`, and the extent must not be used or freed again.
+    /// [`Arena::allocate`] must have returned `address` for `bytes`, and the extent must not be
+    /// used or freed again.
     pub(super) unsafe fn deallocate(&mut self, address: usize, bytes: usize) {
         let (base, &chunk) =
             self.by_address.range(..=address).next_back().expect("an extent lies in a chunk");
@@ -242,7 +249,8 @@ impl Arena {
         len
     }
 
-    /// Bytes of physical memory: the used extents, and the free ones that were not purged.
+    /// Returns the physical memory in bytes: the used extents, and the free ones that have not been
+    /// purged.
     pub(super) const fn resident_bytes(&self) -> usize {
         self.resident_count * UNIT_BYTES
     }
@@ -252,13 +260,14 @@ impl Arena {
         self.resident_count.saturating_sub(budget)
     }
 
-    /// True when [`Arena::purge_step`] has work to do.
+    /// Returns true if [`Arena::purge_step`] has work to do.
     #[inline]
     pub(super) const fn has_excess(&self) -> bool {
         self.excess_count() > 0
     }
 
-    /// Purges at most 2 MiB with one system call. It takes the shortest extent, which is the least likely to be reused.
+    /// Purges at most 2 MiB with one system call. It takes the shortest extent, which is the least
+    /// likely to be reused.
     pub(super) fn purge_step(&mut self) {
         let Some(&(len, at)) = self.warm.first() else { return };
         let count = self.excess_count().clamp(PURGE_UNITS_MIN, HUGE_PAGE_UNITS);
@@ -269,12 +278,13 @@ impl Arena {
         self.add_free(at, len);
     }
 
-    /// Releases the last huge page's worth of memory, used or not, if at most `bytes_max` of it is resident. Returns the
-    /// bytes released; `None` when nothing is left.
+    /// Releases the last huge page's worth of memory, used or not, if at most `bytes_max` of it is
+    /// resident. Returns the bytes released; `None` when nothing is left.
     ///
     /// # Safety
     ///
-    /// No extent may be used afterwards, and no method may be called but this one and [`Arena::resident_bytes`].
+    /// No extent may be used afterwards, and no method may be called but this one and
+    /// [`Arena::resident_bytes`].
     pub(super) unsafe fn dismantle(&mut self, bytes_max: usize) -> Option<usize> {
         loop {
             let chunk = self.chunks.last_mut()?;
@@ -299,7 +309,7 @@ mod tests {
 
     use super::*;
 
-    /// The first byte of each unit of an extent.
+    /// Returns pointers to the first byte of each unit of an extent.
     fn marks(address: usize, bytes: usize) -> impl Iterator<Item = *mut u8> {
         (address..address + bytes).step_by(UNIT_BYTES).map(with_exposed_provenance_mut)
     }

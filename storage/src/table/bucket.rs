@@ -1,21 +1,22 @@
-//! One cache line of the index: nine slots and a tag byte for each.
+//! A bucket: one cache line of the index, with nine slots and a tag byte for each.
 //!
 //! ```text
-//!  0                 9        10             64
-//!  +-----------------+--------+--------------+
-//!  | 9 tags, 1 byte  | passed | 9 slots of   |
-//!  | each; 0 = empty |        | 6 bytes each |
-//!  +-----------------+--------+--------------+
+//!  0                 9          10             64
+//!  +-----------------+----------+--------------+
+//!  | 9 tags, 1 byte  | overflow | 9 slots of   |
+//!  | each; 0 = empty | count    | 6 bytes each |
+//!  +-----------------+----------+--------------+
 //! ```
 //!
-//! All tags of a bucket are compared at once. `passed` counts the items whose home is this bucket
-//! or one before it, and which lie in a later one: while it is 0, a search ends here. At 255 it
-//! stays until the segment is rebuilt.
+//! All tags of a bucket are compared in one SIMD operation. The overflow count is the number of
+//! items whose home is this or an earlier bucket but which are stored in a later one. If it is 0, a
+//! search ends at this bucket. It saturates at 255, and then stays there until the segment is
+//! rebuilt.
 
 use super::heap::{Heap, HeapSlot};
 use crate::processor::{equal_bytes, prefetch_line};
 
-/// Slots of a bucket.
+/// Number of slots per bucket.
 pub(super) const SLOT_COUNT: usize = 9;
 
 const BYTES: usize = 64;
@@ -25,21 +26,21 @@ const ALL_SLOTS: u32 = (1 << SLOT_COUNT) - 1;
 
 const _: () = assert!(PASSED + 1 + SLOT_COUNT * HeapSlot::BYTES == BYTES);
 
-/// One byte of a key's token, for a quick comparison. 0 marks an empty slot.
+/// One byte of a key's token, used to filter candidates quickly. 0 marks an empty slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Tag(u8);
 
 impl Tag {
-    /// The tag of a token: its low byte, which depends least on its position.
+    /// Returns the tag of a token: its low byte, which is least correlated with its position.
     #[inline]
-    #[expect(clippy::cast_possible_truncation, reason = "the low byte is meant")]
+    #[expect(clippy::cast_possible_truncation, reason = "keeps the low byte intentionally")]
     pub(super) const fn of(token: u64) -> Self {
         let low = token as u8;
         Self(if low == 0 { 1 } else { low })
     }
 }
 
-/// Indexes of slots, in order.
+/// An iterator over slot indices, in ascending order.
 #[derive(Clone, Copy)]
 pub(super) struct Slots(u32);
 
@@ -57,58 +58,59 @@ impl Iterator for Slots {
     }
 }
 
-/// Nine slots.
+/// Nine slots with their tags.
 #[repr(C, align(64))]
 pub(super) struct Bucket([u8; BYTES]);
 
 impl Bucket {
-    /// A bucket without items.
+    /// Creates an empty bucket.
     pub(super) const fn new() -> Self {
         Self([0; BYTES])
     }
 
-    /// The slots with the tag `byte`.
+    /// Returns the slots whose tag is `byte`.
     #[inline]
     fn equal(&self, byte: u8) -> Slots {
-        let begin = self.0.first_chunk().expect("a bucket is longer");
+        let begin = self.0.first_chunk().expect("a bucket has at least 16 bytes");
         Slots(equal_bytes(begin, byte) & ALL_SLOTS)
     }
 
-    /// The slots that may hold a key with this tag.
+    /// Returns the slots that may hold a key with this tag.
     #[inline]
     pub(super) fn candidates(&self, tag: Tag) -> Slots {
         self.equal(tag.0)
     }
 
-    /// The slots that hold an item.
+    /// Returns the slots that hold an item.
     #[inline]
     pub(super) fn occupied(&self) -> Slots {
         Slots(self.equal(0).0 ^ ALL_SLOTS)
     }
 
-    /// True when a slot holds an item.
+    /// Returns true if a slot holds an item.
     #[inline]
     pub(super) const fn is_taken(&self, index: usize) -> bool {
         assert!(index < SLOT_COUNT);
         self.0[index] != 0
     }
 
-    /// The first empty slot.
+    /// Returns the first empty slot.
     #[inline]
     pub(super) fn vacant(&self) -> Option<usize> {
         self.equal(0).next()
     }
 
-    /// Where the eight bytes begin that end with those of the slot.
+    /// Returns the offset of the 8-byte word whose last six bytes are the slot.
     #[inline]
     const fn word_at(index: usize) -> usize {
         PASSED + 1 + index * HeapSlot::BYTES - (size_of::<u64>() - HeapSlot::BYTES)
     }
 
-    /// An occupied slot.
+    /// Returns the contents of an occupied slot.
     #[inline]
     pub(super) fn slot(&self, index: usize) -> HeapSlot {
-        let word = self.0[Self::word_at(index)..].first_chunk().expect("the last slot ends it");
+        let word =
+            self.0[Self::word_at(index)..].first_chunk().expect("the word lies within the bucket");
         HeapSlot::from_bits(u64::from_le_bytes(*word) >> 16)
     }
 
@@ -133,18 +135,18 @@ impl Bucket {
         (Tag(std::mem::take(&mut self.0[index])), self.slot(index))
     }
 
-    /// Number of items that passed the bucket.
+    /// Returns the number of items that have overflowed past this bucket.
     #[inline]
     pub(super) const fn passed(&self) -> u8 {
         self.0[PASSED]
     }
 
-    /// Counts one more item that passed.
+    /// Increments the overflow count.
     pub(super) const fn pass(&mut self) {
         self.0[PASSED] = self.passed().saturating_add(1);
     }
 
-    /// Counts one item less that passed.
+    /// Decrements the overflow count, unless it is saturated.
     pub(super) const fn unpass(&mut self) {
         assert!(self.passed() != 0);
         if self.passed() != PASSED_STUCK {
@@ -152,13 +154,13 @@ impl Bucket {
         }
     }
 
-    /// Prefetches the bucket into the processor's cache.
+    /// Prefetches the bucket into the CPU cache.
     #[inline]
     pub(super) fn prefetch(&self) {
         prefetch_line(std::ptr::from_ref(self).addr());
     }
 
-    /// Prefetches the items of all its slots.
+    /// Prefetches the items of all occupied slots.
     pub(super) fn prefetch_items(&self, heap: &Heap) {
         for slot in self.occupied() {
             heap.prefetch(self.slot(slot));
@@ -172,7 +174,7 @@ mod tests {
 
     use super::*;
 
-    /// A slot whose 48 bits depend on a number.
+    /// Returns a slot whose 48 bits are derived from `number`.
     fn slot(number: usize) -> HeapSlot {
         HeapSlot::from_bits((number as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 16)
     }

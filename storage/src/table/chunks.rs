@@ -1,7 +1,7 @@
 //! A list that grows without moving its elements.
 //!
-//! A vector that doubles copies all its elements at once. Here the elements live in chunks of
-//! `LEN`, and only the list of chunks doubles: three words for each.
+//! A vector copies all of its elements whenever it doubles. Here the elements live in chunks of
+//! `LEN`, and only the list of chunks doubles, at three words per chunk.
 
 use super::heap::allocation_bytes;
 
@@ -15,17 +15,17 @@ pub(crate) struct Chunks<T, const LEN: usize> {
 }
 
 impl<T, const LEN: usize> Chunks<T, LEN> {
-    /// An empty list, which takes no memory.
+    /// Creates an empty list without allocating.
     pub(crate) const fn new() -> Self {
         Self { chunks: Vec::new(), len: 0 }
     }
 
-    /// Number of elements.
+    /// Returns the number of elements.
     pub(crate) const fn len(&self) -> u32 {
         self.len as u32
     }
 
-    /// Appends an element. Returns its number.
+    /// Appends an element and returns its number.
     pub(crate) fn push(&mut self, element: T) -> u32 {
         if self.len.is_multiple_of(LEN) {
             self.chunks.push(Vec::with_capacity(LEN));
@@ -48,7 +48,7 @@ impl<T, const LEN: usize> Chunks<T, LEN> {
         &mut self.chunks[number / LEN][number % LEN]
     }
 
-    /// The elements in order of their numbers.
+    /// Iterates over the elements in order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
         self.chunks.iter().flatten()
     }
@@ -58,13 +58,13 @@ impl<T, const LEN: usize> Chunks<T, LEN> {
         self.chunks.into_iter().flatten()
     }
 
-    /// Memory of the list, in bytes, without memory that elements own.
+    /// Returns the memory used by the list in bytes, excluding memory owned by the elements.
     pub(crate) const fn bytes(&self) -> u64 {
         list_bytes::<Vec<T>>(self.chunks.capacity())
             + self.chunks.len() as u64 * list_bytes::<T>(LEN)
     }
 
-    /// Most bytes of memory that `count` more elements add.
+    /// Returns the maximum number of bytes that `count` more elements can add.
     pub(crate) const fn growth_bytes_max(&self, count: usize) -> u64 {
         let chunk_count = (self.len + count).div_ceil(LEN) - self.chunks.len();
         if chunk_count == 0 {
@@ -75,7 +75,8 @@ impl<T, const LEN: usize> Chunks<T, LEN> {
     }
 }
 
-/// Memory of a vector's buffer, in bytes, with the room that the allocator may need for alignment.
+/// Returns the memory used by a vector's buffer in bytes, including any padding that the allocator
+/// needs for alignment.
 pub(super) const fn list_bytes<T>(capacity: usize) -> u64 {
     if capacity == 0 {
         return 0;

@@ -1,14 +1,14 @@
-//! Maps the first bits of a position to its segment.
+//! The directory of the extendible hash table: maps the leading bits of a position to its segment.
 //!
-//! A full segment splits by the next bit of its items' positions. If most items share that bit and
-//! more after it, as the keys of one hash tag do, it splits by those bits at the same time: each
-//! prefix in between gets its own few items. So a prefix shared by millions of keys costs some
-//! small segments once, and the rest is as usual.
+//! A full segment splits on the next bit of its items' positions. If most items share that bit and
+//! further ones, as the keys of one hash tag do, it splits on all of those bits at once, and each
+//! intermediate prefix gets a segment with its own few items. A prefix shared by millions of keys
+//! therefore has a one-time cost of a few small segments.
 //!
-//! A split descends at most [`JUMP_MAX`] bits, which bounds the memory that an insertion adds; the
-//! next split of the segment continues from there. Items that share [`DEPTH_MAX`] bits stay in one
-//! segment, which grows: tokens are keyed hashes, so only a few keys share that many bits by
-//! chance.
+//! A split descends at most [`JUMP_MAX`] bits, which bounds the memory that one insertion can add;
+//! the segment's next split continues from there. Items that share [`DEPTH_MAX`] bits stay in one
+//! segment, which grows instead. Tokens are keyed hashes, so only a few keys share that many bits
+//! by chance.
 
 use super::chunks::{Chunks, Elements};
 use super::segment::{Items, Segment, Split};
@@ -16,12 +16,12 @@ use super::trie::Trie;
 
 /// Number of segments per chunk.
 const CHUNK_LEN: usize = 64;
-/// Longest prefix of a segment, in bits.
+/// Maximum prefix length of a segment, in bits.
 pub(super) const DEPTH_MAX: u8 = 48;
-/// Most bits that one split adds to a prefix: those of a hash tag, and some more.
+/// Maximum number of bits that one split adds to a prefix: slightly more than those of a hash tag.
 pub(super) const JUMP_MAX: u8 = 16;
 
-const _: () = assert!(DEPTH_MAX + 16 <= 64, "some bits are left to tell the homes of a segment");
+const _: () = assert!(DEPTH_MAX + 16 <= 64, "enough bits must remain to select a home bucket");
 const _: () = assert!(size_of::<Segment>() <= 48);
 
 /// The segments of a table.
@@ -31,14 +31,14 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    /// A directory with one empty segment.
+    /// Creates a directory with one empty segment.
     pub(super) fn new() -> Self {
         let mut segments = Chunks::new();
         segments.push(Segment::new(0));
         Self { trie: Trie::new(), segments }
     }
 
-    /// Number of the segment for a position.
+    /// Returns the number of the segment for a position.
     #[inline]
     pub(super) fn index_of(&self, position: u64) -> u32 {
         self.trie.leaf(position)
@@ -54,23 +54,23 @@ impl Directory {
         self.segments.at_mut(index)
     }
 
-    /// Number of segments; they are numbered from 0.
+    /// Returns the number of segments. They are numbered from 0.
     pub(super) const fn segment_count(&self) -> u32 {
         self.segments.len()
     }
 
-    /// Takes the directory apart, into the trie and all segments by number.
+    /// Consumes the directory, returning its trie and its segments in order.
     pub(super) fn into_parts(self) -> (Trie, Elements<Segment>) {
         (self.trie, self.segments.into_elements())
     }
 
-    /// Splits a segment that has items. Returns the memory of the new segments' arrays, in bytes.
+    /// Splits a non-empty segment. Returns the memory used by the new segments' arrays, in bytes.
     pub(super) fn split(&mut self, index: u32, items: &Items) -> u64 {
         let depth = self.segment(index).depth();
         assert!(depth < DEPTH_MAX);
         let Split { path, given } = self.segment_mut(index).split(depth_max(depth), items);
         let added_bytes = given.iter().map(Segment::array_bytes).sum();
-        // The longest prefix comes first, so that each node of the trie gets its final size at once.
+        // Add the longest prefix first, so that each trie node is allocated at its final size.
         for segment in given.into_iter().rev() {
             let depth = segment.depth();
             let other = path ^ 1 << (64 - depth);
@@ -80,13 +80,13 @@ impl Directory {
         added_bytes
     }
 
-    /// Memory of the directory itself, in bytes.
+    /// Returns the memory used by the directory itself, in bytes.
     pub(super) const fn bytes(&self) -> u64 {
         self.trie.bytes() + self.segments.bytes()
     }
 
-    /// Most bytes of memory that a split of the segment for a position adds to the directory
-    /// itself.
+    /// Returns the maximum number of bytes that splitting the segment for `position` can add to the
+    /// directory itself.
     pub(super) fn growth_bytes_max(&self, position: u64) -> u64 {
         let depth = depth_max(self.segment(self.index_of(position)).depth());
         self.trie.growth_bytes_max(position, depth)
@@ -94,7 +94,7 @@ impl Directory {
     }
 }
 
-/// The largest depth that a split of a segment of depth `depth` reaches.
+/// Returns the maximum depth that one split of a segment of depth `depth` can reach.
 const fn depth_max(depth: u8) -> u8 {
     if depth + JUMP_MAX < DEPTH_MAX { depth + JUMP_MAX } else { DEPTH_MAX }
 }

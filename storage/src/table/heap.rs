@@ -1,35 +1,37 @@
-//! The memory of a table's items: cells of about 250 sizes, in pages of up to 96 KiB from an [`Arena`].
+//! The heap that stores a table's items: a compacting slab allocator with about 250 size classes,
+//! in pages of up to 96 KiB from an [`Arena`].
 //!
-//! An allocator for all purposes rounds an item up by an eighth on average, and cannot move it. A
-//! heap rounds by a sixtieth, and a slot of the index names a cell by 31 bits instead of by an
+//! A general-purpose allocator rounds an item up by an eighth on average, and cannot move it. This
+//! heap rounds up by a sixtieth, and an index slot refers to a cell with 31 bits instead of an
 //! address:
 //!
 //! ```text
-//!  slot   47          46..32  31        30..12          11..0
-//!         has_expiry  stamp   is_large  number of page  number of cell in the page
+//!  slot   47          46..32  31        30..12       11..0
+//!         has_expiry  stamp   is_large  page number  cell number within the page
 //! ```
 //!
-//! The slot repeats `has_expiry` for items with a value, so that a search for expired records reads
-//! no other items. It also holds a `stamp`, whose meaning is defined elsewhere. If `is_large`, the
-//! 31 bits number an item with an extent of its own: a long one, or one for which the 32 GiB of all
-//! pages have no room.
+//! The slot duplicates `has_expiry` for items with a value, so that the expiry sweep reads no other
+//! items. It also holds a `stamp`, which is opaque to the heap. If `is_large` is set, the 31 bits
+//! identify an item with its own extent. This is used for long items, and for any item once the 32
+//! GiB addressable through pages are exhausted.
 //!
 //! # Holes
 //!
-//! The cells of one size form a row over several pages. A freed cell is a *hole*, which the next
-//! item of this size takes. When more than 1/32 of a row are holes, the last item of the row
-//! has to [move](Heap::next_step) into one, until few are left, and pages at the end of the row
-//! go back to the arena. So memory follows the sizes that records have now, not those that they
-//! had once. A short row has small pages, which bounds the unused part of its last one.
+//! The cells of a size class form one sequence that spans several pages. A freed cell is a *hole*,
+//! which the next item of that class reuses. When more than 1/32 of a class's cells are holes, its
+//! last item is repeatedly [moved](Heap::next_step) into a hole until few remain, and the emptied
+//! pages at the end are returned to the arena. Memory use therefore follows the current sizes of
+//! the records rather than their past sizes. A class with few cells uses small pages, which bounds
+//! the unused part of its last page.
 //!
 //! # Safety
 //!
-//! This file, `arena.rs`, `item.rs` and `processor.rs` have the unsafe code of the table. It relies on these
-//! facts:
+//! The table's unsafe code is in this file, `arena.rs`, `item.rs` and `cpu.rs`. It relies on these
+//! invariants:
 //!
-//! - a table passes its heap only slots that this heap returned and that were not freed since;
-//! - the cell of such a slot holds an item, written by `write_item`, and no other slot names it;
-//! - an [`Item`] borrows the heap, so it cannot outlive its cell or see it change.
+//! - A table passes its heap only slots that this heap returned and that have not been freed since.
+//! - The cell of such a slot holds an item written by `write_item`, and no other slot refers to it.
+//! - An [`Item`] borrows the heap, so it can neither outlive its cell nor observe a change to it.
 
 #[cfg(test)]
 mod tests;
@@ -43,7 +45,7 @@ use super::item::{Item, VALUE_ALIGNMENT, patch_item, used_bytes, write_item};
 use crate::backend::Patch;
 use crate::processor::prefetch_line;
 
-/// Stamps are kept modulo this.
+/// Stamps are stored modulo this value.
 pub(crate) const STAMP_COUNT: u16 = 1 << STAMP_BITS;
 
 const STAMP_BITS: u32 = 15;
@@ -58,22 +60,23 @@ const INDEX_BITS: u32 = 12;
 const INDEX_MASK: u32 = (1 << INDEX_BITS) - 1;
 const PAGE_COUNT_MAX: usize = 1 << (CELL_BITS - INDEX_BITS);
 
-/// The size of a page in a long row. A page is up to half larger if its cells fit better that way.
+/// The page size of a class with many cells. A page may be up to 50% larger if its cells fit
+/// better.
 const PAGE_BYTES: usize = 64 << 10;
-/// A new page adds this fraction to its row, up to [`PAGE_BYTES`].
+/// A new page grows its size class by this fraction, up to [`PAGE_BYTES`].
 const GROWTH_DIVISOR: usize = 16;
 const CELL_BYTES_MIN: usize = 16;
-/// Longest item that lies in a page.
+/// Maximum size of an item stored in a page.
 const CELL_BYTES_MAX: usize = 16 << 10;
-/// Sizes of cells are multiples of this.
+/// Cell sizes are multiples of this.
 const CELL_UNIT: usize = 4;
-/// Sizes per doubling.
+/// Number of size classes per doubling.
 const CLASS_STEPS: usize = 32;
 const ROW_COUNT: usize = row_of(CELL_BYTES_MAX) + 1;
 
-/// A row is sparse when more than this share of its cells are holes.
+/// A size class is sparse when more than one in this many of its cells are holes.
 const HOLE_SHARE_MAX: usize = 32;
-/// Items of a sparse row move until at most this share are holes.
+/// Items of a sparse class are moved until at most one in this many cells is a hole.
 const HOLE_SHARE: usize = 64;
 /// An overwritten item keeps its cell if at most this fraction of the cell is unused.
 const SLACK_DIVISOR: usize = 16;
@@ -81,13 +84,12 @@ const SLACK_DIVISOR: usize = 16;
 const _: () = assert!(PAGE_BYTES / CELL_BYTES_MIN <= 1 << INDEX_BITS);
 const _: () = assert!(UNIT_BYTES.is_multiple_of(VALUE_ALIGNMENT));
 const _: () = assert!(CELL_BYTES_MAX / CELL_UNIT <= u16::MAX as usize);
-const _: () =
-    assert!(cfg!(target_endian = "little"), "a hole's mark begins where an item's flags do");
+const _: () = assert!(cfg!(target_endian = "little"), "a hole's mark must overlay an item's flags");
 
-/// Size of the block that the allocator provides for a request of `size` bytes.
+/// Returns the size of the block that the global allocator provides for a request of `size` bytes.
 ///
 /// These are the size classes of mimalloc: multiples of 16 up to 128, then four classes per
-/// doubling, then whole pages. With another allocator the memory total is an estimate.
+/// doubling, then whole pages. With another allocator, the memory total is only an estimate.
 #[must_use]
 pub(crate) const fn allocation_bytes(size: usize) -> usize {
     const PAGES_FROM: usize = 512 << 10;
@@ -101,8 +103,8 @@ pub(crate) const fn allocation_bytes(size: usize) -> usize {
     }
 }
 
-/// The size of cells for an item of `bytes` bytes: its number in units of a power of two, and the
-/// logarithm of the unit.
+/// Returns the cell size for an item of `bytes` bytes, as a count of power-of-two units and the
+/// base-2 logarithm of the unit.
 const fn units_of(bytes: usize) -> (usize, u32) {
     let last = if bytes < CELL_BYTES_MIN { CELL_BYTES_MIN - 1 } else { bytes - 1 };
     let shift = last.ilog2().saturating_sub(CLASS_STEPS.ilog2());
@@ -110,13 +112,13 @@ const fn units_of(bytes: usize) -> (usize, u32) {
     ((last >> shift) + 1, shift)
 }
 
-/// Number of the row with cells for an item of `bytes` bytes.
+/// Returns the size class for an item of `bytes` bytes.
 const fn row_of(bytes: usize) -> usize {
     let (count, shift) = units_of(bytes);
     (shift - CELL_UNIT.ilog2()) as usize * CLASS_STEPS + count - 1
 }
 
-/// Bytes of the cell or extent for an item of `bytes` bytes.
+/// Returns the size of the cell or extent for an item of `bytes` bytes.
 const fn cell_bytes(bytes: usize) -> usize {
     if bytes > CELL_BYTES_MAX {
         return bytes.next_multiple_of(UNIT_BYTES);
@@ -125,23 +127,25 @@ const fn cell_bytes(bytes: usize) -> usize {
     count << shift
 }
 
-/// Bytes of memory that the item of `mutation` takes.
+/// Returns the memory used by the item of `mutation`, in bytes.
 #[must_use]
 pub(super) const fn item_bytes(mutation: &Mutation<'_>) -> usize {
     cell_bytes(used_bytes(mutation))
 }
 
-/// True when an item of `bytes` bytes may stay in a cell: it fits, and wastes little.
+/// Returns true if an item of `bytes` bytes may stay in a cell, because it fits and wastes little.
 const fn suits(bytes: usize, of_cell: usize) -> bool {
     bytes <= of_cell && (of_cell - bytes <= of_cell / SLACK_DIVISOR || cell_bytes(bytes) == of_cell)
 }
 
-/// The number of cells for the next page of a row that has `cell_count` cells of `cell_bytes` bytes.
+/// Returns the number of cells in the next page of a size class that has `cell_count` cells of
+/// `cell_bytes` bytes.
 fn next_page_len(cell_count: usize, cell_bytes: usize) -> usize {
     let wanted = (cell_count * cell_bytes / GROWTH_DIVISOR).clamp(cell_bytes, PAGE_BYTES);
     let least = wanted.div_ceil(UNIT_BYTES);
     let sizes = (least..=least + (least / 2).max(2)).map(|units| units * UNIT_BYTES);
-    // The smallest size that wastes less than 1/64 after its last cell, or else the least wasteful one.
+    // Choose the smallest size that wastes less than 1/64 after its last cell, or else the least
+    // wasteful one.
     let bytes = sizes.min_by_key(|bytes| bytes % cell_bytes * 64 / bytes);
     (bytes.expect("the range is not empty") / cell_bytes).min(1 << INDEX_BITS)
 }
@@ -150,12 +154,12 @@ const fn page_bytes(cell_count: usize, cell_bytes: usize) -> usize {
     (cell_count * cell_bytes).next_multiple_of(UNIT_BYTES)
 }
 
-/// Names an item of a heap: the content of a slot of the index.
+/// A reference to an item in a heap, as stored in an index slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HeapSlot(u64);
 
 impl HeapSlot {
-    /// Bytes of a slot in the index.
+    /// Size of a slot in the index, in bytes.
     pub(super) const BYTES: usize = 6;
 
     #[inline]
@@ -178,19 +182,19 @@ impl HeapSlot {
         self.0 & IS_LARGE != 0
     }
 
-    /// True when the item has a value with an expiry. Does not read the item.
+    /// Returns true if the item has a value with an expiry, without reading the item.
     #[inline]
     pub(crate) const fn has_expiry(self) -> bool {
         self.0 & HAS_EXPIRY != 0
     }
 
-    /// The stamp, below [`STAMP_COUNT`].
+    /// Returns the stamp, which is below [`STAMP_COUNT`].
     #[inline]
     pub(crate) const fn stamp(self) -> u16 {
         ((self.0 & STAMP_MASK) >> STAMP_SHIFT) as u16
     }
 
-    /// The slot with another stamp.
+    /// Returns the slot with a different stamp.
     #[inline]
     pub(crate) const fn with_stamp(self, stamp: u16) -> Self {
         debug_assert!(stamp < STAMP_COUNT);
@@ -203,8 +207,8 @@ impl HeapSlot {
     }
 }
 
-/// Address of a page, and in the high 16 bits the size of its cells, in units of [`CELL_UNIT`].
-/// 0 when the number has no page.
+/// The address of a page, with its cell size in the high 16 bits in units of [`CELL_UNIT`]. 0 for
+/// an unused page number.
 #[derive(Clone, Copy)]
 struct Page(u64);
 
@@ -228,53 +232,53 @@ impl Page {
     }
 }
 
-/// An item with an extent of its own. Both are 0 when the number is not in use.
+/// An item with its own extent. Both fields are 0 if the number is unused.
 #[derive(Clone, Copy)]
 struct Large {
     address: usize,
     bytes: usize,
 }
 
-/// The cells of one size.
+/// A size class: all cells of one size.
 #[derive(Default)]
 struct Row {
-    /// The number of each page, and how many cells it has.
+    /// The number and the cell count of each page.
     pages: Vec<(u32, u32)>,
     cell_count: usize,
-    /// Number of cells in the last page that were ever taken, or none if there is no page.
+    /// Number of cells in the last page that have been allocated at least once; 0 without a page.
     taken: u32,
     holes: Vec<u32>,
     is_sparse: bool,
 }
 
 impl Row {
-    /// The last cell that was ever taken.
+    /// Returns the last cell that has been allocated.
     fn last(&self) -> Option<u32> {
         self.pages.last().map(|(page, _)| page << INDEX_BITS | (self.taken - 1))
     }
 
-    /// The number of cells in the last page; 0 without a page.
+    /// Returns the number of cells in the last page, or 0 without a page.
     fn last_page_len(&self) -> u32 {
         self.pages.last().map_or(0, |(_, len)| *len)
     }
 }
 
-/// What a heap needs next to become smaller.
+/// The next action needed to defragment a heap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HeapStep {
-    /// Nothing: it has few holes.
+    /// No action, because few holes remain.
     Done,
-    /// The next call: this one did some of the work.
+    /// Some work was done; call again.
     Again,
-    /// A [`Heap::relocate`] of the item in this cell.
+    /// Call [`Heap::relocate`] for the item in this cell.
     Move(u32),
 }
 
-/// Memory for items.
+/// The allocator and storage for items.
 pub(crate) struct Heap {
     arena: Arena,
     pages: Vec<Page>,
-    /// Numbers without a page.
+    /// Unused page numbers.
     free_numbers: Vec<u32>,
     rows: Box<[Row]>,
     sparse_rows: Vec<usize>,
@@ -283,7 +287,7 @@ pub(crate) struct Heap {
 }
 
 impl Heap {
-    /// An empty heap.
+    /// Creates an empty heap.
     pub(super) fn new() -> Self {
         Self {
             arena: Arena::default(),
@@ -316,15 +320,15 @@ impl Heap {
         }
     }
 
-    /// The item of a slot.
+    /// Returns the item of a slot.
     #[inline]
     pub(crate) fn item(&self, slot: HeapSlot) -> Item<'_> {
-        // SAFETY: the cell of a slot holds an item, which changes only while the heap is borrowed
+        // SAFETY: the slot's cell holds an item, which can change only while the heap is borrowed
         // exclusively.
         unsafe { Item::at(self.address(slot)) }
     }
 
-    /// Prefetches the first cache lines of an item: three, if it reaches into so many.
+    /// Prefetches up to the first three cache lines of an item.
     #[inline]
     pub(super) fn prefetch(&self, slot: HeapSlot) {
         let address = self.address(slot);
@@ -333,7 +337,7 @@ impl Heap {
         prefetch_line(address + self.bytes_of(slot).min(129) - 1);
     }
 
-    /// Memory of an item, in bytes.
+    /// Returns the memory used by an item, in bytes.
     #[inline]
     pub(crate) fn bytes_of(&self, slot: HeapSlot) -> usize {
         if slot.is_large() {
@@ -343,7 +347,7 @@ impl Heap {
         }
     }
 
-    /// Adds an item, with stamp 0.
+    /// Adds an item with stamp 0.
     pub(super) fn insert(&mut self, mutation: &Mutation<'_>) -> HeapSlot {
         let bytes = used_bytes(mutation);
         let slot = match self.take_cell(bytes) {
@@ -357,13 +361,13 @@ impl Heap {
     fn write(&mut self, slot: HeapSlot, mutation: &Mutation<'_>) -> HeapSlot {
         assert!(used_bytes(mutation) <= self.bytes_of(slot), "an item fits its cell");
         let base = with_exposed_provenance_mut(self.address(slot));
-        // SAFETY: the cell is the slot's alone, and the item fits. The heap is borrowed exclusively, so
-        // nothing that the mutation borrows lies in it.
+        // SAFETY: only this slot refers to the cell, and the item fits. The heap is borrowed
+        // exclusively, so the mutation cannot borrow from it.
         unsafe { write_item(base, mutation) };
         slot.with_expiry_of(mutation)
     }
 
-    /// Replaces an item, in place if its cell would be little larger than needed. The stamp stays.
+    /// Replaces an item, in place if it fits its cell with little slack. The stamp is preserved.
     pub(super) fn overwrite(&mut self, slot: HeapSlot, mutation: &Mutation<'_>) -> HeapSlot {
         if suits(used_bytes(mutation), self.bytes_of(slot)) {
             return self.write(slot, mutation);
@@ -372,12 +376,13 @@ impl Heap {
         self.insert(mutation).with_stamp(slot.stamp())
     }
 
-    /// Changes the value of an item in place, if its cell suits the new one. Returns whether it has.
+    /// Modifies the value of an item in place if the new value suits its cell. Returns true on
+    /// success.
     pub(super) fn patch(&mut self, slot: HeapSlot, patch: Patch<'_>) -> bool {
         let cell_bytes = self.bytes_of(slot);
         assert!(!self.item(slot).is_tombstone(), "only a value is patched");
-        // SAFETY: the cell holds an item with a value, and the heap is borrowed exclusively. A size that suits a cell
-        // is at most the cell's.
+        // SAFETY: the cell holds an item with a value, and the heap is borrowed exclusively. Any
+        // size that suits a cell fits into it.
         unsafe { patch_item(self.address(slot), patch, |bytes| suits(bytes, cell_bytes)) }
     }
 
@@ -388,7 +393,8 @@ impl Heap {
             let free = Large { address: 0, bytes: 0 };
             let large = std::mem::replace(&mut self.large[number as usize], free);
             self.free_large.push(number);
-            // SAFETY: this is the extent of `add_large`, and its address was just forgotten.
+            // SAFETY: this extent was allocated by `add_large`, and its only reference was just
+            // removed.
             unsafe { self.arena.deallocate(large.address, large.bytes) };
             return;
         }
@@ -405,25 +411,26 @@ impl Heap {
         self.mark_hole(number, hole_count - 1);
     }
 
-    /// Notes in a hole its index among the holes of its row. The last bit is 0, unlike that of an
-    /// item.
+    /// Writes into a hole its index in the hole list of its size class. The lowest bit is 0,
+    /// whereas an item's is 1.
     fn mark_hole(&mut self, cell: u32, index: usize) {
         let mark = u32::try_from(index << 1).expect("a heap has less than 2^31 cells of one size");
         let base = with_exposed_provenance_mut::<u32>(self.cell_address(cell));
-        // SAFETY: the smallest cell has 16 bytes, and no slot names this one.
+        // SAFETY: every cell has at least 16 bytes, and no slot refers to this one.
         unsafe { base.write_unaligned(mark) };
     }
 
-    /// The index of a hole among the holes of its row; `None` for an item.
+    /// Returns the index of a hole in the hole list of its size class, or `None` if the cell holds
+    /// an item.
     fn hole_index(&self, cell: u32) -> Option<usize> {
         let base = with_exposed_provenance::<u32>(self.cell_address(cell));
-        // SAFETY: each cell that was taken begins with an item's header or with a hole's mark.
+        // SAFETY: every cell that has been allocated starts with an item's header or a hole's mark.
         let mark = unsafe { base.read_unaligned() };
         (mark & 1 == 0).then_some(mark as usize >> 1)
     }
 
-    /// A cell for an item of `bytes` bytes; `None` if it is too long, or if all numbers of pages are
-    /// in use.
+    /// Allocates a cell for an item of `bytes` bytes. Returns `None` if the item is too large or
+    /// all page numbers are in use.
     fn take_cell(&mut self, bytes: usize) -> Option<u32> {
         if bytes > CELL_BYTES_MAX {
             return None;
@@ -440,7 +447,8 @@ impl Heap {
         row.last()
     }
 
-    /// Adds a page to the row with cells of this size; `None` if all page numbers are in use.
+    /// Adds a page to the size class of `cell_bytes`. Returns `None` if all page numbers are in
+    /// use.
     fn add_page(&mut self, cell_bytes: usize) -> Option<()> {
         let number = match self.free_numbers.pop() {
             Some(number) => number,
@@ -466,50 +474,52 @@ impl Heap {
             self.large[number as usize] = large;
             return number;
         }
-        assert!(self.large.len() < 1 << CELL_BITS, "fewer items of 4 KiB fit memory");
+        assert!(self.large.len() < 1 << CELL_BITS, "the number of large items must fit in a slot");
         self.large.push(large);
         self.large.len() as u32 - 1
     }
 
-    /// Makes the last cell of a row, which holds no item, and is no hole any more, as if never taken.
+    /// Shrinks a size class by its last cell, which must be neither an item nor in the hole list.
+    /// Frees the last page if it becomes empty.
     fn drop_last(&mut self, row: usize) {
         let row = &mut self.rows[row];
-        assert!(row.taken > 0, "a row with pages has cells");
+        assert!(row.taken > 0, "a size class with pages has cells");
         row.taken -= 1;
         if row.taken != 0 {
             return;
         }
-        let (number, len) = row.pages.pop().expect("a row with cells has pages");
+        let (number, len) = row.pages.pop().expect("a size class with cells has pages");
         (row.cell_count, row.taken) = (row.cell_count - len as usize, row.last_page_len());
         let page = std::mem::replace(&mut self.pages[number as usize], Page::NONE);
         self.free_numbers.push(number);
-        // SAFETY: this is the extent of `add_page`; it has no items, and its address was just forgotten.
+        // SAFETY: this extent was allocated by `add_page`, it holds no items, and its only
+        // reference was just removed.
         unsafe {
             self.arena.deallocate(page.address(), page_bytes(len as usize, page.cell_bytes()));
         };
     }
 
-    /// Bytes of physical memory, including holes and free extents.
+    /// Returns the physical memory in bytes, including holes and free extents.
     pub(super) const fn resident_bytes(&self) -> usize {
         self.arena.resident_bytes()
     }
 
-    /// True when a row has many holes.
+    /// Returns true if any size class has many holes.
     pub(super) const fn is_sparse(&self) -> bool {
         !self.sparse_rows.is_empty()
     }
 
-    /// True when [`Heap::purge_step`] has work to do.
+    /// Returns true if [`Heap::purge_step`] has work to do.
     pub(super) const fn has_excess(&self) -> bool {
         self.arena.has_excess()
     }
 
-    /// Returns some free memory to the kernel, with one system call.
+    /// Releases some free memory to the kernel, with one system call.
     pub(super) fn purge_step(&mut self) {
         self.arena.purge_step();
     }
 
-    /// The next step towards fewer holes.
+    /// Performs or returns the next step of defragmentation.
     #[inline]
     pub(super) fn next_step(&mut self) -> HeapStep {
         let Some(row) = self.sparse_rows.last() else { return HeapStep::Done };
@@ -534,51 +544,56 @@ impl Heap {
         HeapStep::Again
     }
 
-    /// The item in a cell that [`Heap::next_step`] just returned.
+    /// Returns the item in the cell that [`Heap::next_step`] just returned.
     pub(super) fn item_to_move(&self, cell: u32) -> Item<'_> {
         self.item(HeapSlot(u64::from(cell)))
     }
 
-    /// True when the slot names this cell.
+    /// Returns true if the slot refers to this cell.
     pub(super) const fn is_in(slot: HeapSlot, cell: u32) -> bool {
         !slot.is_large() && slot.cell() == cell
     }
 
-    /// Moves the item that [`Heap::next_step`] just returned into a hole. Returns its new slot.
+    /// Moves the item that [`Heap::next_step`] just returned into a hole, and returns its new slot.
     pub(super) fn relocate(&mut self, slot: HeapSlot) -> HeapSlot {
         let cell_bytes = self.bytes_of(slot);
         let row = row_of(cell_bytes);
-        assert_eq!(self.rows[row].last(), Some(slot.cell()), "the last item of a row moves");
-        let hole = self.rows[row].holes.pop().expect("a sparse row has holes");
+        assert_eq!(
+            self.rows[row].last(),
+            Some(slot.cell()),
+            "only the last item of a size class is moved"
+        );
+        let hole = self.rows[row].holes.pop().expect("a sparse size class has holes");
         let from = with_exposed_provenance::<u8>(self.address(slot));
         let to = with_exposed_provenance_mut(self.cell_address(hole));
-        // SAFETY: both are cells of the same size, and different ones: one holds an item.
+        // SAFETY: both cells have the same size, and they are distinct because only one holds an
+        // item.
         unsafe { copy_nonoverlapping(from, to, cell_bytes) };
         self.drop_last(row);
         HeapSlot(slot.0 & !CELL_MASK | u64::from(hole))
     }
 
-    /// Gives up all items, so that their memory can be released in steps.
+    /// Discards all items, so that their memory can be released incrementally.
     pub(super) fn into_remains(self) -> Remains {
         Remains { arena: self.arena, credit_bytes: 0 }
     }
 }
 
-/// The memory of a heap that is no longer used.
+/// The memory of a discarded heap.
 pub(super) struct Remains {
     arena: Arena,
-    /// Bytes that earlier steps were allowed to release and did not.
+    /// Unused release budget from earlier steps, in bytes.
     credit_bytes: usize,
 }
 
 impl Remains {
-    /// Bytes of physical memory that are left.
+    /// Returns the remaining physical memory, in bytes.
     pub(super) const fn resident_bytes(&self) -> usize {
         self.arena.resident_bytes()
     }
 
-    /// Releases [`PAGE_BYTES`] on average: nothing in most calls, and a huge page in some. Returns that average;
-    /// `None` when nothing is left.
+    /// Releases [`PAGE_BYTES`] per call on average: nothing in most calls, and a huge page in some.
+    /// Returns that average, or `None` once nothing is left.
     pub(super) fn step(&mut self) -> Option<usize> {
         self.credit_bytes += PAGE_BYTES;
         // SAFETY: the heap is gone, so no slot can be resolved to an address any more.

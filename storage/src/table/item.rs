@@ -1,4 +1,4 @@
-//! The layout of a record in memory: a header, the expiry if there is one, the key and the value.
+//! The in-memory layout of a record: a header, an optional expiry, the key and the value.
 //!
 //! ```text
 //!  short header, 12 bytes
@@ -13,14 +13,15 @@
 //!  expires_at in ms, 6 bytes
 //! ```
 //!
-//! The short header has room for keys of up to 127 bytes and values of up to 510 bytes, and for
-//! timestamps before the year 2109. For longer records 8 bytes more matter little. The last
-//! bit of a cell tells an item from a [hole](super::heap).
+//! The short header fits keys of up to 127 bytes, values of up to 510 bytes, and timestamps before
+//! the year 2109. For longer records, 8 additional bytes matter little. The lowest bit of a cell
+//! distinguishes an item from a [hole](super::heap).
 //!
-//! A tombstone with an expiry is a record that has ended and whose value was freed.
+//! A tombstone with an expiry is an expired record whose value has been freed.
 //!
-//! Items are not aligned: unaligned reads cost nothing on present processors. Only behind a long header does the value
-//! begin at a multiple of 8, so that a service can use a large one in place, without a copy.
+//! Items are not aligned, because unaligned reads cost nothing on current CPUs. Only after a long
+//! header is the value aligned to 8 bytes, so that an embedding service can use a large value in
+//! place without copying it.
 
 use std::marker::PhantomData;
 use std::ptr::{copy_nonoverlapping, with_exposed_provenance, with_exposed_provenance_mut};
@@ -30,9 +31,9 @@ use crate::backend::Patch;
 use gridkv_cluster::hash::Fields;
 use gridkv_cluster::{Mutation, NodeId, Timestamp, ValueType, Version, WallTime, receipts};
 
-/// Longest key of an item, in bytes.
+/// Maximum key length of an item, in bytes.
 pub(crate) const KEY_LEN_MAX: usize = 1 << 16;
-/// Longest value of an item, in bytes.
+/// Maximum value length of an item, in bytes.
 pub(crate) const VALUE_LEN_MAX: usize = (1 << 30) - 2;
 
 const IS_ITEM: u64 = 1;
@@ -93,14 +94,14 @@ impl Header {
         }
     }
 
-    /// Writes the header, with the timestamp of a long one.
+    /// Writes the header, including the separate timestamp of a long header.
     ///
     /// # Safety
     ///
     /// `base` must be valid for writes of [`Header::bytes`].
     #[inline]
     unsafe fn write(self, base: *mut u8, version: Version) {
-        // SAFETY: by the contract of the function.
+        // SAFETY: guaranteed by the caller.
         unsafe {
             base.cast::<u64>().write_unaligned(self.word);
             base.add(8).cast::<u32>().write_unaligned(self.lens);
@@ -150,7 +151,7 @@ impl Header {
         self.lens & tombstone == tombstone
     }
 
-    /// Length of the value; 0 for a tombstone.
+    /// Returns the length of the value, or 0 for a tombstone.
     #[inline]
     const fn value_len(self) -> usize {
         if self.is_tombstone() {
@@ -182,7 +183,7 @@ const fn fits_short(key_len: usize, value_len: usize, version: Version) -> bool 
         && version.timestamp.0 < 1 << (u64::BITS - FLAG_BITS)
 }
 
-/// Bytes of the item of `mutation`.
+/// Returns the size of the item of `mutation`, in bytes.
 #[must_use]
 pub(super) const fn used_bytes(mutation: &Mutation<'_>) -> usize {
     let header = if is_short(mutation) { SHORT_BYTES } else { LONG_BYTES };
@@ -202,8 +203,9 @@ pub(super) const fn used_bytes(mutation: &Mutation<'_>) -> usize {
 /// `mutation` borrows.
 pub(super) unsafe fn write_item(base: *mut u8, mutation: &Mutation<'_>) {
     let header = Header::of(mutation);
-    // SAFETY: by the contract of the function, base is valid for the header, the expiry if there is
-    // one, the key and the value, in this order, and apart from key and value.
+    // SAFETY: the caller guarantees that `base` is valid for the header, the optional expiry, the
+    // key and the value, in this order, and that it overlaps neither the source key nor the source
+    // value.
     unsafe {
         header.write(base, mutation.version);
         if let Some(expires_at) = mutation.expires_at {
@@ -218,17 +220,19 @@ pub(super) unsafe fn write_item(base: *mut u8, mutation: &Mutation<'_>) {
     }
 }
 
-/// Changes the value of an item in place, if its header keeps its form and its new bytes `fit`. Returns whether it has.
+/// Modifies the value of an item in place, provided that its header keeps its form and `fits`
+/// accepts its new size. Returns true on success.
 ///
 /// # Safety
 ///
-/// An item with a value must lie at `address`, and nothing else may use it. Its cell must have any size that `fits`.
+/// An item with a value must be at `address`, and nothing else may access it. Its cell must be
+/// large enough for any size that `fits` accepts.
 pub(super) unsafe fn patch_item(
     address: usize,
     patch: Patch<'_>,
     fits: impl FnOnce(usize) -> bool,
 ) -> bool {
-    // SAFETY: by the contract of the function; the header is copied before anything is written.
+    // SAFETY: guaranteed by the caller. The header is copied before anything is written.
     let old = unsafe { Item::at(address) }.header();
     let flags = old.word & FLAG_MASK & !IS_LONG;
     let new = Header::new(flags, old.key_len(), Some(patch.value_len), patch.version);
@@ -237,8 +241,8 @@ pub(super) unsafe fn patch_item(
     }
     let (base, len) =
         (with_exposed_provenance_mut::<u8>(address), old.value_len().max(patch.value_len));
-    // SAFETY: the value begins at the same place, and both the old and the new one lie in the cell. The bytes behind
-    // the old one are written before they are lent.
+    // SAFETY: the value starts at the same offset, and both the old and the new value lie within
+    // the cell. The bytes after the old value are initialized before they are borrowed.
     unsafe {
         let value = base.add(old.value_at());
         value.add(old.value_len()).write_bytes(0, len - old.value_len());
@@ -256,11 +260,11 @@ pub(crate) struct Item<'a> {
 }
 
 impl<'a> Item<'a> {
-    /// The item at an address.
+    /// Returns the item at an address.
     ///
     /// # Safety
     ///
-    /// [`write_item`] must have written an item there, and it must stay as it is for `'a`.
+    /// [`write_item`] must have written an item there, and it must not change for `'a`.
     #[inline]
     pub(super) const unsafe fn at(address: usize) -> Self {
         Self { address, heap: PhantomData }
@@ -269,7 +273,7 @@ impl<'a> Item<'a> {
     #[inline]
     fn header(self) -> Header {
         let base = with_exposed_provenance::<u8>(self.address);
-        // SAFETY: an item has at least the 12 bytes of a short header, and lives for 'a.
+        // SAFETY: an item has at least the 12 bytes of a short header, and lives for `'a`.
         unsafe {
             let word = base.cast::<u64>().read_unaligned();
             Header { word, lens: base.add(8).cast::<u32>().read_unaligned() }
@@ -278,8 +282,8 @@ impl<'a> Item<'a> {
 
     #[inline]
     fn bytes(self, at: usize, len: usize) -> &'a [u8] {
-        // SAFETY: the item lives and does not change for 'a; `at` and `len` come from its header,
-        // by which the bytes are within it and written.
+        // SAFETY: the item lives and is unchanged for `'a`. `at` and `len` come from its header, so
+        // the bytes are within the item and initialized.
         unsafe { slice::from_raw_parts(with_exposed_provenance::<u8>(self.address).add(at), len) }
     }
 
@@ -289,7 +293,7 @@ impl<'a> Item<'a> {
         self.bytes(header.key_at(), header.key_len())
     }
 
-    /// The value; `None` for a tombstone.
+    /// Returns the value, or `None` for a tombstone.
     #[inline]
     pub(crate) fn value(self) -> Option<&'a [u8]> {
         let header = self.header();
@@ -304,9 +308,9 @@ impl<'a> Item<'a> {
         ValueType::of_number((self.header().word & FLAG_MASK) >> TYPE_SHIFT).unwrap_or_default()
     }
 
-    /// The version of the mutation that wrote the item.
+    /// Returns the version of the mutation that wrote the item.
     #[inline]
-    #[expect(clippy::cast_possible_truncation, reason = "the 16 bits of the node are meant")]
+    #[expect(clippy::cast_possible_truncation, reason = "extracts the 16 bits of the node id")]
     pub(crate) fn version(self) -> Version {
         let header = self.header();
         if header.is_long() {
@@ -319,7 +323,7 @@ impl<'a> Item<'a> {
         Version { timestamp: Timestamp(header.word >> FLAG_BITS), node }
     }
 
-    /// Time at which the record expires.
+    /// Returns the time at which the record expires.
     #[inline]
     pub(crate) fn expires_at(self) -> Option<WallTime> {
         let header = self.header();
@@ -331,7 +335,8 @@ impl<'a> Item<'a> {
         Some(WallTime::from_millis(u64::from_le_bytes(millis)))
     }
 
-    /// The expiry that `TTL` reports. A hash whose fields all expire has a record expiry, but its key may have none.
+    /// Returns the expiry that `TTL` reports. A hash whose fields all expire has a record expiry
+    /// even if its key has none.
     pub(crate) fn key_expiry(self) -> Option<WallTime> {
         let expires_at = self.expires_at()?;
         match receipts::split(self.value_type(), self.value()?) {
@@ -345,13 +350,13 @@ impl<'a> Item<'a> {
         self.header().is_tombstone()
     }
 
-    /// Bytes of key and value.
+    /// Returns the total length of the key and the value.
     pub(crate) fn payload_bytes(self) -> u64 {
         let header = self.header();
         header.key_len() as u64 + header.value_len() as u64
     }
 
-    /// The item as the mutation that wrote it, with key and value borrowed from the heap.
+    /// Returns the mutation that wrote the item, with the key and value borrowed from the heap.
     pub(crate) fn mutation(self) -> Mutation<'a> {
         let (version, expires_at) = (self.version(), self.expires_at());
         Mutation {

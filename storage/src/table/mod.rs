@@ -1,29 +1,29 @@
-//! The token table: an extendible hash whose order is the order of tokens.
+//! The token table: an extendible hash table that is ordered by token.
 //!
-//! A token's *position* is its place within the shard's range, stretched over 64 bits. The
-//! directory maps its first bits to a segment. The next 32 bits choose the home bucket in the
-//! segment: a cache line of nine slots. A slot names an item, which is one cell of the [`heap`] with
-//! key and value. A lookup touches one or two entries of the directory and a segment's header (all stay in
-//! the L2 cache), one bucket and one item.
+//! A token's *position* is its offset within the shard's range, scaled to 64 bits. The directory
+//! maps the leading bits of a position to a segment. The next 32 bits select the home bucket within
+//! the segment, which is a cache line of nine slots. A slot refers to an item: one cell of the
+//! [`heap`] that holds the key and the value. A lookup accesses one or two directory entries and a
+//! segment header (which all stay in the L2 cache), one bucket and one item.
 //!
-//! A full segment grows by a quarter, and splits in two at about 1,100 slots, so the longest pause of
-//! a write is the rebuild of one segment. The table as a whole is never rebuilt.
+//! A full segment grows by a quarter, and splits in two at about 1,100 slots. The longest pause of
+//! a write is therefore the rehash of one segment; the table as a whole is never rehashed.
 //!
-//! Keys of one hash tag share the first 14 bits of their tokens, so millions of positions may begin
-//! with the same bits. The table only assumes that the bits after those that a segment's items
-//! share are spread evenly; see [`directory`]. A segment whose items crowd into few homes splits
-//! before it is full.
+//! Keys with the same hash tag share the first 14 bits of their tokens, so millions of positions
+//! may have a common prefix. The table assumes only that the bits after the common prefix of a
+//! segment's items are uniformly distributed; see [`directory`]. A segment whose items cluster in a
+//! few home buckets splits before it is full.
 //!
-//! The table does not compare versions, and does not know the time: [`crate::memory`] does both.
+//! The table neither compares versions nor knows the time; [`crate::memory`] does both.
 
 #[expect(unsafe_code, reason = "maps and purges memory")]
 mod arena;
 mod bucket;
 pub(crate) mod chunks;
 mod directory;
-#[expect(unsafe_code, reason = "items lie in memory that it cuts into cells itself")]
+#[expect(unsafe_code, reason = "manages the raw memory of items")]
 pub(crate) mod heap;
-#[expect(unsafe_code, reason = "an item is header, key and value in one cell")]
+#[expect(unsafe_code, reason = "reads and writes items in raw memory")]
 pub(crate) mod item;
 mod segment;
 mod sweep;
@@ -47,23 +47,24 @@ use segment::{Cell, Items, SPLIT_BUCKET_COUNT, Segment};
 pub(crate) use segment::{Locator, STAMP_AGE_MAX, TokenOf, stamp_age, stamp_at};
 pub(crate) use sweep::{Demolition, Sweep};
 
-/// Tokens that [`Table::prefetch`] handles at once.
+/// Number of tokens that [`Table::prefetch`] handles per batch.
 const PREFETCH_BATCH: usize = 32;
-/// Buckets that it checks for each token: few items lie farther behind their homes.
+/// Number of buckets that a prefetch probes per token. Few items are farther from their home
+/// bucket.
 const PROBE_COUNT_MAX: usize = 4;
-/// Slots that [`Table::draw`] checks.
+/// Number of slots that [`Table::draw`] samples.
 const DRAW_COUNT: usize = 16;
 
-/// Compaction steps for each removal: enough to fill holes faster than removals create them.
+/// Compaction steps per removal, enough to fill holes faster than removals create them.
 const STEPS_PER_REMOVAL: usize = 2;
 
-/// The place of an item, valid until the next insertion, removal, overwrite or compaction.
+/// A reference to an item's slot, valid until the next insertion, removal, overwrite or compaction.
 ///
-/// Two words, so that the result of a search stays in registers. It holds the slot's content, by which
-/// the item is found without the index.
+/// It is two words, so that the result of a search stays in registers. It includes a copy of the
+/// slot's contents, so the item can be accessed without going through the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Place {
-    /// Number of the segment in the upper half, the cell in the lower half.
+    /// The segment number in the upper half, and the cell in the lower half.
     at: NonZeroU64,
     slot: HeapSlot,
 }
@@ -80,7 +81,7 @@ impl Place {
     }
 
     #[inline]
-    #[expect(clippy::cast_possible_truncation, reason = "the lower half is meant")]
+    #[expect(clippy::cast_possible_truncation, reason = "keeps the low half intentionally")]
     fn cell(self) -> Cell {
         Cell(NonZeroU32::new(self.at.get() as u32).expect("a cell is not zero"))
     }
@@ -92,13 +93,13 @@ pub(crate) struct Totals {
     /// Items that are not tombstones.
     pub(crate) key_count: u64,
     pub(crate) expiring_key_count: u64,
-    /// Those of them with an [`Item::key_expiry`].
+    /// The expiring items that also have an [`Item::key_expiry`].
     pub(crate) volatile_key_count: u64,
     pub(crate) expiry_sum_ms: u128,
     pub(crate) tombstone_count: u64,
-    /// Bytes of keys and values, without tombstones.
+    /// Bytes of keys and values, excluding tombstones.
     pub(crate) payload_bytes: u64,
-    /// Memory of the items, tombstones included.
+    /// Memory used by the items, including tombstones.
     pub(crate) item_bytes: u64,
 }
 
@@ -149,12 +150,12 @@ pub(crate) struct Table {
     directory: Directory,
     totals: Totals,
     array_bytes: u64,
-    /// An upper bound of all timestamps in the table.
+    /// An upper bound on all timestamps in the table.
     timestamp_max: Timestamp,
 }
 
 impl Table {
-    /// A table without items.
+    /// Creates an empty table.
     pub(crate) fn new(locator: Locator) -> Self {
         let directory = Directory::new();
         let (totals, timestamp_max) = (Totals::default(), Timestamp::ZERO);
@@ -162,7 +163,7 @@ impl Table {
         Self { items, directory, totals, array_bytes: 0, timestamp_max }
     }
 
-    /// Place of the key's item.
+    /// Looks up the item of a key.
     #[inline]
     pub(crate) fn find(&self, token: Token, key: &[u8]) -> Option<Place> {
         debug_assert_eq!(token, (self.items.locator.token_of)(key));
@@ -177,7 +178,7 @@ impl Table {
         self.find_where(token, |slot| self.token_of(self.items.heap.item(slot)) == token)
     }
 
-    /// The place of a slot that `accept`s, among those that may have the token.
+    /// Returns the first slot that satisfies `accept`, among those whose tag matches the token.
     fn find_where(&self, token: Token, accept: impl Fn(HeapSlot) -> bool) -> Option<Place> {
         let position = self.items.locator.range.position(token);
         let index = self.directory.index_of(position);
@@ -211,7 +212,7 @@ impl Table {
 
     #[inline]
     pub(crate) fn set_stamp(&mut self, place: Place, stamp: u16) {
-        // Writes only a change, so that the cache line stays clean.
+        // Write only if the stamp changed, so that the cache line stays clean.
         if place.slot.stamp() != stamp {
             self.set_slot(place, place.slot.with_stamp(stamp));
         }
@@ -221,7 +222,7 @@ impl Table {
         self.directory.segment_mut(place.segment()).set_slot(place.cell(), slot);
     }
 
-    /// Adds an item for a key that has none.
+    /// Adds an item for a key that is not in the table.
     pub(crate) fn insert(&mut self, token: Token, mutation: &Mutation<'_>, stamp: u16) {
         let position = self.items.locator.range.position(token);
         self.make_room(position);
@@ -248,7 +249,7 @@ impl Table {
         }
     }
 
-    /// Most bytes of memory that an insertion of `token` adds to the index.
+    /// Returns the maximum number of bytes that inserting `token` can add to the index.
     pub(crate) fn growth_bytes_max(&self, token: Token) -> u64 {
         let position = self.items.locator.range.position(token);
         let segment = self.directory.segment(self.directory.index_of(position));
@@ -261,20 +262,21 @@ impl Table {
         }
     }
 
-    /// Replaces the record at a place by another one of the same key. Returns its place.
+    /// Replaces the record at `place` with another record of the same key, and returns the updated
+    /// reference.
     pub(crate) fn overwrite(&mut self, place: Place, mutation: &Mutation<'_>) -> Place {
         let before = Totals::of(place.slot, &self.items.heap);
         self.timestamp_max = self.timestamp_max.max(mutation.version.timestamp);
         let segment = self.directory.segment_mut(place.segment());
         let slot = segment.overwrite(place.cell(), mutation, &mut self.items.heap);
-        // A large item that moves may keep its number.
+        // A large item that is reallocated may keep its number, so compare the sizes as well.
         if let Some(value) = mutation.value
             && slot == place.slot
             && before.key_count == 1
             && !slot.has_expiry()
             && before.item_bytes == self.items.heap.bytes_of(slot) as u64
         {
-            // The usual case: another value in the same cell.
+            // Fast path: a new value in the same cell.
             let payload_bytes = (mutation.key.len() + value.len()) as u64;
             self.totals.payload_bytes += payload_bytes;
             self.totals.payload_bytes -= before.payload_bytes;
@@ -285,7 +287,8 @@ impl Table {
         Place { slot, ..place }
     }
 
-    /// Changes the value at a place where it lies, if its cell suits the new one. Returns whether it has.
+    /// Modifies the value at `place` in place if the new value suits its cell. Returns true on
+    /// success.
     pub(crate) fn patch(&mut self, place: Place, patch: Patch<'_>) -> bool {
         let before = Totals::of(place.slot, &self.items.heap);
         if !self.items.heap.patch(place.slot, patch) {
@@ -298,7 +301,7 @@ impl Table {
         true
     }
 
-    /// Frees an item's value, and keeps its version and expiry.
+    /// Frees an item's value, keeping its version and expiry.
     pub(crate) fn bury(&mut self, place: Place) {
         let item = self.item(place);
         let key = item.key().to_vec();
@@ -318,8 +321,8 @@ impl Table {
         self.compact(STEPS_PER_REMOVAL);
     }
 
-    /// Moves items together where sizes of cells have many holes, and gives memory back. A step moves
-    /// at most one item.
+    /// Defragments the size classes that have many holes, and releases the freed pages. Each step
+    /// moves at most one item.
     pub(crate) fn compact(&mut self, step_count: usize) {
         for _ in 0..step_count {
             match self.items.heap.next_step() {
@@ -330,22 +333,22 @@ impl Table {
         }
     }
 
-    /// True when [`Table::compact`] has work to do.
+    /// Returns true if [`Table::compact`] has work to do.
     pub(crate) const fn is_sparse(&self) -> bool {
         self.items.heap.is_sparse()
     }
 
-    /// True when [`Table::purge_step`] has work to do.
+    /// Returns true if [`Table::purge_step`] has work to do.
     pub(crate) const fn has_excess(&self) -> bool {
         self.items.heap.has_excess()
     }
 
-    /// Returns up to 2 MiB of free memory to the kernel, with one system call.
+    /// Releases up to 2 MiB of free memory to the kernel, with one system call.
     pub(crate) fn purge_step(&mut self) {
         self.items.heap.purge_step();
     }
 
-    /// Physical memory of the heap that holds no item, in bytes.
+    /// Returns the heap's physical memory that holds no item, in bytes.
     pub(crate) const fn fragmentation_bytes(&self) -> u64 {
         self.items.heap.resident_bytes() as u64 - self.totals.item_bytes
     }
@@ -358,7 +361,7 @@ impl Table {
         self.set_slot(place, slot);
     }
 
-    /// Prefetches the memory that lookups of `tokens` will touch.
+    /// Prefetches the memory that lookups of `tokens` will access.
     pub(crate) fn prefetch(&self, tokens: &[Token]) {
         for tokens in tokens.chunks(PREFETCH_BATCH) {
             let mut probes = [None; PREFETCH_BATCH];
@@ -381,9 +384,9 @@ impl Table {
         }
     }
 
-    /// A random item, if one of [`DRAW_COUNT`] slots holds one. All slots have the same
-    /// probability, however positions crowd: each segment is drawn equally often, and one with few
-    /// slots mostly yields none.
+    /// Samples [`DRAW_COUNT`] random slots and returns the first item found. This is rejection
+    /// sampling: every segment is chosen equally often and a small one usually yields nothing, so
+    /// all slots are equally likely however the positions cluster.
     pub(crate) fn draw(&self, rng: &mut Rng) -> Option<Place> {
         (0..DRAW_COUNT).find_map(|_| self.draw_slot(rng.u64(..), rng.usize(..)))
     }
@@ -396,7 +399,8 @@ impl Table {
         is_taken.then(|| Place::new(index, cell, segment.slot(cell)))
     }
 
-    /// A segment, and the number of a bucket that it may have.
+    /// Returns a random segment and a bucket number, which may be beyond the end of a small
+    /// segment.
     fn draw_bucket(&self, segment_choice: u64, choice: usize) -> (u32, usize) {
         let index = self.segment_at_random(segment_choice);
         let is_only = self.directory.segment_count() == 1;
@@ -404,8 +408,8 @@ impl Table {
         (index, choice % self.directory.segment(index).bucket_count().max(usual))
     }
 
-    /// The items of a random bucket, in random order, which may be none. Several items cost little more than one:
-    /// they are fetched at the same time.
+    /// Returns the items of a random bucket, if any, starting at a random slot. Several items cost
+    /// little more than one, because they are prefetched together.
     pub(crate) fn draw_neighbours<'t>(
         &'t self,
         rng: &mut Rng,
@@ -425,45 +429,46 @@ impl Table {
         })
     }
 
-    /// The number of a random segment, each with the same probability.
+    /// Returns the number of a uniformly random segment.
     fn segment_at_random(&self, choice: u64) -> u32 {
         let product = u128::from(choice) * u128::from(self.directory.segment_count());
-        u32::try_from(product >> 64).expect("a product with a fraction is below the count")
+        u32::try_from(product >> 64).expect("the scaled value is below the segment count")
     }
 
-    /// The sums over all items.
+    /// Returns the sums over all items.
     pub(crate) const fn totals(&self) -> &Totals {
         &self.totals
     }
 
-    /// Memory of items and index.
+    /// Returns the memory used by the items and the index, in bytes.
     pub(crate) const fn memory_bytes(&self) -> u64 {
         self.totals.item_bytes + self.array_bytes + self.directory.bytes()
     }
 
-    /// Memory of an item, in bytes.
+    /// Returns the memory used by an item, in bytes.
     pub(crate) fn bytes_at(&self, place: Place) -> u64 {
         self.items.heap.bytes_of(place.slot) as u64
     }
 
-    /// Memory of an item's slot, in bytes.
+    /// Returns the index memory per slot, in bytes.
     pub(crate) const fn slot_bytes() -> u64 {
         (size_of::<bucket::Bucket>() / SLOT_COUNT) as u64
     }
 
-    /// Bytes of memory that the item of `mutation` takes.
+    /// Returns the memory used by the item of `mutation`, in bytes.
     pub(crate) const fn item_bytes(mutation: &Mutation<'_>) -> u64 {
         item_bytes(mutation) as u64
     }
 }
 
-/// True when a segment splits before its next item. Otherwise it grows when it is full.
+/// Returns true if a segment must split before its next insertion. Otherwise it grows when it is
+/// full.
 const fn splits(segment: &Segment) -> bool {
     let is_full = !segment.has_room() && segment.bucket_count() >= SPLIT_BUCKET_COUNT;
     (is_full || segment.is_crowded()) && segment.depth() < DEPTH_MAX
 }
 
-/// True when the item has an expiry that has passed.
+/// Returns true if the item has a value whose expiry has passed.
 #[inline]
 pub(crate) fn is_expired(item: Item<'_>, now: WallTime) -> bool {
     !item.is_tombstone() && item.expires_at().is_some_and(|expires_at| expires_at <= now)

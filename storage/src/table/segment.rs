@@ -1,18 +1,21 @@
-//! The items with one prefix of their positions: an array of buckets, searched by linear probing.
+//! A hash table segment: a bucket array with linear probing that holds the items whose positions
+//! share a prefix.
 //!
 //! # Invariants
 //!
-//! - The *home* of an item is the bucket that its position points to: homes grow with positions. An
-//!   item lies in its home or in a later bucket (the first one follows the last). Each bucket from
-//!   the home up to the one before the item counts it in `passed`.
-//! - `expiry_next` is at most the earliest expiry of the items, and `timestamp_max` at least the
-//!   largest timestamp. While a search for expired items is inside the segment, `expiry_next`
-//!   covers the items already checked and those added since.
+//! - The *home* bucket of an item is derived from its position and increases monotonically with it.
+//!   An item is stored in its home bucket or a later one, wrapping around at the end of the array.
+//!   It is counted in `passed` of every bucket from its home up to, but excluding, the bucket that
+//!   stores it.
+//! - `expiry_next` is a lower bound on the expiry times of the items, and `timestamp_max` an upper
+//!   bound on their timestamps. While the expiry sweep is inside the segment, `expiry_next` covers
+//!   only the items already checked and those inserted since the sweep entered.
 //!
 //! # Why arrays follow the size classes of the allocator
 //!
-//! Array sizes grow by about a quarter and fill the allocator's size classes, so at any number of
-//! keys the average segment is about three quarters full, with little lost to rounding.
+//! Arrays grow by about a quarter at a time and fill a size class exactly. At any number of keys,
+//! the average segment is therefore about three quarters full, and little memory is lost to
+//! rounding.
 
 #[cfg(test)]
 mod tests;
@@ -29,25 +32,25 @@ use super::item::Item;
 
 /// A segment with this many buckets splits instead of growing.
 pub(super) const SPLIT_BUCKET_COUNT: usize = 127;
-/// A segment is crowded when its items lie more than this many buckets behind their homes on
-/// average, just after a rebuild. With evenly spread positions the average is a third of a bucket.
+/// A segment is clustered if, right after a rehash, the mean probe distance of its items exceeds
+/// this many buckets. With uniformly distributed positions, the mean is a third of a bucket.
 const CROWDED_DISTANCE: usize = 1;
-/// A segment with fewer buckets never counts as crowded: searching a few cache lines in a row is
-/// cheaper than many small segments.
+/// A segment with fewer buckets is never considered clustered: probing a few consecutive cache
+/// lines is cheaper than maintaining many small segments.
 const CROWDED_BUCKETS_MIN: usize = 16;
-/// Time between two sweeps of a segment's stamps, in seconds.
+/// Interval between two sweeps of a segment's access stamps, in seconds.
 const STAMP_SWEEP_SECONDS: u32 = 1_024;
-/// Largest age that a stamp can express. Until the next sweep ages stay below the remaining values,
-/// which are for stamps from before the clock was set back.
+/// Maximum age of an access stamp, in seconds. The higher values are headroom for stamps that keep
+/// aging until the next sweep, and for stamps written before the clock was set back.
 pub(crate) const STAMP_AGE_MAX: u16 = STAMP_COUNT - 2_048;
 const STAMP_STEP_BACK_MAX: u16 = 512;
-const _: () = assert!(STAMP_AGE_MAX >= 8 * 3_600, "stores tell eight hours apart");
+const _: () = assert!(STAMP_AGE_MAX >= 8 * 3_600, "access stamps must cover at least eight hours");
 
-/// Bits that identify one of a bucket's slots, or none.
+/// Number of bits that encode a slot of a bucket, or no slot.
 const SLOT_BITS: u32 = 4;
 
 const BUCKET_BYTES: usize = size_of::<Bucket>();
-/// Number of buckets that a rebuild prefetches ahead.
+/// Prefetch distance of a rehash, in buckets.
 const PREFETCH_AHEAD: usize = 3;
 
 const _: () = assert!(SLOT_COUNT < 1 << SLOT_BITS);
@@ -58,13 +61,13 @@ pub(crate) type TokenOf = Arc<dyn Fn(&[u8]) -> Token + Send + Sync>;
 /// Computes the positions of keys.
 #[derive(Clone)]
 pub(crate) struct Locator {
-    /// The tokens in the table.
+    /// The token range that the table covers.
     pub(crate) range: ShardRange,
     /// Computes the token of a key.
     pub(crate) token_of: TokenOf,
 }
 
-/// The items of a table, and how to place them.
+/// The heap that stores a table's items, and the locator that computes their positions.
 pub(super) struct Items {
     pub(super) heap: Heap,
     pub(super) locator: Locator,
@@ -88,7 +91,7 @@ pub(crate) const fn stamp_at(now: WallTime) -> u16 {
     stamp
 }
 
-/// Seconds since the stamp was set, at most [`STAMP_AGE_MAX`].
+/// Returns the seconds elapsed since the stamp was set, capped at [`STAMP_AGE_MAX`].
 pub(crate) const fn stamp_age(stamp: u16, now: WallTime) -> u16 {
     let age = (stamp_at(now) + STAMP_COUNT - stamp) % STAMP_COUNT;
     if age >= STAMP_COUNT - STAMP_STEP_BACK_MAX {
@@ -100,7 +103,7 @@ pub(crate) const fn stamp_age(stamp: u16, now: WallTime) -> u16 {
     }
 }
 
-/// The smallest array of at least `count` buckets that fills a size class of the allocator.
+/// Returns the smallest array length of at least `count` buckets that fills a size class.
 const fn array_len(count: usize) -> usize {
     if count == 0 {
         return 0;
@@ -110,8 +113,8 @@ const fn array_len(count: usize) -> usize {
     if array_bytes(power) <= bytes { power } else { bytes / BUCKET_BYTES - 1 }
 }
 
-/// Memory of an array of `len` buckets, in bytes. For the alignment the allocator adds a cache
-/// line, unless the size is a power of two of at most a page.
+/// Returns the memory used by an array of `len` buckets, in bytes. The allocator adds a cache line
+/// for alignment, unless the size is a power of two no larger than a page.
 pub(super) const fn array_bytes(len: usize) -> usize {
     let bytes = len * BUCKET_BYTES;
     if len == 0 || (len.is_power_of_two() && bytes <= 4_096) {
@@ -121,19 +124,20 @@ pub(super) const fn array_bytes(len: usize) -> usize {
     }
 }
 
-/// Most items in an array before it grows.
+/// Returns the number of items that an array of `len` buckets holds before it must grow.
 const fn item_count_max(len: usize) -> usize {
     let slot_count = len * SLOT_COUNT;
     slot_count - slot_count / 8
 }
 
-/// Length of the array for a rebuilt segment of `count` items, which fill at most four fifths of it.
+/// Returns the array length for rehashing `count` items at a load factor of at most 4/5.
 const fn array_len_for(count: usize) -> usize {
     array_len((count + count / 4).div_ceil(SLOT_COUNT))
 }
 
-/// A bucket and one of its slots as a single number, so that the result of a search stays in a register.
-/// In memory, three words were written and two read, and the processor had to wait for the writes.
+/// A bucket index and a slot index packed into one integer, so that a lookup returns its result in
+/// a register. When it was returned through memory, three words were stored and two loaded, and the
+/// CPU stalled on the stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Cell(pub(super) NonZeroU32);
 
@@ -143,10 +147,10 @@ impl Cell {
         debug_assert!(slot < SLOT_COUNT && bucket < 1 << (u32::BITS - SLOT_BITS));
         #[expect(
             clippy::cast_possible_truncation,
-            reason = "an array of so many does not fit memory"
+            reason = "an array that large would not fit in memory"
         )]
         let number = (bucket as u32) << SLOT_BITS | (slot as u32 + 1);
-        Self(NonZeroU32::new(number).expect("a slot counts from one"))
+        Self(NonZeroU32::new(number).expect("the encoded slot index is one-based"))
     }
 
     #[inline]
@@ -160,7 +164,7 @@ impl Cell {
     }
 }
 
-/// A search that only prefetches.
+/// The state of a lookup that only prefetches.
 #[derive(Clone, Copy)]
 pub(super) struct Probe<'s> {
     segment: &'s Segment,
@@ -168,8 +172,9 @@ pub(super) struct Probe<'s> {
 }
 
 impl Probe<'_> {
-    /// Prefetches the items of the bucket that may have the tag. If there are none, and items have
-    /// passed the bucket, prefetches the next bucket and returns the search to continue there.
+    /// Prefetches the items of the current bucket that may match `tag`. If there are none and the
+    /// bucket has overflowed, prefetches the next bucket and returns the probe that continues
+    /// there.
     #[inline]
     pub(super) fn go_on(self, tag: Tag, heap: &Heap) -> Option<Self> {
         let bucket = &self.segment.buckets[self.index];
@@ -187,7 +192,7 @@ impl Probe<'_> {
     }
 }
 
-/// The items whose position begins with `depth` given bits.
+/// Holds the items whose positions share a prefix of `depth` bits.
 pub(super) struct Segment {
     buckets: Box<[Bucket]>,
     timestamp_max: Timestamp,
@@ -200,7 +205,7 @@ pub(super) struct Segment {
 }
 
 impl Segment {
-    /// An empty segment, which allocates no memory.
+    /// Creates an empty segment without allocating.
     pub(super) fn new(depth: u8) -> Self {
         Self {
             buckets: Box::default(),
@@ -218,23 +223,23 @@ impl Segment {
         Self { buckets: new_array(len), ..Self::new(depth) }
     }
 
-    /// The home of a position: it follows from the 32 bits after the prefix, with zeros for bits
-    /// after the last one. Out of bounds in a segment without buckets.
+    /// Returns the home bucket of a position, computed from the 32 bits after the prefix (padded
+    /// with zeros if fewer remain). The result is out of bounds if the segment has no buckets.
     #[inline]
     pub(super) const fn home(&self, position: u64) -> usize {
         let place = (position << self.depth) >> 32;
         ((place * self.buckets.len() as u64) >> 32) as usize
     }
 
-    /// The first position whose home is `bucket` or a later one; 0 stands for the end of the
-    /// positions.
+    /// Returns the first position whose home is `bucket` or a later bucket. A result of 0 means the
+    /// end of the position space.
     pub(super) const fn first_position(&self, bucket: usize, inside: u64) -> u64 {
         let base = inside & !(u64::MAX >> self.depth);
         if bucket >= self.buckets.len() {
             return base.wrapping_add(1_u64.unbounded_shl(64 - self.depth as u32));
         }
-        // The first place of the home, in the bits after the prefix. If fewer bits remain than a
-        // place has, several homes may begin at one position.
+        // The smallest 32-bit value after the prefix that maps to this bucket. If fewer than 32
+        // bits follow the prefix, several home buckets may start at the same position.
         let place = ((bucket as u64) << 32).div_ceil(self.buckets.len() as u64) << 32;
         base.wrapping_add(place.div_ceil(1 << self.depth))
     }
@@ -264,8 +269,8 @@ impl Segment {
         None
     }
 
-    /// Starts a search that only prefetches, with the bucket that a lookup reads first. `None` when
-    /// the segment has no buckets.
+    /// Starts a prefetch-only lookup by prefetching the home bucket. Returns `None` if the segment
+    /// has no buckets.
     #[inline]
     pub(super) fn begin_probe(&self, position: u64) -> Option<Probe<'_>> {
         let index = self.home(position);
@@ -273,7 +278,7 @@ impl Segment {
         Some(Probe { segment: self, index })
     }
 
-    /// The buckets that may hold items of this home, beginning with it.
+    /// Iterates over the probe sequence of `home`: all buckets that may hold items with that home.
     pub(super) fn chain(&self, home: usize) -> impl Iterator<Item = &Bucket> {
         let mut index = home;
         let mut left = self.buckets.len();
@@ -293,12 +298,13 @@ impl Segment {
         if bucket + 1 == self.buckets.len() { 0 } else { bucket + 1 }
     }
 
-    /// True when one more item fits.
+    /// Returns true if another item fits without growing.
     pub(super) const fn has_room(&self) -> bool {
         (self.item_count as usize) < item_count_max(self.buckets.len())
     }
 
-    /// Inserts an item, for which the caller has made room. Returns its distance from its home, in buckets.
+    /// Inserts an item and returns its probe distance, in buckets. The caller must have ensured
+    /// capacity.
     pub(super) fn insert(&mut self, position: u64, tag: Tag, item: HeapSlot, heap: &Heap) -> usize {
         assert!((self.item_count as usize) < self.slot_count());
         let held = heap.item(item);
@@ -319,14 +325,15 @@ impl Segment {
         }
     }
 
-    /// True when many items share a few homes, so that searches take long. This happens with the keys
-    /// of a hash tag in a segment that has other items, too. After a split, homes depend on later bits.
+    /// Returns true if many items share a few home buckets, which makes lookups slow. This happens
+    /// when a segment holds the keys of one hash tag among other items. A split helps, because home
+    /// buckets then depend on later bits.
     pub(super) const fn is_crowded(&self) -> bool {
         self.is_crowded
     }
 
-    /// Decides after a rebuild whether the segment is crowded, from the sum of the items' distances
-    /// from their homes.
+    /// Decides after a rehash whether the segment is clustered, given the sum of all probe
+    /// distances.
     const fn note_distances(&mut self, sum: usize) {
         let is_large = self.buckets.len() >= CROWDED_BUCKETS_MIN;
         self.is_crowded = is_large && sum > self.item_count as usize * CROWDED_DISTANCE;
@@ -344,7 +351,7 @@ impl Segment {
         slot
     }
 
-    /// Replaces the record in a cell by another one of the same key.
+    /// Replaces the record in a cell with another record of the same key.
     pub(super) fn overwrite(
         &mut self,
         cell: Cell,
@@ -363,23 +370,23 @@ impl Segment {
         slot
     }
 
-    /// Notes the new timestamp of an item that was changed in place.
+    /// Records the new timestamp of an item that was modified in place.
     pub(super) fn note_timestamp(&mut self, timestamp: Timestamp) {
         self.timestamp_max = self.timestamp_max.max(timestamp);
     }
 
-    /// Length of the next larger array.
+    /// Returns the length of the next larger array.
     const fn array_len_next(&self) -> usize {
         let len = self.buckets.len();
         array_len(len + len / 8 + 1)
     }
 
-    /// Moves the items to the next larger array.
+    /// Rehashes the items into the next larger array.
     pub(super) fn grow(&mut self, items: &Items) {
         self.rebuild(self.array_len_next(), items);
     }
 
-    /// Moves the items to a smaller array when three quarters of this one are unused.
+    /// Rehashes the items into a smaller array if at least three quarters of the slots are unused.
     pub(super) fn shrink(&mut self, items: &Items) {
         let count = self.item_count as usize;
         if count * 4 > self.slot_count() {
@@ -404,7 +411,7 @@ impl Segment {
         *self = rebuilt;
     }
 
-    /// Moves items to new segments with longer prefixes, until few enough are left: see [`Split`].
+    /// Moves items to new segments with longer prefixes until few enough remain. See [`Split`].
     pub(super) fn split(&mut self, depth_max: u8, items: &Items) -> Split {
         let mut positions = Vec::with_capacity(self.item_count as usize);
         visit(&self.buckets, &items.heap, |slot| positions.push(items.position_of(slot)));
@@ -415,12 +422,12 @@ impl Segment {
             .map(|(depth, count)| Self::with_array(depth, array_len_for(*count)))
             .collect();
         let kept_count = positions.len() - counts.iter().sum::<usize>();
-        let depth = given.last().expect("a split adds a segment").depth;
+        let depth = given.last().expect("a split creates at least one segment").depth;
         let mut kept = Self::with_array(depth, array_len_for(kept_count));
         let mut distance_sums = vec![0; given.len() + 1];
         let mut positions = positions.into_iter();
         drain(&mut self.buckets, &items.heap, |tag, slot| {
-            let position = positions.next().expect("each item has its position");
+            let position = positions.next().expect("a position was computed for every item");
             let shared = u64::leading_zeros(position ^ path) as usize;
             let at = (shared - usize::from(first - 1)).min(given.len());
             let segment = given.get_mut(at).unwrap_or(&mut kept);
@@ -436,20 +443,25 @@ impl Segment {
         Split { path, given }
     }
 
-    /// Most bytes of memory that [`Segment::split`] or [`Segment::grow`] adds.
+    /// Returns an upper bound on the memory that [`Segment::split`] or [`Segment::grow`] adds, in
+    /// bytes.
     pub(super) fn growth_bytes_max(&self) -> u64 {
         let now = array_bytes(self.buckets.len());
         let grown = array_bytes(self.array_len_next());
-        // The arrays are at least four fifths full, except for the last bucket, and the step
-        // between classes adds a quarter.
+        // The new arrays are sized for a load factor of 4/5, rounded up to a whole bucket. Rounding
+        // up to a size class adds another quarter.
         let split = (usize::from(JUMP_MAX) + 1) * 2 * array_bytes(1)
             + self.item_count as usize * BUCKET_BYTES * 2 / SLOT_COUNT;
         (grown.max(split) - now) as u64
     }
 
-    /// Renews old stamps before they wrap and seem young again. Returns true when a sweep was due.
+    /// Clamps old access stamps before they wrap around and appear recent. Returns true if a sweep
+    /// was due.
     pub(super) fn sweep_stamps(&mut self, now: WallTime) -> bool {
-        #[expect(clippy::cast_possible_truncation, reason = "differences of seconds are modular")]
+        #[expect(
+            clippy::cast_possible_truncation,
+            reason = "seconds are compared with wrapping arithmetic"
+        )]
         let seconds = (now.as_millis() / 1_000) as u32;
         if seconds.wrapping_sub(self.stamps_swept_at) < STAMP_SWEEP_SECONDS {
             return false;
@@ -479,7 +491,8 @@ impl Segment {
             .flat_map(|(bucket, held)| held.occupied().map(move |slot| Cell::new(bucket, slot)))
     }
 
-    /// The cells with items, from the `choice`-th bucket on, and round.
+    /// Iterates over the occupied cells, starting at bucket `choice` (modulo the bucket count) and
+    /// wrapping around.
     pub(super) fn cells_from(&self, choice: usize) -> impl Iterator<Item = Cell> {
         let count = self.buckets.len();
         let first = choice % count.max(1);
@@ -493,7 +506,7 @@ impl Segment {
         self.buckets[cell.bucket()].slot(cell.slot())
     }
 
-    /// Changes the slot of an item.
+    /// Replaces the heap slot stored in a cell.
     #[inline]
     pub(super) fn set_slot(&mut self, cell: Cell, slot: HeapSlot) {
         self.buckets[cell.bucket()].set_slot(cell.slot(), slot);
@@ -523,18 +536,18 @@ impl Segment {
         self.timestamp_max
     }
 
-    /// True when an item may have expired.
+    /// Returns true if an item may have expired.
     pub(super) fn is_due(&self, now: WallTime) -> bool {
         self.expiring_count != 0 && self.expiry_next <= now
     }
 
-    /// Begins a search for expired items.
+    /// Resets `expiry_next` when the expiry sweep enters the segment.
     pub(super) const fn start_search(&mut self) {
         self.expiry_next = WallTime::MAX;
     }
 
-    /// The first slot of the bucket with an expired item. A search repeats this until there is
-    /// none, then goes on with the next bucket.
+    /// Returns the first slot of the bucket that holds an expired item. The sweep calls this until
+    /// it returns `None`, then moves to the next bucket.
     pub(super) fn next_expired(
         &mut self,
         bucket: usize,
@@ -561,21 +574,23 @@ impl Segment {
     }
 }
 
-/// The new segments after a split.
+/// The result of a segment split.
 ///
-/// The prefix of the segment grows bit by bit, each time by the value that more of its items have;
-/// the other items go to a segment of their own. This ends when few enough items are left: after
-/// one bit, unless positions crowd.
+/// The segment's prefix is extended one bit at a time, each time with the bit value that the
+/// majority of its items have. The remaining items move to a new segment. The split stops once few
+/// enough items remain, which takes one bit unless positions are clustered.
 pub(super) struct Split {
-    /// A position with the new prefix of the segment.
+    /// A position that has the segment's new prefix.
     pub(super) path: u64,
-    /// The new segments. The prefix of the first is one bit longer than the old prefix, and that of
-    /// each other one bit longer than the one before. Their last bit differs from that of the path.
+    /// The new segments. The prefix of the first is one bit longer than the old prefix, and each
+    /// subsequent prefix is one bit longer again. The last bit of each prefix differs from that bit
+    /// of `path`.
     pub(super) given: Vec<Segment>,
 }
 
-/// A position that the split follows, and for each bit after `depth` the number of positions that leave
-/// the path there. Ends when at most three quarters of the positions are left, or at `depth_max`.
+/// Returns a position on the path that the split follows and, for each bit after `depth`, the
+/// number of positions that branch off at that bit. Stops once at most three quarters of the
+/// positions remain, or at `depth_max`.
 fn heavy_path(positions: &[u64], depth: u8, depth_max: u8) -> (u64, Vec<usize>) {
     assert!(depth < depth_max);
     let mut left = positions.to_vec();
@@ -591,7 +606,7 @@ fn heavy_path(positions: &[u64], depth: u8, depth_max: u8) -> (u64, Vec<usize>) 
             break;
         }
     }
-    (*left.first().expect("a segment that splits has items"), counts)
+    (*left.first().expect("a segment being split is not empty"), counts)
 }
 
 fn new_array(len: usize) -> Box<[Bucket]> {
@@ -604,7 +619,7 @@ fn prefetch_items(buckets: &[Bucket], index: usize, heap: &Heap) {
     }
 }
 
-/// Calls `show` for all items, in the order of [`drain`].
+/// Calls `show` for every item, in the same order as [`drain`].
 fn visit(buckets: &[Bucket], heap: &Heap, mut show: impl FnMut(HeapSlot)) {
     for (index, bucket) in buckets.iter().enumerate() {
         prefetch_items(buckets, index + PREFETCH_AHEAD, heap);
@@ -614,7 +629,7 @@ fn visit(buckets: &[Bucket], heap: &Heap, mut show: impl FnMut(HeapSlot)) {
     }
 }
 
-/// Removes all items, and passes each to `give`.
+/// Removes every item and passes it to `give`.
 fn drain(buckets: &mut [Bucket], heap: &Heap, mut give: impl FnMut(Tag, HeapSlot)) {
     for index in 0..buckets.len() {
         prefetch_items(buckets, index + PREFETCH_AHEAD, heap);

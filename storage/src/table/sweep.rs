@@ -1,5 +1,4 @@
-//! Work on the whole table in small steps: the search for expired items, and the demolition of a
-//! cleared table.
+//! Incremental work on the whole table: the expiry sweep, and the teardown of a cleared table.
 
 use gridkv_cluster::{Version, WallTime};
 
@@ -10,30 +9,30 @@ use super::segment::{Cell, Segment};
 use super::trie::Trie;
 use super::{Place, Table};
 
-/// Cost of an expired item, in slots: its removal takes longer than checking some items that have
-/// not expired.
+/// Cost of an expired item, in slots. Removing an item takes longer than checking several unexpired
+/// ones.
 const FOUND_COST: usize = 4;
 
-/// Cost of freeing a page of items or an array, in slots.
+/// Cost of freeing a heap page or a bucket array, in slots.
 const FREED_COST: usize = 32;
 
-/// A search that goes round all segments, for ever.
+/// The cursor of the expiry sweep, which cycles through all segments indefinitely.
 #[derive(Debug, Default)]
 pub(crate) struct Sweep {
     segment: u32,
-    /// The search within the segment; `None` before it begins.
+    /// Progress within the segment, or `None` until the sweep enters it.
     search: Option<Search>,
 }
 
-/// A search for expired items in one segment.
+/// The progress of the expiry sweep within one segment.
 #[derive(Clone, Copy, Debug)]
 struct Search {
     bucket: usize,
-    /// Number of buckets at its start: a different number shows that the segment was rebuilt.
+    /// The bucket count when the sweep entered. A different count means the segment was rehashed.
     bucket_count: usize,
 }
 
-/// The work that one call may still do.
+/// The remaining work budget of one call.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Allowance {
     slot_count: usize,
@@ -51,14 +50,14 @@ impl Allowance {
 }
 
 impl Table {
-    /// An allowance of about `budget` slots, where each item found costs [`FOUND_COST`], and of at
-    /// most one round of the table.
+    /// Returns a budget of about `budget` slots and at most one pass over the table. Each expired
+    /// item costs [`FOUND_COST`] slots.
     pub(crate) const fn allowance(&self, budget: usize) -> Allowance {
         Allowance { slot_count: budget, segment_count: self.directory.segment_count() }
     }
 
-    /// The next expired item; `None` when the allowance is spent. The caller must remove or bury
-    /// it before the next call.
+    /// Returns the next expired item, or `None` once the budget is spent. The caller must remove
+    /// the item or free its value before the next call.
     pub(crate) fn next_expired(
         &mut self,
         sweep: &mut Sweep,
@@ -93,9 +92,10 @@ impl Table {
         None
     }
 
-    /// Removes all items up to `version`. Their memory is freed later, by the demolition.
+    /// Removes all items up to `version`. The returned teardown frees their memory later.
     ///
-    /// Only segments that may have newer items are searched, and none if the table has no newer item.
+    /// Only segments that may hold newer items are scanned, and none if the table has no newer
+    /// item.
     pub(crate) fn clear(&mut self, version: Version) -> Demolition {
         let empty = Self::new(self.items.locator.clone());
         let old = std::mem::replace(self, empty);
@@ -110,7 +110,7 @@ impl Table {
         Demolition::of(old)
     }
 
-    /// Adds the items of another table's segment that are newer than `version`.
+    /// Copies the items newer than `version` from a segment of another table.
     fn copy_newer(&mut self, old: &Self, segment: &Segment, version: Version) {
         for slot in segment.cells().map(|cell| segment.slot(cell)) {
             let item = old.items.heap.item(slot);
@@ -128,7 +128,7 @@ impl Sweep {
             allowance.spend(segment.slot_count());
         }
         let bucket_count = segment.bucket_count();
-        // A segment without expired items is entered at its end.
+        // Skip to the end of a segment that has no expired items.
         let mut bucket = bucket_count;
         if segment.is_due(now) {
             segment.start_search();
@@ -138,14 +138,14 @@ impl Sweep {
     }
 }
 
-/// A cleared table, which is freed piece by piece.
+/// A cleared table whose memory is freed incrementally.
 pub(crate) struct Demolition {
     heap: Remains,
     segments: Elements<Segment>,
     trie: Trie,
-    /// Memory of the remaining items, in bytes.
+    /// Memory used by the remaining items, in bytes.
     item_bytes: u64,
-    /// Memory of the remaining arrays, in bytes.
+    /// Memory used by the remaining bucket arrays, in bytes.
     array_bytes: u64,
 }
 
@@ -162,35 +162,38 @@ impl Demolition {
         }
     }
 
-    /// Memory that is left to free, in bytes.
+    /// Returns the memory still to be freed, in bytes.
     pub(crate) const fn bytes(&self) -> u64 {
         self.item_bytes + self.array_bytes + self.trie.bytes()
     }
 
-    /// Physical memory that [`Demolition::bytes`] does not count.
+    /// Returns the resident memory that [`Demolition::bytes`] does not count.
     pub(crate) const fn fragmentation_bytes(&self) -> u64 {
         (self.heap.resident_bytes() as u64).saturating_sub(self.item_bytes)
     }
 
-    /// True when the table had no memory to free.
+    /// Returns true if there are no items or bucket arrays to free.
     pub(crate) const fn is_nothing(&self) -> bool {
         self.item_bytes + self.array_bytes == 0
     }
 
-    /// Frees memory for as long as checking `budget` slots takes, about. Returns true when all is
-    /// freed.
+    /// Frees memory for about as long as checking `budget` slots would take. Returns true once
+    /// everything is freed.
     pub(crate) fn step(&mut self, budget: usize) -> bool {
         let mut spent = 0;
         while spent < budget {
             spent += FREED_COST;
             if let Some(bytes) = self.heap.step() {
-                // The pages had holes, too.
+                // Saturates because the page size includes unused slots.
                 self.item_bytes = self.item_bytes.saturating_sub(bytes as u64);
             } else if let Some(segment) = self.segments.next() {
                 self.array_bytes -= segment.array_bytes();
             } else {
                 self.item_bytes = 0;
-                assert_eq!(self.array_bytes, 0, "all memory of a cleared table was counted");
+                assert_eq!(
+                    self.array_bytes, 0,
+                    "the bucket arrays of a cleared table were miscounted"
+                );
                 if self.trie.shed() {
                     return true;
                 }

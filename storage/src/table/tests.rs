@@ -60,7 +60,7 @@ fn fill(table: &mut Table, tokens: impl Iterator<Item = u64>) -> u64 {
     count
 }
 
-/// Tokens of one hash tag: the same first 14 bits, and random others.
+/// Generates the tokens of one hash tag: a common 14-bit prefix followed by random bits.
 fn crowded_tokens(seed: u64) -> impl Iterator<Item = u64> {
     let mut rng = Rng::with_seed(seed);
     std::iter::repeat_with(move || 0x2a51 << 50 | rng.u64(..) >> 14)
@@ -71,8 +71,8 @@ fn uniform_tokens(seed: u64) -> impl Iterator<Item = u64> {
     std::iter::repeat_with(move || rng.u64(..))
 }
 
-/// A table whose keys are their tokens. On the way, no segment may exceed the size at which it
-/// splits by more than one step.
+/// Builds a table whose keys are their tokens, checking that no segment exceeds the split size by
+/// more than one growth step.
 fn filled(count: usize, tokens: impl Iterator<Item = u64>) -> Table {
     let mut table = table(leading_bytes);
     for token in tokens.take(count) {
@@ -220,7 +220,7 @@ fn insertion_grows_index_by_no_more_than_announced() {
     }
 }
 
-/// Prefetching changes nothing and takes any number of tokens.
+/// Prefetching accepts any number of tokens and does not modify the table.
 #[test]
 fn prefetch_changes_nothing() {
     let mut table = table(crate::contract::token_of);
@@ -252,7 +252,7 @@ fn keys_of_one_tag_cost_no_more() {
     assert!(other <= one + one / 5, "{other} segments of one tag, {one} of none");
 }
 
-/// A crowd in a table of others takes none of their room.
+/// Mixing clustered keys with uniformly distributed ones does not increase the memory per key.
 #[test]
 fn crowd_takes_no_room_from_other_keys() {
     let mut tokens: Vec<u64> = uniform_tokens(2).take(30_000).collect();
@@ -266,7 +266,7 @@ fn crowd_takes_no_room_from_other_keys() {
     assert!(index_bytes < 60_000 * 15, "{index_bytes} bytes of index");
 }
 
-/// An insertion into a crowd grows the index by no more than announced.
+/// Inserting a clustered key grows the index by at most `growth_bytes_max`.
 #[test]
 fn crowded_insertion_grows_the_index_as_announced() {
     let mut table = table(leading_bytes);
@@ -280,7 +280,7 @@ fn crowded_insertion_grows_the_index_as_announced() {
     }
 }
 
-/// How often each of `tokens` is drawn, relative to a fair share.
+/// Returns how often each of `tokens` is sampled, relative to a uniform share.
 fn drawn_shares(tokens: impl Iterator<Item = u64>, count: usize) -> Vec<f64> {
     const DRAWS_PER_KEY: usize = 40;
     let table = filled(count, tokens);
@@ -300,7 +300,7 @@ fn drawn_shares(tokens: impl Iterator<Item = u64>, count: usize) -> Vec<f64> {
     drawn.values().map(|times| f64::from(*times) / DRAWS_PER_KEY as f64).collect()
 }
 
-/// All keys are as likely to be drawn wherever they crowd.
+/// All keys are equally likely to be sampled, however they are clustered.
 #[test]
 fn draws_are_uniform_in_crowded_segments() {
     for count in [5, 300, 1_000, 5_000] {
@@ -314,7 +314,7 @@ fn draws_are_uniform_in_crowded_segments() {
     }
 }
 
-/// Average number of buckets that a search for an item passes.
+/// Returns the mean probe distance of the items, in buckets.
 fn distance_mean(table: &Table) -> f64 {
     let mut distance_sum = 0;
     for index in 0..table.directory.segment_count() {
@@ -359,7 +359,7 @@ fn even_positions_never_crowd_a_segment() {
     assert!(distance_mean(&table) < 0.5);
 }
 
-/// A search finds the last key of a crowd and goes round.
+/// A search from any starting point wraps around and finds the only remaining key of a cluster.
 #[test]
 fn search_wraps_to_a_crowds_last_key() {
     let mut table = filled(20_000, crowded_tokens(9));
@@ -379,7 +379,7 @@ fn search_wraps_to_a_crowds_last_key() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
-    /// A table of crowds and others does what a set does.
+    /// A table with both clustered and uniformly distributed keys behaves like a set.
     #[test]
     fn crowded_table_behaves_like_a_set(
         seed: u64,
@@ -390,7 +390,8 @@ proptest! {
         let mut model = BTreeSet::new();
         for (crowd, is_insertion, count) in steps {
             for _ in 0..count {
-                // Spread over all tokens, below 14 bits, below 40 bits, or adjacent.
+                // The tokens are uniform, share a 14-bit prefix, share a 40-bit prefix, or are
+                // adjacent.
                 let token = match crowd {
                     0 => rng.u64(..),
                     1 => 0x3001 << 50 | rng.u64(..) >> 14,

@@ -1,41 +1,41 @@
-//! Maps the first bits of a position to a number: a radix tree that is deep only where positions
-//! crowd.
+//! A radix tree that maps the leading bits of a position to a number. It is deep only where
+//! positions are clustered.
 //!
 //! ```text
 //!   position   001010100101 11010011 10...
 //!              | root, 12 | node, 8 | node, 8 ...
 //!
-//!   root   [ leaf 0 | leaf 0 | node | leaf 7 | ... ]      a leaf of fewer bits than its node has a
-//!                                |                        run of entries
+//!   root   [ leaf 0 | leaf 0 | node | leaf 7 | ... ]      a leaf with fewer bits than its node
+//!                                |                        occupies a run of entries
 //!                                +--> [ leaf 4 | leaf 5 ]
 //! ```
 //!
-//! Each node has as many entries as its deepest leaf needs: it doubles up to its limit, then gets
-//! child nodes. So a new leaf copies at most one node of 16 KiB. The list of the root's children,
-//! of at most 200 KiB, is copied only a dozen times on the way to a million leaves. This holds
-//! however many positions share their first bits.
+//! Each node has as many entries as its deepest leaf requires: it doubles up to its limit and then
+//! gains child nodes. Adding a leaf therefore copies at most one node of 16 KiB. The list of the
+//! root's children (at most 200 KiB) is copied only a dozen times while the tree grows to a million
+//! leaves. These bounds hold however many positions share a prefix.
 //!
 //! # Invariants
 //!
-//! - The entries of a leaf are a run whose length is a power of two, aligned to that length.
-//! - Only a node with the most bits has child nodes, each at one entry.
+//! - The entries of a leaf form a run whose length is a power of two, aligned to that length.
+//! - Only a node at its maximum width has children, and each child occupies exactly one entry.
 //!
 //! # Why the root is larger
 //!
-//! With evenly spread positions the tree needs no second level until there are thousands of leaves,
-//! and no third until there are a million. The nodes below stay small, since crowded positions
-//! create some nodes with few leaves.
+//! With uniformly distributed positions, the tree needs no second level below thousands of leaves
+//! and no third level below a million. Lower nodes are kept small because clustered positions
+//! create nodes with few leaves.
 
 #[cfg(test)]
 mod tests;
 
 use super::chunks::list_bytes;
 
-/// Most bits of a position that the root distinguishes.
+/// Maximum number of position bits that index the root.
 const ROOT_BITS_MAX: u32 = 12;
-/// Most further bits that each node below distinguishes.
+/// Maximum number of position bits that index any other node.
 const NODE_BITS_MAX: u32 = 8;
-/// Marks an entry that is a child node.
+/// Flag bit of an entry that refers to a child node.
 const NODE: u32 = 1 << 31;
 
 /// The value for a prefix: a leaf, or a child node.
@@ -49,10 +49,10 @@ impl Entry {
     }
 
     fn of_child(child: usize) -> Self {
-        Self(NODE | u32::try_from(child).expect("a node has few children"))
+        Self(NODE | u32::try_from(child).expect("the number of children fits in a u32"))
     }
 
-    /// Index of the child node; `None` for a leaf.
+    /// Returns the index of the child node, or `None` for a leaf.
     #[inline]
     const fn child(self) -> Option<usize> {
         if self.0 & NODE == 0 { None } else { Some((self.0 & !NODE) as usize) }
@@ -61,17 +61,17 @@ impl Entry {
 
 /// A node, with an entry for each value of the next few bits.
 struct Node {
-    /// The entries: at least two, and a power of two.
+    /// The length is a power of two and at least two.
     entries: Box<[Entry]>,
-    /// Number of bits by which a position is shifted for this node.
+    /// Right shift that turns the remaining position bits into an index into `entries`.
     shift: u32,
     children: Vec<Self>,
 }
 
 impl Node {
-    /// A node of `bits` bits, all of which map to one leaf.
+    /// Creates a node that is `bits` bits wide and whose entries all map to `leaf`.
     fn new(bits: u32, leaf: Entry) -> Self {
-        assert!(bits > 0, "a node tells something apart");
+        assert!(bits > 0, "a node must be at least one bit wide");
         let entries = vec![leaf; 1 << bits].into_boxed_slice();
         Self { entries, shift: 64 - bits, children: Vec::new() }
     }
@@ -85,22 +85,22 @@ impl Node {
         self.entries[(rest >> self.shift) as usize]
     }
 
-    /// Memory of the node itself, in bytes.
+    /// Returns the memory used by this node alone, in bytes.
     const fn bytes(&self) -> u64 {
         list_bytes::<Entry>(self.entries.len()) + list_bytes::<Self>(self.children.capacity())
     }
 
-    /// Memory of the node and of all below it, in bytes.
+    /// Returns the memory used by this node and its descendants, in bytes.
     fn bytes_below(&self) -> u64 {
         self.bytes() + self.children.iter().map(Self::bytes_below).sum::<u64>()
     }
 
-    /// Makes the node distinguish at least `bits` bits.
+    /// Widens the node to at least `bits` bits.
     fn widen(&mut self, bits: u32) {
         if bits <= self.bits() {
             return;
         }
-        assert!(self.children.is_empty(), "a node with nodes below it has its most bits");
+        assert!(self.children.is_empty(), "a node with children is already at its maximum width");
         let run = 1 << (bits - self.bits());
         let repeated = |entry: &Entry| std::iter::repeat_n(*entry, run);
         self.entries = self.entries.iter().flat_map(repeated).collect();
@@ -108,18 +108,19 @@ impl Node {
         assert_eq!(self.entries.len(), 1 << bits);
     }
 
-    /// Gives `leaf` the run for the first `bits` bits, which belonged to another leaf.
+    /// Reassigns the run of entries for the first `bits` bits of `rest` from another leaf to
+    /// `leaf`.
     fn fill(&mut self, rest: u64, bits: u32, leaf: Entry) {
         let run = 1_usize << (self.bits() - bits);
         let first = (rest >> self.shift) as usize & !(run - 1);
         let entries = &mut self.entries[first..first + run];
         let before = entries[0];
         assert!(before.child().is_none());
-        assert!(entries.iter().all(|entry| *entry == before), "a run belongs to one leaf");
+        assert!(entries.iter().all(|entry| *entry == before), "a run must belong to a single leaf");
         entries.fill(leaf);
     }
 
-    /// The child node at an entry. If the entry is a leaf, it is replaced by a node with `bits` bits.
+    /// Returns the child node at an entry. A leaf entry is first replaced by a node of `bits` bits.
     fn child(&mut self, rest: u64, bits: u32) -> &mut Self {
         let at = (rest >> self.shift) as usize;
         let child = match self.entries[at].child() {
@@ -134,14 +135,14 @@ impl Node {
     }
 }
 
-/// Maps each position to a number, which is the same for all positions with one prefix.
+/// Maps each position to a leaf number, which all positions with the leaf's prefix share.
 pub(crate) struct Trie {
     root: Node,
     bytes: u64,
 }
 
 impl Trie {
-    /// A trie that maps all positions to leaf 0.
+    /// Creates a trie that maps all positions to leaf 0.
     pub(crate) fn new() -> Self {
         let root = Node::new(1, Entry::of_leaf(0));
         let bytes = root.bytes();
@@ -161,8 +162,8 @@ impl Trie {
         entry.0
     }
 
-    /// Gives a leaf all positions that share the first `depth` bits of `position`. They must have
-    /// belonged to one leaf with a prefix of at most that length.
+    /// Assigns to `leaf` all positions that share the first `depth` bits of `position`. They must
+    /// currently belong to a single leaf whose prefix is no longer than that.
     pub(crate) fn set(&mut self, position: u64, depth: u8, leaf: u32) {
         let leaf = Entry::of_leaf(leaf);
         let (mut node, mut bytes) = (&mut self.root, self.bytes);
@@ -184,8 +185,8 @@ impl Trie {
         self.bytes = bytes + node.bytes();
     }
 
-    /// Most bytes of memory that leaves of at most `depth` bits add when they take positions from
-    /// the leaf of `position`.
+    /// Returns an upper bound on the bytes added by splitting the leaf of `position` into leaves
+    /// with prefixes of at most `depth` bits.
     pub(crate) fn growth_bytes_max(&self, position: u64, depth: u8) -> u64 {
         let mut node = &self.root;
         let (mut rest, mut left, mut bits_max) = (position, u32::from(depth), ROOT_BITS_MAX);
@@ -206,13 +207,13 @@ impl Trie {
         bytes
     }
 
-    /// Memory of the trie, in bytes.
+    /// Returns the memory used by the trie, in bytes.
     pub(crate) const fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Frees one node with its children, so that its positions are not in the trie any more.
-    /// Returns true when only the root is left.
+    /// Frees one subtree of the root, after which its positions can no longer be looked up. Returns
+    /// true once only the root is left.
     pub(crate) fn shed(&mut self) -> bool {
         if let Some(node) = self.root.children.pop() {
             self.bytes -= node.bytes_below();

@@ -1,8 +1,9 @@
-//! Walking the table in token order.
+//! Scans of the table in token order.
 //!
-//! A step visits all items of one home bucket, and the next step continues at the first position of
-//! the next home. So each step covers exactly a range of positions. The ranges of two steps never
-//! overlap and leave no gap, even if the table has grown, split or shrunk in between.
+//! Each step visits all items of one home bucket, and the next step resumes at the first position
+//! of the next home bucket. A step therefore covers exactly one range of positions. Consecutive
+//! ranges neither overlap nor leave a gap, even if the table grows, splits or shrinks between
+//! steps.
 
 use gridkv_cluster::Token;
 
@@ -11,12 +12,13 @@ use super::item::Item;
 use super::segment::Segment;
 use super::{Place, Table};
 
-/// Number of buckets whose items are prefetched ahead.
+/// Prefetch distance of a scan, in buckets.
 const PREFETCH_AHEAD: usize = 2;
 
 impl Table {
-    /// Visits all items from position `from` to `to` in token order, and perhaps some after that,
-    /// until about `budget` slots were checked. Returns the next position; `None` at the end.
+    /// Visits the items at positions `from` to `to` in token order, and possibly some beyond `to`,
+    /// until about `budget` slots have been checked. Returns the position to resume at, or `None`
+    /// at the end.
     pub(crate) fn walk(
         &self,
         from: u64,
@@ -48,7 +50,8 @@ impl Table {
         }
     }
 
-    /// Collects the items of one home from position `from` on. Returns the number of slots checked.
+    /// Collects the items with home bucket `home` and a position of at least `from`. Returns the
+    /// number of slots checked.
     fn collect<'a>(
         &'a self,
         segment: &Segment,
@@ -71,8 +74,9 @@ impl Table {
         slot_count
     }
 
-    /// The first place, in the table's own order, that `accept`s. The search begins at a segment and bucket
-    /// drawn at random by `segment_choice` and `choice`, goes round, and checks about `budget` slots.
+    /// Returns the first item, in storage order, for which `accept` returns true. The search starts
+    /// at the segment and bucket selected by the random numbers `segment_choice` and `choice`,
+    /// wraps around, and checks about `budget` slots.
     pub(crate) fn first_place(
         &self,
         segment_choice: u64,

@@ -53,7 +53,7 @@ def corrupt(directory, text):
 
 @check(nodes=[1], storage=["file"])
 def snapshot_is_one_moment(cluster):
-    """A snapshot is the state of one moment, taken while clients write."""
+    """A snapshot is a point-in-time image, even though clients write while it is taken."""
     (node,) = cluster.start(cores="all", shards=4)
     with Load(lambda worker, i: node.client.must("SET", f"{worker}:{i}", i)) as load:
         for name in "abc":
@@ -69,7 +69,7 @@ def snapshot_is_one_moment(cluster):
 
 @check(storage=["file"])
 def backup_has_acknowledged_writes(cluster):
-    """A backup of a cluster has each write that was acknowledged before it."""
+    """A cluster backup contains every write that was acknowledged before it."""
     cluster.start(skew=True)
     with Load(cluster.writer(acknowledged := {})) as load:
         cluster.nodes[1].kill()
@@ -82,7 +82,7 @@ def backup_has_acknowledged_writes(cluster):
 
 @check(storage=["file"])
 def restore_is_complete_or_fails(cluster):
-    """A restore has all that the snapshots have, and fails if slots or keys are missing."""
+    """A restore contains everything in the snapshots, and fails if slots or keys are missing."""
     nodes = cluster.start()
     data = nodes[0].client.write("k", 500, value="payload")
     cluster.repair()
@@ -103,7 +103,7 @@ def restore_is_complete_or_fails(cluster):
 
 @check(storage=["file"])
 def restore_omits_flushed_keys(cluster):
-    """A restore brings no flushed key back, even from a member that had not heard of the flush.
+    """A restore does not resurrect flushed keys, even from a member that had not learned of the flush.
 
     The member is down during the flush, and the snapshot is taken as soon as the cluster accepts it.
     """
@@ -144,7 +144,7 @@ def restore_by_plan(cluster):
 
 @check(storage=["file"])
 def planned_restore_is_complete(cluster):
-    """Members that restore by a plan have all their keys before they start, and no deleted one."""
+    """Members that are restored from a plan have all of their keys before they start, and no deleted keys."""
     data, restore_member = restore_by_plan(cluster)
     for node in cluster.nodes:
         restore_member(node)
@@ -156,7 +156,7 @@ def planned_restore_is_complete(cluster):
 
 @check(storage=["file"], mistake=["other plan", "no restore"])
 def member_without_the_plan_is_rejected(cluster, mistake):
-    """A node that has restored by another plan, or not at all, is no member."""
+    """A node that was restored from a different plan, or not restored at all, is not admitted as a member."""
     data, restore_member = restore_by_plan(cluster)
     *members, outsider = cluster.nodes
     for node in members:
@@ -172,7 +172,7 @@ def member_without_the_plan_is_rejected(cluster, mistake):
 
 @check(nodes=[1], storage=["file"], fault=["fail", "corrupt"])
 def bad_upload_is_reported(cluster, fault):
-    """An upload that has failed or is damaged is reported, and no older snapshot is removed for it."""
+    """A failed or corrupt upload is reported, and does not cause any older snapshot to be removed."""
     script, mode, target = (cluster.directory / name for name in ("uploader", "mode", "target"))
     script.write_text(UPLOADER)
     script.chmod(0o755)
@@ -193,7 +193,7 @@ def bad_upload_is_reported(cluster, fault):
 
 @check(nodes=[1, 3], storage=["file"])
 def check_finds_only_damage(cluster):
-    """`gridkv check` finds damage, and calls nothing else damaged."""
+    """`gridkv check` detects corruption, and reports no false positives."""
     node = cluster.start()[0]
     node.client.write("flushed", 100)
     node.client.must("FLUSHALL")

@@ -10,7 +10,7 @@ from harness import PORTS, REPOSITORY, check
 
 @check()
 def one_member_list_per_epoch(cluster):
-    """All members agree on one list of members at a time."""
+    """All members agree on a single member list for each epoch."""
     nodes, lists = cluster.start(), {}
 
     def observe(worker, _):
@@ -37,7 +37,7 @@ def one_member_list_per_epoch(cluster):
 
 @check(storage=["file"])
 def recovering_node_does_not_count(cluster):
-    """A node that has lost data counts for no read before it has it again."""
+    """A node that has lost data does not count towards any read until it has recovered that data."""
     cluster.create()[0].options["storage"] = "memory"
     erased = cluster.start()[0]
     lagging, holder = next(set(r) - {erased} for *_, r in erased.placement() if erased in r and len(r) == 3)
@@ -60,7 +60,7 @@ def recovering_node_does_not_count(cluster):
 
 @check()
 def nodes_heal_without_an_operator(cluster):
-    """Nodes heal without an operator once they reach each other."""
+    """Nodes recover without operator intervention once they can reach each other."""
     first, second, *others = cluster.start()
     data = first.client.write("k", 500)
     cluster.repair()
@@ -77,7 +77,7 @@ def nodes_heal_without_an_operator(cluster):
 
 @check(storage=["file"])
 def cluster_survives_killing_all_nodes(cluster):
-    """All nodes may be killed at once, and come back with what was on disk."""
+    """All nodes can be killed at the same time, and they restart with the data that was on disk."""
     nodes, acknowledged = cluster.start(skew=True), {}
     for _ in range(2):
         with Load(cluster.writer(acknowledged)) as load:
@@ -89,7 +89,7 @@ def cluster_survives_killing_all_nodes(cluster):
 
 @check(storage=["file"])
 def members_meet_at_new_addresses(cluster):
-    """Members find each other again, at whichever addresses they restart."""
+    """Members find each other again after a restart, whatever their new addresses are."""
     nodes = cluster.start()
     data = nodes[0].client.write("k", 100)
     for ports in [node.port for node in nodes[1:] + nodes[:1]], [next(PORTS) for _ in nodes]:
@@ -102,7 +102,7 @@ def members_meet_at_new_addresses(cluster):
 
 @check(nodes=[5], storage=["file"])
 def removal_keeps_a_majority(cluster):
-    """No removal gives up most copies of a key without `--accept-loss`."""
+    """No removal of a member discards a majority of a key's replicas without `--accept-loss`."""
     cluster.start()  # Five nodes only: with two of three down, no vote is possible.
     tag, (survivor, *lost) = cluster.tag()
     data = survivor.client.write(tag, 50)
@@ -119,7 +119,7 @@ def removal_keeps_a_majority(cluster):
 
 @check()
 def rebalancing_keeps_zones_apart(cluster):
-    """Copies in different zones stay so while slots move."""
+    """Replicas that are in different zones remain in different zones while slots migrate."""
     for i, node in enumerate(cluster.create(move_rate="200KiB")):
         node.options["zone"] = f"z{i % 3}"
     first, observed = cluster.start()[0], set()
@@ -139,7 +139,7 @@ def rebalancing_keeps_zones_apart(cluster):
 
 @check(storage=["file"])
 def rolling_upgrade_fails_no_request(cluster):
-    """No request fails while nodes are upgraded one after the other."""
+    """No request fails during a rolling upgrade."""
     for node in cluster.create(request_timeout="10s"):  # A busy machine must not cause timeouts.
         node.binary = cluster.previous or cluster.binary
     nodes = cluster.start()
@@ -163,7 +163,7 @@ def rolling_upgrade_fails_no_request(cluster):
 
 @check(nodes=[1], storage=["file", "lsm"])
 def released_data_is_readable(cluster):
-    """What a release has written is read by later ones."""
+    """Data written by a release can be read by all later releases."""
     archives = sorted((REPOSITORY / "tests/releases").glob("*.tar.gz"))
     if not archives:
         raise Skip("tests/releases not found; set GRIDKV_REPOSITORY")
@@ -180,7 +180,7 @@ def released_data_is_readable(cluster):
 
 @check(credential=["secret", "keys"])
 def membership_needs_a_credential(cluster, credential):
-    """Nobody without the cluster's secret or a trusted key is a member."""
+    """A node cannot become a member without the cluster secret or a trusted key."""
     nodes, intruders = cluster.create(), [cluster.standalone(), cluster.standalone()]
     own, other = dict(cluster_secret="right" * 8), dict(cluster_secret="wrong" * 8)
     if credential == "keys":

@@ -1,4 +1,4 @@
-"""The section "What is gone" of GUARANTEES.md, and the second half of design promise 6."""
+"""The section "Deletions" of GUARANTEES.md, and the second half of design promise 6."""
 
 import collections
 import itertools
@@ -15,8 +15,8 @@ def tombstones(cluster):
 
 @check(storage=["file"])
 def deleted_key_stays_deleted(cluster):
-    """A deleted key does not come back: not by a crash, an old data directory, a node that joins, or an earlier
-    write that the deletion did not see.
+    """A deleted key is not resurrected by a crash, an old data directory, a joining node, or an earlier write that the
+    deletion did not see.
 
     The next check covers the last case.
     """
@@ -84,13 +84,13 @@ def delete_cancels_an_incomplete_write(cluster):
 
 @check(nodes=[0])
 def dropped_keyspace_is_empty(_):
-    """A keyspace that was dropped is empty at once, and its keys are freed."""
+    """A dropped keyspace is empty immediately, and the space of its keys is reclaimed."""
     raise Skip("embedded API only")
 
 
 @check(storage=MIXED)
 def tombstones_are_collected(cluster):
-    """Tombstones are collected while all members are reachable."""
+    """Tombstones are garbage collected while all members are reachable."""
     first, absent, *_ = cluster.start(repair_interval="1s")
     keys = first.client.write("deleted", 300)
     absent.kill()
@@ -103,8 +103,8 @@ def tombstones_are_collected(cluster):
 
 @check(storage=["file"])
 def flush_removes_earlier_writes(cluster):
-    """`FLUSHALL` removes what was there before it, on all nodes; but nodes that are cut off with most copies of a key
-    go on from its value.
+    """`FLUSHALL` removes all earlier data on all nodes. As an exception, nodes that are partitioned from the rest and
+    hold a majority of a key's replicas continue from that key's old value.
     """
     nodes = cluster.start(skew=True)
     for flusher in nodes[:3]:
@@ -121,7 +121,7 @@ def flush_removes_earlier_writes(cluster):
 
 @check()
 def flush_keeps_later_writes(cluster):
-    """A write that begins after the reply to `FLUSHALL` stays."""
+    """A write that begins after the reply to `FLUSHALL` is not removed by that flush."""
     nodes = cluster.start(skew=True)
     for flusher, paused in (nodes[0], None), (nodes[1], None), (nodes[0], nodes[1]):
         cluster.any().write("before", 10)
@@ -136,7 +136,7 @@ def flush_keeps_later_writes(cluster):
 
 @check(storage=["file"])
 def refused_flush_never_happens(cluster):
-    """A `FLUSHALL` that was refused never happens."""
+    """A `FLUSHALL` that was rejected never takes effect."""
     first, *others = cluster.start()
     data = first.client.write("k", 100)
     cluster.kill(others[: cluster.size // 2 + 1])

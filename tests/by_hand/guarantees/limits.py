@@ -54,8 +54,8 @@ def fill(cluster, expiring=False):
 
 @check(storage=BOTH)
 def full_cluster_recovers_when_keys_expire(cluster):
-    """Tombstones are collected while all members are reachable, and a full cluster takes writes again once its live
-    data fits, unless a member has used up its reserve.
+    """Tombstones are garbage collected while all members are reachable, and a full cluster accepts writes again once
+    its live data fits, unless a member has exhausted its reserve.
 
     A cluster that is full of short-lived keys takes writes again without an operator, at the default --repair-interval.
     """
@@ -99,7 +99,7 @@ def full_cluster_is_reported(cluster):
 
 @check(storage=BOTH)
 def node_restarts_in_a_full_cluster(cluster):
-    """Nodes heal without an operator once they reach each other.
+    """Nodes recover without operator intervention once they can reach each other.
 
     A node that is restarted in a full cluster becomes ready, and no acknowledged write is lost.
     """
@@ -113,7 +113,7 @@ def node_restarts_in_a_full_cluster(cluster):
 
 @check(storage=BOTH)
 def write_refused_for_space_is_never_seen(cluster):
-    """A write that was refused as *not applied* is never seen, now or later. A deleted key does not come back.
+    """A write that was rejected as *not applied* never becomes visible. A deleted key is not resurrected.
 
     Writes that fail in a full cluster say OOM or DISKFULL if no replica has them. Half of the failed keys are deleted.
     """
@@ -137,7 +137,7 @@ def write_refused_for_space_is_never_seen(cluster):
 
 @check(storage=BOTH)
 def repair_fails_while_replicas_differ(cluster):
-    """`gridkv repair` succeeds only if every member has all records that any member had when it began.
+    """`gridkv repair` succeeds only if every member has all the records that any member had when the repair began.
 
     One member is too small for its share.
     """

@@ -1,4 +1,4 @@
-"""The section "Hashes, ids and messages" of GUARANTEES.md."""
+"""The section "Hashes, request IDs and pub/sub" of GUARANTEES.md."""
 
 import collections
 import random
@@ -16,7 +16,7 @@ def subscribe(node, *command):
 
 @check()
 def concurrent_hash_fields_are_kept(cluster):
-    """Clients that set different fields of a hash at the same time lose none, at any level."""
+    """Concurrent writes to different fields of a hash are all preserved, at every consistency level."""
     cluster.start(skew=True)
     levels, replies = ["one", "quorum", "all", "linearizable"], {}
 
@@ -34,7 +34,9 @@ def concurrent_hash_fields_are_kept(cluster):
 
 @check(storage=["file"])
 def request_with_id_takes_effect_once(cluster):
-    """A request with an id takes effect once, through any node and after crashes, while its value lasts."""
+    """A request with an ID takes effect only once, through any node and across crashes, for as long as its value
+    exists.
+    """
     nodes, answers = cluster.start(skew=True), {}
 
     def step(worker, i):
@@ -53,7 +55,7 @@ def request_with_id_takes_effect_once(cluster):
 
 @check(nodes=[1, 3, 5])
 def messages_arrive_in_order_at_most_once(cluster):
-    """Messages of one publisher on one channel come in order, and at most once."""
+    """Messages from one publisher on one channel are delivered in order and at most once."""
     nodes = cluster.start(cores="all" if cluster.size == 1 else 1)
     subscribers = [subscribe(node, "SUBSCRIBE", "channel") for node in nodes + nodes[:1]]
 
@@ -82,7 +84,7 @@ def messages_arrive_in_order_at_most_once(cluster):
 
 @check(storage=["file"], event=["restart", "pause"])
 def subscription_gets_later_messages(cluster, event):
-    """A confirmed subscription gets the later messages of all nodes that can be reached.
+    """A confirmed subscription receives subsequent messages from all reachable nodes.
 
     Messages are published as soon as a restarted node accepts them, or as soon as the publisher's node reports the
     subscriber's node as alive again after a pause. The first round has no fault.
@@ -115,7 +117,8 @@ def subscription_gets_later_messages(cluster, event):
 
 @check(nodes=[1])
 def slow_subscriber_harms_no_other(cluster):
-    """A slow subscriber delays no other subscriber, and a busy channel disconnects no subscriber of a quiet one.
+    """A slow subscriber does not delay other subscribers, and a busy channel does not cause subscribers of a quiet
+    channel to be disconnected.
 
     The slow subscribers never read and never time out, so a delay that they cause does not end.
     """
@@ -134,7 +137,7 @@ def slow_subscriber_harms_no_other(cluster):
 
 @check()
 def client_side_cache_is_invalidated(cluster):
-    """A near cache is told of each change, or to drop all that it has."""
+    """For every change, a client-side cache receives an invalidation of that key or of its entire contents."""
     home, *others = cluster.start()
     reader, listener = home.connect(), home.connect()
     reader.must("CLIENT", "TRACKING", "ON", "REDIRECT", listener.must("CLIENT", "ID"))

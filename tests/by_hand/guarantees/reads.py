@@ -46,7 +46,9 @@ def expect_linearizable(history):
 
 @check(storage=MIXED)
 def quorum_read_sees_acknowledged_writes(cluster):
-    """A read at `quorum` sees each write that was acknowledged before it began, or a later or concurrent one."""
+    """A read at `quorum` returns the latest write that was acknowledged before the read began, or a later or concurrent
+    write.
+    """
     cluster.start(skew=True)
     uncertain, stale = set(), []
 
@@ -65,7 +67,9 @@ def quorum_read_sees_acknowledged_writes(cluster):
 
 @check(storage=["file"])
 def linearizable_key_is_a_register(cluster):
-    """At `linearizable` each key is a register with one order of reads and writes, whatever the clocks do."""
+    """At `linearizable`, each key is a register whose reads and writes are totally ordered, regardless of the
+    clocks.
+    """
     nodes, history = cluster.start(skew=True), []
     with Load(register_step(cluster, history), workers=5) as load:
         cluster.disturb(load)
@@ -80,7 +84,7 @@ def linearizable_key_is_a_register(cluster):
 
 @check()
 def leased_reads_are_linearizable(cluster):
-    """A read under a lease is linearizable, also after its node stood still."""
+    """A read under a lease is linearizable, even after the lease holder has been paused."""
     cluster.start(skew=True, read_leases="true", request_timeout="2s")
     holder, history = cluster.tag()[1][0], []
     with Load(register_step(cluster, history, lambda: holder.client), workers=5) as load:
@@ -96,7 +100,7 @@ def leased_reads_are_linearizable(cluster):
 
 @check(storage=MIXED)
 def replicas_converge(cluster):
-    """All replicas become equal, if each has room for the live data."""
+    """All replicas converge, provided that each has enough space for the live data."""
     cluster.start(skew=True)
     keys = [f"k{i}" for i in range(500)]
 
@@ -115,7 +119,7 @@ def replicas_converge(cluster):
 
 @check()
 def expiry_happens_once(cluster):
-    """A key with an expiry ends once for clients at `linearizable`."""
+    """For clients at `linearizable`, a key with an expiry time expires exactly once."""
     nodes = cluster.start(skew=True)
     for writer in nodes[:3]:
         writer.client.must(*at("linearizable", "SET", writer.name, "v", "PX", 600))
@@ -131,7 +135,7 @@ def expiry_happens_once(cluster):
 
 @check(nodes=[1, 3, 5])
 def scan_returns_lasting_keys_once(cluster):
-    """`SCAN` shows each key that is there from its beginning to its end, once."""
+    """`SCAN` returns every key that exists throughout the scan exactly once."""
     node = cluster.start(shards=2)[0]
     lasting, seen, cursor = node.client.write("lasting", 2000), collections.Counter(), 0
     events = [cluster.nodes[-1].kill, cluster.revive, lambda: cluster.add().start().ready()] if cluster.size > 1 else []

@@ -17,7 +17,7 @@ EXT4_IOC_SHUTDOWN, EXT4_NO_LOG_FLUSH = 0x8004587D, 2
 
 @check(nodes=[1], storage=["file", "lsm"])
 def commit_survives_kill(cluster):
-    """With `--durability commit`, the default, an acknowledged write outlives `kill -9` and the loss of power."""
+    """With `--durability commit` (the default), an acknowledged write survives `kill -9` and power loss."""
     (node,), acknowledged = cluster.start(), {}
     for _ in range(3):
         with Load(cluster.writer(acknowledged)) as load:
@@ -54,7 +54,7 @@ def commit_survives_power_loss(_):
 
 @check(nodes=[1], storage=["file"])
 def interval_bounds_the_loss(cluster):
-    """With `interval`, a crash loses at most the writes of one interval."""
+    """With `--durability interval`, a crash loses at most one interval of writes."""
     (node,), times, end = cluster.start(durability="interval:500ms"), {}, time.monotonic() + 2
     while (sent := time.monotonic()) < end:
         node.client.must("SET", key := f"k{len(times)}", 1)
@@ -68,8 +68,9 @@ def interval_bounds_the_loss(cluster):
 
 @check(storage=["memory", "file"])
 def write_survives_a_lost_store(cluster):
-    """In a cluster, an acknowledged write outlives as many lost stores as the level allows: with three copies and
-    `quorum`, one. Design promise 1: "An acknowledged write is never lost while fewer than W replicas lose their disks."
+    """In a cluster, an acknowledged write survives the loss of as many replicas' data as its consistency level
+    tolerates: one, at `quorum` with a replication factor of three. Design promise 1: "An acknowledged write is never
+    lost while fewer than W replicas lose their disks."
     """
     cluster.start()
     tag, (lost, lagging, holder) = cluster.tag()
@@ -87,9 +88,9 @@ def write_survives_a_lost_store(cluster):
 
 @check(storage=["memory", "file"], skew=[False, True])
 def later_write_wins(cluster, skew):
-    """A write at `quorum` or above that begins after another such write was acknowledged wins over it, through
-    whichever nodes. Design promise 2: "With R + W > N, a write that starts after another was acknowledged wins over it,
-    through whichever nodes, and whatever the clocks show within `max_clock_drift`."
+    """A write at `quorum` or above that begins after another such write was acknowledged wins over it, whichever nodes
+    coordinate the two writes. Design promise 2: "With R + W > N, a write that starts after another was acknowledged
+    wins over it, through whichever nodes, and whatever the clocks show within `max_clock_drift`."
     """
     pairs = itertools.cycle(itertools.permutations(cluster.start(skew=skew), 2))
     old, new, mset = ("SET", "{}", "1"), ("SET", "{}", "new"), ("MSET", "{}", "new", "{}b", "new")
@@ -174,7 +175,7 @@ def concurrent_writers_get_no_errors(cluster, skew):
 
 @check(storage=["file"])
 def write_without_quorum_is_never_seen(cluster):
-    """A write that was refused as *not applied* is never seen, now or later. Design promise 6: "Every write ends as
+    """A write that was rejected as *not applied* never becomes visible. Design promise 6: "Every write ends as
     acknowledged, not applied, or unknown, and says which."
 
     The module `limits` checks OOM and DISKFULL.
@@ -202,7 +203,7 @@ def write_without_quorum_is_never_seen(cluster):
 
 @check(storage=MIXED)
 def increments_count_once(cluster):
-    """`INCR` counts once for each reply, whichever node was asked."""
+    """`INCR` increments exactly once for each successful reply, whichever node receives it."""
     cluster.start(skew=True)
     replies = {f"counter{i}": [] for i in range(3)}
     with Load(lambda w, _: replies[f"counter{w % 3}"].append(cluster.any()("INCR", f"counter{w % 3}")), 6) as load:
@@ -216,7 +217,7 @@ def increments_count_once(cluster):
 
 @check()
 def compare_and_set_replaces_what_was_seen(cluster):
-    """A version names one value, so a compare-and-set replaces only what its client has seen."""
+    """A version identifies exactly one value, so a compare-and-set replaces only the value that its client has seen."""
     cluster.start(skew=True)
     replaced = []
 
@@ -238,13 +239,13 @@ def compare_and_set_replaces_what_was_seen(cluster):
 
 @check(nodes=[0])
 def embedded_reads_see_writes(_):
-    """A read in the caller's thread sees each write and flush that was acknowledged before it."""
+    """An embedded read that runs in the caller's thread sees every write and flush that was acknowledged before it."""
     raise Skip("embedded API only")
 
 
 @check(nodes=[1, 3, 5], storage=["file"])
 def stopping_node_answers_what_it_executed(cluster):
-    """A node that is told to stop answers all that it has executed."""
+    """A node that is asked to shut down replies to every request that it has executed."""
     node, replies = cluster.start()[0], {}
 
     def step(worker, i):
@@ -264,8 +265,8 @@ def stopping_node_answers_what_it_executed(cluster):
 
 @check(nodes=[1], storage=["file"])
 def transactions_are_isolated_and_whole(cluster):
-    """On one node no transaction or `MGET` sees a part of a `MULTI` ... `EXEC`. After a crash each shard has all of it
-    or none.
+    """On a standalone node, no transaction or `MGET` sees a partial `MULTI` ... `EXEC`. After a crash, each shard has
+    either all of the transaction's writes or none.
     """
     (node,) = cluster.start(cores=min(2, os.cpu_count()), shards=4)
     groups = [[f"{{{tag}}}{i}" for i in range(4)] for tag in "abcdef"]  # The keys of one tag are in one shard.
@@ -287,7 +288,7 @@ def transactions_are_isolated_and_whole(cluster):
 
 @check(nodes=[1, 3, 5], storage=["file"])
 def requests_end_and_release_their_keys(cluster):
-    """Each request ends, and leaves no key locked."""
+    """Every request terminates and leaves no key locked."""
     nodes, keys = cluster.start(cores=min(2, os.cpu_count()) if cluster.size == 1 else 1), list("abcdefgh")
 
     def step(worker, _):
@@ -310,7 +311,7 @@ def requests_end_and_release_their_keys(cluster):
 
 @check(nodes=[1])
 def work_is_linear(cluster):
-    """A request for n keys costs at most a multiple of n.
+    """The cost of a request is at most linear in its number of keys.
 
     Compares the server's CPU time per key for requests of 500 and of 16,000 keys. Quadratic work gives a factor of 32.
     """

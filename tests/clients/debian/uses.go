@@ -1,4 +1,4 @@
-// What Go programs do with a store through redigo: uses PORT.
+// Tests typical uses of redigo. Usage: uses PORT
 package main
 
 import (
@@ -33,7 +33,7 @@ func main() {
 	numbers, err := redis.Int64s(store.Do("EXEC"))
 	same(numbers, err, []int64{1, 5})
 
-	// A script is sent whole only if the server does not know it yet.
+// The source of a script is sent only if the server has not cached it yet.
 	limit := redis.NewScript(1, `
 		local count = redis.call('INCR', KEYS[1])
 		if count == 1 then redis.call('EXPIRE', KEYS[1], ARGV[1]) end

@@ -1,5 +1,5 @@
 <?php
-// What PHP programs do with a store through phpredis: uses.php PORT.
+// Tests typical uses of phpredis. Usage: uses.php PORT
 
 function same($found, $expected) {
     if ($found !== $expected) {
@@ -11,7 +11,7 @@ $store = new Redis();
 $store->connect('127.0.0.1', (int) $argv[1]);
 $store->flushAll();
 
-// A cache: one value, and many in a transaction, as Laravel's putMany.
+// A cache: set one value, then many in a transaction, as Laravel's putMany does.
 same($store->setex('page', 100, 'text'), true);
 same($store->get('page'), 'text');
 same($store->ttl('page') > 90, true);
@@ -21,7 +21,7 @@ $store->setex('b', 100, '2');
 same($store->exec(), [true, true]);
 same($store->mget(['a', 'b', 'none']), ['1', '2', false]);
 
-// A lock: taken once, and given back only by who has it.
+// A lock: it can be acquired once, and only its holder can release it.
 same($store->set('lock', 'mine', ['NX', 'PX' => 10000]), true);
 same($store->set('lock', 'other', ['NX', 'PX' => 10000]), false);
 $release = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end";

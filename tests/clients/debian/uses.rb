@@ -1,4 +1,4 @@
-# What Ruby programs do with a store through redis-rb: uses.rb PORT.
+# Tests typical uses of redis-rb. Usage: uses.rb PORT
 
 require "redis"
 
@@ -9,13 +9,13 @@ end
 store = Redis.new(port: ARGV[0].to_i)
 store.flushall
 
-# A cache, as Rails' store uses it.
+# A cache, as used by the Rails cache store.
 same store.set("page", "text", px: 100_000, nx: true), true
 same store.mapped_mget("page", "none"), { "page" => "text", "none" => nil }
 same store.multi { |block| block.incrby("n", 2); block.expire("n", 100) }, [2, true]
 same store.pipelined { |pipe| pipe.get("n"); pipe.getdel("page"); pipe.exists?("page") }, ["2", "text", false]
 
-# A counter that several clients change, each only if nobody has come before.
+# A counter that several clients update with optimistic locking.
 threads = 4.times.map do
   Thread.new do
     own = Redis.new(port: ARGV[0].to_i)

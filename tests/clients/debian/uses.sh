@@ -1,5 +1,5 @@
 #!/bin/sh
-# What people type, and what they measure with: uses.sh PORT.
+# Tests typical uses of redis-cli and redis-benchmark. Usage: uses.sh PORT
 set -eu
 cli() { redis-cli -p "$port" "$@"; }
 same() { test "$1" = "$2" || { echo "$1 instead of $2"; exit 1; }; }

@@ -1,6 +1,6 @@
-// What JavaScript programs do with a cluster, through clients that know where the keys are: cluster.mjs HOST PORT.
+// Tests JavaScript cluster clients, which route requests by slot. Usage: cluster.mjs HOST PORT
 //
-// Says "ready" when all is well so far. Then a node is killed, and it goes on until a line comes in.
+// Prints "ready" after the initial checks. The caller then kills a node, and the script continues until it reads a line.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -25,7 +25,7 @@ async function ioredis() {
   for (const node of store.nodes("master")) {
     for await (const page of node.scanStream({ match: "key:*", count: 50 })) found.push(...page);
   }
-  // Its connections do not say that it asks the other masters, too.
+  // The server cannot tell that this client also scans the other primaries, so keys may repeat.
   assert.deepEqual([...new Set(found)].sort(), [...keys].sort());
   return store;
 }
@@ -33,7 +33,7 @@ async function ioredis() {
 async function nodeRedis() {
   const options = {
     rootNodes: [{ socket: { host, port } }],
-    // As long as a command may wait by default: it fails just before it would be sent elsewhere.
+    // The default equals the command timeout, so a command would fail just before it could be rerouted.
     topologyRefreshOnReconnectionAttemptStrategy: 200,
   };
   const store = await createCluster(options).on("error", () => {}).connect();
@@ -43,7 +43,7 @@ async function nodeRedis() {
   return store;
 }
 
-// Two servers, each at a node of its own: a browser at one gets what the other sends.
+// Two servers, each connected to a different node: a browser at one receives what the other sends.
 async function socketIo(adapter, nodes) {
   const servers = [];
   for (const { host, port } of nodes.slice(0, 2)) {
@@ -76,7 +76,7 @@ await socketIo(createShardedAdapter, stores[1].masters);
 await nearCache(stores[1].masters);
 console.log("ready");
 
-// node-redis gives up what waits for a node when it finds out that this is gone: that is asked again.
+// node-redis fails the pending commands of a node when it detects that the node is down, so they are retried here.
 async function insist(ask) {
   for (let left = 5; ; left--) {
     try {

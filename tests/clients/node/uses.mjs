@@ -1,4 +1,4 @@
-// What JavaScript programs do with a store, through the libraries that they use: uses.mjs PORT.
+// Tests typical uses of common JavaScript libraries. Usage: uses.mjs PORT
 
 import assert from "node:assert/strict";
 import { Redis } from "ioredis";

@@ -1,6 +1,6 @@
-"""What Python programs do with a cluster, through clients that know where the keys are: cluster.py HOST PORT.
+"""Tests Python cluster clients, which route requests by slot. Usage: cluster.py HOST PORT
 
-Says "ready" when all is well so far. Then a node is killed, and it goes on until a line comes in.
+Prints "ready" after the initial checks. The caller then kills a node, and the script continues until it reads a line.
 """
 
 import asyncio
@@ -24,7 +24,8 @@ def redis_py(protocol):
             pipe.set(key, key)
         assert pipe.execute() == [True] * len(KEYS)
     assert [store.get(key) for key in KEYS] == KEYS
-    # Its connections do not say that it asks the other masters, too; those of a client that reads from replicas do.
+    # The server cannot tell that this client also scans the other primaries, so keys may repeat. It can tell for a
+    # client that reads from replicas.
     assert sorted(set(store.scan_iter("key:*", count=50))) == sorted(KEYS)
     reader = RedisCluster(host=HOST, port=PORT, decode_responses=True, read_from_replicas=True)
     assert sorted(reader.scan_iter("key:*", count=50)) == sorted(KEYS)

@@ -1,7 +1,7 @@
-"""The near caches of redis-py and valkey-glide on one node, while another client writes: near_caches.py HOST PORT.
+"""Tests client-side caching in redis-py and valkey-glide while another client writes. Usage: near_caches.py HOST PORT
 
-Says "ready" when all is well so far. Then a node is killed or cut off, and it goes on until a line comes in. At the
-end it says how long the caches were stale at most. `WRITER=HOST:PORT` names another node to write through.
+Prints "ready" after the initial checks. The caller then kills or partitions a node, and the script continues until it
+reads a line. Finally it prints the longest time that a cache was stale. `WRITER=HOST:PORT` writes through another node.
 """
 
 import os
@@ -25,7 +25,7 @@ caches = [
 
 
 def read(cache, key):
-    """An error is no stale value."""
+    """Reads a key. An error yields None, because it does not count as a stale value."""
     try:
         return cache.get(key)
     except Exception:
@@ -56,7 +56,7 @@ ended = threading.Event()
 threading.Thread(target=lambda: (sys.stdin.readline(), ended.set()), daemon=True).start()
 number = 10
 while not ended.is_set() or number < 12:
-    # So that a fault most likely finds the caches full.
+    # Pause, so that a fault most likely occurs while the caches are full.
     time.sleep(0.3)
     try:
         longest = max(longest, one_round(number))

@@ -1,4 +1,4 @@
-"""What Python programs do with a store, through the libraries that they use: uses.py PORT."""
+"""Tests typical uses of common Python libraries. Usage: uses.py PORT"""
 
 import sys
 import threading
@@ -39,7 +39,7 @@ def keys_that_change(protocol):
     store = redis.Redis(port=PORT, protocol=protocol, decode_responses=True)
     with store.pubsub(ignore_subscribe_messages=True) as heard:
         heard.psubscribe("__keyspace@0__:app:*")
-        # What is subscribed is told first.
+        # The subscription is confirmed first.
         assert heard.get_message(timeout=10) is None
         store.set("app:1", "v")
         message = heard.get_message(timeout=10)
@@ -138,7 +138,7 @@ def celery_results():
 
 
 def spring_session():
-    """The commands of its default repository: save, a new id after login, save again, find, delete."""
+    """Sends the commands of Spring Session's default repository: save, change the id at login, save, find, delete."""
     store, (old, new) = redis.Redis(port=PORT), (f"spring:session:sessions:{it}" for it in "ab")
     fields = {b"creationTime": b"\xac\xed\0\5", b"maxInactiveInterval": b"1800", b"sessionAttr:cart": b"x" * 3000}
     store.execute_command("HMSET", old, *(word for pair in fields.items() for word in pair))
@@ -150,7 +150,7 @@ def spring_session():
 
 
 def dotnet_cache():
-    """.NET's distributed cache writes three fields and an expiry: by a script, and since version 8 by a pipeline."""
+    """.NET's distributed cache writes three fields and an expiry with a script, or since version 8 with a pipeline."""
     store, names = redis.Redis(port=PORT), ["absexp", "sldexp", "data"]
     script = "redis.call('HSET', KEYS[1], unpack(ARGV, 2)) redis.call('EXPIRE', KEYS[1], ARGV[1]) return 1"
     assert store.register_script(script)(["entry"], [60, "absexp", -1, "sldexp", 600000000, "data", b"\0\1"]) == 1

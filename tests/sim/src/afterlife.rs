@@ -1,8 +1,10 @@
-//! What comes long after the last fault: deletions are forgotten everywhere, slots leave nodes and return, a node is set
-//! back to a copy of its disks from before, and in the end all machines fail at once.
+//! The epilogue of a run, long after the last fault: tombstones are garbage-collected everywhere,
+//! slots migrate away from nodes and back, one node is rolled back to an earlier copy of its disks,
+//! and finally all machines fail simultaneously.
 //!
-//! Old records stay in the files of a store for as long as nothing needs their space. Only such a life shows whether a
-//! store, or a peer that fills its own, takes one of them for the present state.
+//! Obsolete records stay in a store's files until their space is needed. Only a sequence like this
+//! one reveals whether a store, or a peer that backfills from it, mistakes such a record for
+//! current state.
 
 use std::time::Duration;
 
@@ -13,11 +15,11 @@ use super::history::{Class, Kind};
 use super::properties;
 use super::world::World;
 
-/// Time limit for slots to move.
+/// Time limit for slot migration.
 const MOVED_MAX: Duration = Duration::from_secs(60);
-/// Time for nodes to remove the slots that have left them.
+/// Time allowed for nodes to delete the data of slots that they no longer own.
 const REMOVED: Duration = Duration::from_secs(2);
-/// Most attempts to delete a key.
+/// Maximum number of attempts to delete a key.
 const TRY_COUNT: usize = 5;
 
 impl World {
@@ -29,7 +31,7 @@ impl World {
         let usual = self.options.replica_count;
         let node = self.trouble.rng.usize(..self.options.node_count);
         let copy = self.copy_of(node).filter(|_| self.may_lose(node));
-        // Peers do not remember what a node has written last.
+        // Wait first, because peers do not track a node's most recent writes.
         self.run_for(Duration::from_secs(2));
         let members: Vec<usize> = self.running().map(|(node, _)| node).collect();
         let can_be_deleted = |key: &usize| self.clients.classes[*key] != Class::Counter;
@@ -42,7 +44,7 @@ impl World {
         properties::what_is_dead_is_forgotten(self);
         let is_more = usize::from(usual) < self.options.node_count;
         if let Some(copy) = copy.filter(|_| is_more) {
-            // Others fill slots while this one has what it had before the deletions.
+            // Other nodes backfill slots while this one holds its data from before the deletions.
             self.set_back(copy);
             self.run_for(Duration::from_millis(500));
             self.copy_slots(usual + 1);
@@ -61,7 +63,7 @@ impl World {
         self.heal();
     }
 
-    /// Changes the number of copies of each slot, and waits until it is so.
+    /// Changes the replication factor and waits for rebalancing to complete.
     fn copy_slots(&mut self, count: u8) {
         let is_done = |world: &Self| {
             let mut topologies = world.running().map(|(_, process)| process.topology());

@@ -1,7 +1,8 @@
-//! Backups of the whole cluster, as an operator takes them: each node keeps a copy of its logs, all of them up to the
-//! same moment. At the end of a run every backup is restored, and compared with what clients were told.
+//! Cluster-wide backups, taken as an operator would take them: each node copies its write-ahead
+//! logs up to a common cut. At the end of a run, every backup is restored and compared with the
+//! replies that clients received.
 //!
-//! A backup is given up when a node stops meanwhile, or when members come or go.
+//! A backup is abandoned if a node stops or the membership changes while it is in progress.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,9 +19,9 @@ use super::store;
 use super::world::World;
 use crate::history::shown;
 
-/// The time that it takes to reach all nodes.
+/// Time needed for the backup request to reach all nodes.
 const ASKED_WITHIN: Duration = Duration::from_millis(20);
-/// Interval at which a backup goes on.
+/// Interval between the steps of a backup.
 const STEP: Duration = Duration::from_millis(5);
 /// Time limit for a backup of a healthy cluster.
 const TAKEN_MAX: Duration = Duration::from_secs(20);
@@ -36,28 +37,29 @@ pub(super) struct Backups {
 pub(super) struct Backup {
     pub(super) begun: Instant,
     pub(super) ended: Instant,
-    /// Highest timestamp of a write that is in it.
+    /// Highest write timestamp that the backup includes.
     pub(super) cut: Timestamp,
     window: Window,
-    /// The number of each node's process.
+    /// The run number of each node's process.
     runs: Vec<u64>,
     parts: Vec<Part>,
     copies: Vec<ShardCopy<SimulatedDisk>>,
 }
 
-/// How far a node is.
+/// One node's progress in a backup.
 enum Part {
-    /// It waits until no other node's clock is before the cut, and then for room to roll its logs. Some are rolled.
+    /// The node waits until every other node's clock has passed the cut, and then for free space to
+    /// roll its logs. `rolled` counts the logs rolled so far.
     Begun {
         rolled: usize,
     },
-    /// What its logs have up to these positions has to be durable.
+    /// The node waits for its logs to become durable up to these positions.
     Rolled(Vec<LogPosition>),
     Taken,
 }
 
 impl Backup {
-    /// The records that a restore from all nodes would have, by key.
+    /// Returns the records that a restore from all nodes would produce, by key.
     pub(super) fn restore(&self) -> BTreeMap<Vec<u8>, (Version, Vec<u8>)> {
         let mut records: BTreeMap<Vec<u8>, (Version, bool, Vec<u8>)> = BTreeMap::new();
         let restored = read_copies(&self.copies, self.window, &mut |mutation| {
@@ -71,18 +73,19 @@ impl Backup {
         });
         let restored = restored.expect("a backup can be read");
         assert_eq!((restored.damaged_count, restored.missing_count), (0, 0), "a backup is sound");
-        // Those that have ended are restored, too, and nobody sees them.
+        // Expired records are also restored, but are not visible to clients.
         let records = records.into_iter().filter(|(_, (_, has_ended, _))| !has_ended);
         records.map(|(key, (version, _, value))| (key, (version, value))).collect()
     }
 }
 
 impl World {
-    /// Begins a backup of all nodes. Returns false when that is not possible now.
+    /// Starts a backup of all nodes. Returns `false` if a backup is not currently possible.
     pub(super) fn begin_backup(&mut self) -> bool {
         let has_logs =
             self.options.backend == Backend::File && self.options.durability == Durability::Commit;
-        // A backup waits until the latest clock's time has come.
+        // A backup waits for every clock to reach the fastest one, so large clock jumps rule it
+        // out.
         let has_clocks = self.options.faults.wild_jump.is_none();
         let are_all_there = (0..self.nodes.len()).all(|node| {
             let it = &self.nodes[node];
@@ -121,7 +124,7 @@ impl World {
 
     /// Takes a backup of a healthy cluster.
     pub(super) fn back_up(&mut self) {
-        // One that was begun during the faults comes first.
+        // First wait for any backup that started during the fault phase.
         let is_idle = |world: &Self| world.backups.under_way.is_none();
         assert!(self.run_until(TAKEN_MAX, is_idle), "a backup is never taken");
         let before = self.backups.done.len();
@@ -158,11 +161,11 @@ impl World {
         }
     }
 
-    /// Does what a node can do now for a backup.
+    /// Advances one node's part of a backup as far as currently possible.
     fn back_up_node(&mut self, node: usize, backup: &mut Backup) {
         let now = self.node_now(node);
         let it = &mut self.nodes[node];
-        // The turn of another node may have cut the power of all.
+        // Running another node may have triggered a cluster-wide power failure.
         let Some(process) = &mut it.process else { return };
         match &mut backup.parts[node] {
             Part::Begun { rolled } => {
@@ -189,7 +192,7 @@ impl World {
                     return;
                 }
                 let count = self.options.layouts[node].shards;
-                // Snapshots of earlier programs name the token key from before the node joined.
+                // Snapshots of earlier releases record the token key from before the node joined.
                 let has_own_key = self.options.is_upgraded && !self.options.has_afterlife;
                 for (shard, store) in &mut stores {
                     let names = store.record_files().expect("its records are in files");
@@ -205,7 +208,7 @@ impl World {
     }
 }
 
-/// A disk with a copy of some files.
+/// Returns a new disk that contains copies of the named files.
 pub(super) fn copy_files(disk: &SimulatedDisk, names: &[String]) -> SimulatedDisk {
     let copy = SimulatedDisk::new(0, Faults::NONE);
     for (file, _) in disk.files() {

@@ -1,9 +1,10 @@
-//! Changes of members: some leave, some die for good and are removed or replaced, some get another
-//! weight, and new ones take their places. One change at a time, as by an operator.
+//! Membership changes: members leave, die permanently and are removed or replaced, or change
+//! weight, and new members take their places. A simulated operator makes one change at a time.
 //!
-//! The operator makes mistakes: while a member is being removed, it orders to remove another one, which is well.
-//! That is refused as long as acknowledged writes would be lost, and cancelled later. Sometimes both are well, and
-//! cut off: they go on taking writes.
+//! The operator also makes mistakes: while one member is being removed, it requests the removal of
+//! a second, healthy member. The cluster rejects that request as long as acknowledged writes would
+//! be lost, and the operator later cancels it. In some runs both members are healthy but
+//! partitioned from the rest, and keep accepting writes.
 
 use std::time::Duration;
 
@@ -20,9 +21,9 @@ const LOOK: Duration = Duration::from_millis(700);
 /// The kind of a departure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum How {
-    /// The member leaves, and hands over its data.
+    /// The member leaves gracefully and transfers its data.
     Leaves,
-    /// The member leaves, and the operator may cancel that.
+    /// The member leaves, but the operator may cancel the departure.
     MayStay,
     /// The operator has cancelled the departure.
     Stays,
@@ -30,33 +31,34 @@ pub(super) enum How {
     IsRemoved,
     /// The member is dead, and a new one replaces it.
     IsReplaced,
-    /// The member is cut off together with another one, and is removed.
+    /// The member is partitioned away together with another one, and is removed.
     IsCutOff,
-    /// No member leaves: each slot gets one more copy for a while.
+    /// No member leaves: the replication factor is temporarily raised by one.
     MoreCopies,
-    /// The number of copies returns to the old one.
+    /// The replication factor returns to its original value.
     FewerCopies,
 }
 
-/// A departure under way.
+/// A departure in progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Departure {
     pub(super) node: usize,
     id: MemberId,
-    /// Number of the member.
+    /// The member's node ID.
     own: Option<NodeId>,
     how: How,
-    /// The latest epoch seen on any node, which may have died before it stored that epoch.
+    /// The highest epoch seen on any node. That node may have died before persisting it.
     seen: u64,
-    /// Another member, which the operator has ordered to remove meanwhile.
+    /// A second member whose removal the operator requested by mistake.
     mistaken: Option<Mistaken>,
-    /// The node that is cut off, too.
+    /// The other node on the minority side of the partition.
     beside: Option<usize>,
-    /// A member that was removed before, with its number: it counts as lost until this departure is over.
+    /// A previously removed member and its node ID. Its data counts as lost until this departure
+    /// completes.
     lost: Option<(usize, Option<NodeId>)>,
 }
 
-/// A member that is well, and was ordered to be removed.
+/// A healthy member whose removal was requested by mistake.
 #[derive(Clone, Copy, Debug)]
 struct Mistaken {
     node: usize,
@@ -65,23 +67,23 @@ struct Mistaken {
 }
 
 impl Departure {
-    /// The nodes that may be members no more at any time.
+    /// Returns the nodes that may lose their membership at any time.
     pub(super) fn nodes(&self) -> impl Iterator<Item = usize> {
         [Some(self.node), self.mistaken.map(|it| it.node)].into_iter().flatten()
     }
 
-    /// True when the others do not wait for what the node has, though it is well.
+    /// Returns `true` if the node is healthy but is being removed without transferring its data.
     pub(super) fn is_given_up_alive(&self, node: usize) -> bool {
         self.how == How::IsCutOff && self.node == node
     }
 }
 
 impl World {
-    /// Begins a change, unless one is under way. Returns true when one began.
+    /// Starts a membership change unless one is in progress. Returns `true` if it started one.
     pub(super) fn change_members(&mut self, node: usize) -> bool {
         let are_all_there = self.running().count() == self.options.node_count
             && self.running().all(|(_, process)| process.own().is_some());
-        // A node that was a member and wants to be one again cannot leave yet.
+        // A former member that is still rejoining cannot leave yet.
         let topologies = self.running().filter_map(|(_, process)| process.topology());
         let newest = topologies.max_by_key(|it| it.epoch);
         let is_member = newest.is_some_and(|it| it.member(self.nodes[node].id(node)).is_some());
@@ -92,7 +94,7 @@ impl World {
         let how = match self.trouble.rng.u8(..8) {
             0 if !self.may_stop(node) => return false,
             0 => {
-                // Even ranges end with another weight, and may come back.
+                // A different weight ends the even-ranges layout; a later change may restore it.
                 let weights = if self.options.weight == 1 { [1, 1, 4] } else { [4, 16, 40] };
                 self.nodes[node].weight = weights[self.trouble.rng.usize(..3)];
                 self.stop(node, false);
@@ -102,7 +104,7 @@ impl World {
             }
             1 => How::MayStay,
             2 | 3 if can_die && self.may_lose(node) => How::IsRemoved,
-            // With more losses than are promised to do no harm, it has to be removed first.
+            // If losses exceed the guaranteed tolerance, the member has to be removed first.
             4 if can_die && self.may_lose(node) && self.options.is_within_promise => {
                 How::IsReplaced
             }
@@ -126,7 +128,7 @@ impl World {
             let other = (node + self.trouble.rng.usize(1..self.options.node_count))
                 % self.options.node_count;
             departure.beside = Some(other);
-            // The others do not wait for what it has.
+            // The other members do not wait for its data.
             self.loss_tracker.lose(self.now, node, own);
             self.cut_off([node, other]);
         }
@@ -142,14 +144,15 @@ impl World {
         true
     }
 
-    /// Does the next step of a departure.
+    /// Performs the next step of the current departure.
     pub(super) fn see_to_departure(&mut self) {
         let Some(departure) = self.departure else { return };
         let Departure { node, id, own, how, seen, .. } = departure;
         if matches!(how, How::MoreCopies | How::FewerCopies) {
             return self.see_to_copies(how == How::MoreCopies);
         }
-        // The operator believes the other nodes, and the end of the program that leaves.
+        // The operator trusts the other nodes, and the departing process if it reports having left
+        // or is still a member.
         let believed = self
             .running()
             .filter(|(at, process)| *at != node || process.has_left || process.own().is_some());
@@ -168,7 +171,7 @@ impl World {
             if let Some(Mistaken { node: other, id, own: its }) = departure.mistaken {
                 let (is_alive, how) = (how == How::IsCutOff, How::Stays);
                 let lost = Some((node, own));
-                // With the next epoch, votes for the removal end.
+                // Votes for the removal expire with the next epoch.
                 let seen = epoch.map_or(seen, |epoch| epoch + 1);
                 let (mistaken, beside) = (None, None);
                 let departure =
@@ -181,7 +184,7 @@ impl World {
                 return self.after(LOOK, Event::Operator);
             }
             self.end_departure(departure);
-            // Other members have its data.
+            // Other members now hold its data.
             self.loss_tracker.heal(self.now, node, own);
             if matches!(how, How::Leaves | How::MayStay | How::Stays | How::IsCutOff) {
                 self.leave_place(node, own);
@@ -202,7 +205,7 @@ impl World {
                 Change::Stay(id.0)
             }
             How::Stays if is_leaving => Change::Stay(id.0),
-            // This completes a change that was accepted and not reported.
+            // Completes any change that was accepted but not reported.
             How::Stays => Change::Nothing,
             How::Leaves | How::MayStay if !is_leaving => Change::Leave(id.0, true),
             How::IsRemoved | How::IsCutOff if !is_given_up => Change::Remove(id.0),
@@ -214,8 +217,8 @@ impl World {
         self.ask_any(change, Some(id));
     }
 
-    /// Restarts the node that was to replace a member as a plain newcomer: the member is removed instead, and a
-    /// replacement of an unknown member is refused (seed 0x7e562).
+    /// Restarts a replacement node as an ordinary joining node. The member is being removed instead
+    /// of replaced, and the cluster rejects the replacement of an unknown member (seed 0x7e562).
     pub(super) fn give_up_replacement(&mut self, id: MemberId) {
         let is_replaced = |it: &Departure| it.id == id && it.how == How::IsReplaced;
         let Some(Departure { node, .. }) = self.departure.filter(is_replaced) else { return };
@@ -226,7 +229,7 @@ impl World {
         }
     }
 
-    /// Notes that nothing is left of a departure.
+    /// Marks a departure as complete.
     fn end_departure(&mut self, departure: Departure) {
         self.departure = None;
         if let Some((node, own)) = departure.lost {
@@ -234,8 +237,9 @@ impl World {
         }
     }
 
-    /// Orders to remove a member that is well while the one at `node` is being removed: the one that is cut off, too,
-    /// or any in half of the cases.
+    /// Requests the removal of a healthy member while the member at `node` is being removed. The
+    /// victim is the other partitioned node if there is one; otherwise a random node is chosen half
+    /// of the time.
     fn mistake_another(&mut self, node: usize) {
         let Some(departure) = self.departure.filter(|it| it.mistaken.is_none()) else { return };
         let any = self.trouble.rng.usize(..self.options.node_count);
@@ -245,7 +249,7 @@ impl World {
         if !self.options.is_within_promise || other == node || own.is_none() || is_rare {
             return;
         }
-        // The nodes of a majority that is tried must stay members (seed 0x861d4).
+        // The nodes of the majority under test must remain members (seed 0x861d4).
         if self.majority.contains(&other) {
             return;
         }
@@ -273,8 +277,8 @@ impl World {
         self.turn(at);
     }
 
-    /// Adds one copy of each key, until all slots have it or the operator gives up; then returns to
-    /// the old number.
+    /// Raises the replication factor by one until all slots have the extra replica or the operator
+    /// cancels the change, and then restores the original value.
     fn see_to_copies(&mut self, are_more: bool) {
         let usual = self.options.replica_count;
         let topologies = self.running().filter_map(|(_, process)| process.topology());
@@ -296,7 +300,8 @@ impl World {
         }
     }
 
-    /// Ends the process of a member that has left. No data is lost, since other members have all of it.
+    /// Stops the process of a member that has left. No data is lost, because other members hold all
+    /// of it.
     fn leave_place(&mut self, node: usize, own: Option<NodeId>) {
         self.stop(node, false);
         self.loss_tracker.heal(self.now, node, own);

@@ -1,4 +1,4 @@
-//! Clients: each uses one node, and runs one operation at a time.
+//! Simulated clients. Each client uses one node and runs one operation at a time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,15 +14,15 @@ use crate::options::Options;
 use crate::stream::stream;
 use crate::world::{WALL_START, World};
 
-/// Most operations of all clients in one run.
+/// Maximum number of operations in one run, across all clients.
 const OPERATION_COUNT_MAX: usize = 6_000;
-/// Number of reads at about the time at which a value expires.
+/// Number of reads issued around the expiry time of a value.
 const ENDING_READ_COUNT: usize = 4;
 
 struct Client {
     node: usize,
     is_busy: bool,
-    /// The value of each key that the client saw last.
+    /// The last value that the client observed for each key.
     seen: BTreeMap<usize, Value>,
 }
 
@@ -44,7 +44,7 @@ pub(super) fn key_of(number: usize) -> Vec<u8> {
     format!("key-{number}").into_bytes()
 }
 
-/// The number of a key; `None` for bytes that are no key of a client.
+/// Returns the index of a key, or `None` if the bytes are not a client key.
 pub(super) fn number_of(key: &[u8]) -> Option<usize> {
     std::str::from_utf8(key.strip_prefix(b"key-")?).ok()?.parse().ok()
 }
@@ -84,24 +84,24 @@ impl Clients {
         }
     }
 
-    /// A random pause of a client.
+    /// Returns a random think time.
     pub(super) fn think(&mut self) -> Duration {
         self.think_max * self.rng.u32(0..=1_000) / 1_000
     }
 
-    /// True when a run has had as many operations as can be judged.
+    /// Returns `true` once the run has as many operations as the checkers can handle.
     fn is_enough(&self, ledger: &Ledger) -> bool {
         ledger.operations.len() >= OPERATION_COUNT_MAX
     }
 
-    /// Frees a client after its operation.
+    /// Marks a client as idle after its operation.
     pub(super) fn release(&mut self, client: usize) {
         if let Some(client) = self.list.get_mut(client) {
             client.is_busy = false;
         }
     }
 
-    /// A unique value, which ends with a comma.
+    /// Returns a unique value that ends with a comma.
     fn value(&mut self, is_padded: bool) -> Vec<u8> {
         let number = self.next_value;
         self.next_value += 1;
@@ -185,7 +185,7 @@ impl Clients {
             key,
             kind,
             level,
-            // A deletion is an agreed change, whatever the level.
+            // A delete is a read-modify-write at every consistency level.
             needed: options.needed(if kind == Kind::Delete { Level::Linearizable } else { level }),
             value,
             expected,
@@ -235,12 +235,12 @@ impl World {
             && level != Level::Linearizable
             && self.options.faults.power_cut.is_some()
         {
-            // Replicas get the two in either order.
+            // Replicas may receive the two writes in either order.
             self.write_beside(key, level);
         }
     }
 
-    /// Writes a key through any node, beside the clients.
+    /// Writes a key through a random node, concurrently with the clients.
     pub(super) fn write_beside(&mut self, key: usize, level: Level) {
         let node = self.clients.rng.usize(..self.options.node_count);
         if self.nodes[node].process.is_some() && !self.nodes[node].is_paused {
@@ -250,10 +250,10 @@ impl World {
         }
     }
 
-    /// Writes keys that no other client uses, each to one replica: so no other node can tell this one what it has not
-    /// heard of.
+    /// Writes keys that no other client uses, at level `One`, so that no other node can repair this
+    /// node if it misses them.
     pub(super) fn write_late(&mut self, node: usize) {
-        // The first ones are written when all is well.
+        // The first three extra keys are written while the cluster is healthy.
         for key in self.options.key_count + 3..self.options.key_count + 6 {
             if self.nodes[node].process.is_some() {
                 let write = self.inspection(node, key, Kind::Write, Level::One);
@@ -318,8 +318,8 @@ impl World {
         index
     }
 
-    /// Has a key read several times when a value that was just written to it expires. Each node has another time, and no
-    /// client may see the value once another one has missed it.
+    /// Schedules several reads around the expiry time of a value that was just written. Node clocks
+    /// differ, but once one client has seen the key as expired, no other client may see the value.
     fn await_ending(&mut self, index: usize) {
         let operation = &self.ledger.operations[index];
         let (key, is_acknowledged) =
@@ -329,7 +329,7 @@ impl World {
             return;
         }
         let after_start = Duration::from_millis(expires_at.as_millis().saturating_sub(WALL_START));
-        // The clocks differ by up to a third of the drift from the true time.
+        // Clocks differ from true time by up to a third of the maximum drift.
         let spread = self.options.drift_max / 3;
         let first = Instant::ZERO + after_start.saturating_sub(spread);
         for _ in 0..ENDING_READ_COUNT {
@@ -343,8 +343,9 @@ impl World {
         self.read_beside(node, key);
     }
 
-    /// Reads a key at each node that takes itself for its first replica, just after a client has changed or seen it. A
-    /// client of that node would be stuck in its first request when the node is cut off, and never see an old value.
+    /// Reads a key on every node that considers itself the key's first replica, right after a
+    /// client has changed or read it. A regular client of a partitioned node would block in its
+    /// first request and never observe a stale value.
     pub(super) fn read_at_holders(&mut self, key: usize) {
         let token = token_of_key(key);
         for node in 0..self.nodes.len() {
@@ -358,7 +359,7 @@ impl World {
         }
     }
 
-    /// Reads a key at `linearizable`, beside the clients.
+    /// Reads a key at `linearizable`, concurrently with the clients.
     fn read_beside(&mut self, node: usize, key: usize) {
         let is_there = self.nodes[node].process.is_some() && !self.nodes[node].is_paused;
         if self.clients.is_on && is_there && !self.clients.is_enough(&self.ledger) {
@@ -367,7 +368,7 @@ impl World {
         }
     }
 
-    /// Handles the end of an operation.
+    /// Handles the completion of an operation.
     pub(super) fn on_ended(&mut self, index: usize) {
         if self.repeat(index) {
             return;

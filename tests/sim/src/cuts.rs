@@ -1,4 +1,4 @@
-//! Tests of chosen cuts between nodes and of full stores, without any other fault.
+//! Tests of specific network partitions and of full stores, with no other faults injected.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time between two changes.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// A cluster that has formed.
+/// Returns a fully formed cluster.
 fn formed(node_count: usize) -> World {
     formed_on(node_count, Backend::Memory)
 }
@@ -48,7 +48,7 @@ fn formed_on(node_count: usize, backend: Backend) -> World {
     world
 }
 
-/// Begins an operation at each of some keys, and returns those that it was done for.
+/// Runs an operation on each key and returns the keys for which it succeeded.
 fn ask(world: &mut World, node: usize, kind: Kind, keys: &[usize]) -> Vec<usize> {
     let begin = |key: &usize| {
         let operation = world.inspection(node, *key, kind, Level::Quorum);
@@ -63,7 +63,7 @@ fn ask(world: &mut World, node: usize, kind: Kind, keys: &[usize]) -> Vec<usize>
     begun.into_iter().filter(|(_, index)| is_done(*index)).map(|(key, _)| key).collect()
 }
 
-/// Changes go on elsewhere after one that was not answered.
+/// After a forwarded command times out, later commands use another proposer.
 #[test]
 fn changes_avoid_a_silent_proposer() {
     for (from, to) in [(2, 0), (0, 2)] {
@@ -88,7 +88,8 @@ fn changes_avoid_a_silent_proposer() {
     }
 }
 
-/// Two of five are cut off, and go on with the keys of which they have two copies.
+/// Two of five nodes are partitioned away and keep serving the keys for which they hold two
+/// replicas.
 #[test]
 fn second_removal_loses_nothing_unless_accepted() {
     for accepts_loss in [false, true] {
@@ -113,7 +114,7 @@ fn second_removal_loses_nothing_unless_accepted() {
     }
 }
 
-/// The limits differ, so the replicas stop at different keys. Nearly all keys expire.
+/// The memory limits differ, so the replicas fill up at different keys. Nearly all keys expire.
 #[test]
 fn full_cluster_takes_writes_again() {
     for (node_count, backend) in [(3, Backend::Memory), (5, Backend::Memory), (3, Backend::File)] {

@@ -1,6 +1,6 @@
-//! One core of a node as the simulator drives it: its shards, its machine, and the links to the node's
-//! other cores. Where the engine uses rings, sockets and mailboxes, the simulator uses values; all code
-//! that makes decisions is the engine's.
+//! The simulator's driver for one core of a node: its shards, its state machine, and its links to
+//! the node's other cores. The simulator passes plain values where the engine uses rings, sockets
+//! and mailboxes. All decision-making code is the engine's own.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -37,50 +37,51 @@ use rkyv::util::AlignedVec;
 use crate::history::shown;
 use crate::shared_reads::SharedReads;
 
-/// Longest value, in bytes.
+/// Maximum value size, in bytes.
 const VALUE_BYTES_MAX: usize = 1 << 20;
-/// Slots that a turn searches for values that have expired by every node's clock.
+/// Number of slots scanned per event loop iteration for values that have expired on every node's
+/// clock.
 const EXPIRY_BUDGET: usize = 64;
 
-/// The parts from which a core is made.
+/// The parameters for creating a core.
 pub(crate) struct Setup {
     /// The configuration of its coordinator.
     pub(crate) config: Config,
-    /// The key that tokens are computed with.
+    /// The hash key for computing tokens.
     pub(crate) token_key: TokenKey,
-    /// Number of the node's shards.
+    /// Number of shards on the node.
     pub(crate) shard_count: u16,
-    /// Number of the cores that run them.
+    /// Number of cores on the node.
     pub(crate) core_count: usize,
-    /// The number of this core.
+    /// The index of this core.
     pub(crate) core: usize,
     /// The stores of its shards, in order.
     pub(crate) stores: Vec<Box<dyn Storage>>,
-    /// When a write counts as done.
+    /// The durability level required to acknowledge a write.
     pub(crate) durability: Durability,
-    /// Interval at which all copies are compared.
+    /// Interval between full anti-entropy rounds.
     pub(crate) repair_interval: Duration,
-    /// Largest number of slots whose copies are compared at a time: a power of two.
+    /// Maximum number of slots that anti-entropy compares at a time. Must be a power of two.
     pub(crate) section_slots: u16,
     /// Size of its sync log, in bytes.
     pub(crate) sync_log_bytes: usize,
-    /// Seed for its random numbers.
+    /// Seed for the core's random number generator.
     pub(crate) seed: u64,
 }
 
-/// The shards of a node's core.
+/// Returns the shards that a core runs.
 #[must_use]
 pub(crate) fn shards_of(core: usize, shard_count: u16, core_count: usize) -> Vec<u16> {
     Layout { shard_count, core_count }.shards_of(core).collect()
 }
 
-/// The core that runs a node's shard.
+/// Returns the core that runs a shard.
 #[must_use]
 pub(crate) fn core_of_shard(shard: u16, shard_count: u16, core_count: usize) -> usize {
     Layout { shard_count, core_count }.core_of_shard(shard)
 }
 
-/// A call of the API, about one key.
+/// A single-key call of the embedded API.
 #[derive(Clone, Debug)]
 pub(crate) enum Call {
     /// Reads the key.
@@ -89,7 +90,7 @@ pub(crate) enum Call {
     Set {
         /// The value.
         value: Vec<u8>,
-        /// When it expires.
+        /// The expiry time.
         expires_at: Option<WallTime>,
     },
     /// Deletes the key.
@@ -99,11 +100,11 @@ pub(crate) enum Call {
 /// The result of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Called {
-    /// The value, if there is one, with its version or that of its deletion.
+    /// The version of the value or tombstone, and the value if it exists.
     Found(Version, Option<Vec<u8>>),
-    /// Written, with this version.
+    /// The write succeeded with this version.
     Written(Version),
-    /// Whether a value was deleted, after its version or that of the deletion.
+    /// The version of the value or tombstone, and `true` if a value was deleted.
     Deleted(Version, bool),
 }
 
@@ -116,51 +117,52 @@ pub(crate) enum Effect {
         to: Peer,
         /// The message.
         ask: Ask,
-        /// The mutation that it is about.
+        /// The mutation that the message refers to.
         mutation: Archive,
     },
-    /// Send an answer to a peer's core.
+    /// Send a reply to a peer's core.
     Answer {
-        /// The link on which the request came.
+        /// The link on which the request arrived.
         link: u32,
-        /// The answer.
+        /// The reply.
         reply: Reply,
-        /// The record that goes with it.
+        /// The record attached to the reply.
         record: Option<AlignedVec>,
     },
-    /// Send a command to a peer, which runs it. If it cannot be sent, call [`Core::on_unsent`].
+    /// Forward a command to a peer. If it cannot be sent, call [`Core::on_unsent`].
     Command {
         /// The receiver.
         to: Peer,
-        /// The command's number.
+        /// The command's ID.
         id: u64,
-        /// The command, as an entry of a frame.
+        /// The command, encoded as a frame entry.
         entry: Vec<u8>,
     },
     /// Send the reply to a peer's command.
     CommandReply {
-        /// The link on which the command came.
+        /// The link on which the command arrived.
         link: u32,
-        /// The reply, as an entry of a frame.
+        /// The reply, encoded as a frame entry.
         entry: Vec<u8>,
     },
-    /// Tell the node's membership that the core has caught up with its peers.
+    /// Notify the membership layer that the core has caught up with its peers.
     CaughtUp,
-    /// Tell the membership that the core has filled slots that are moving to the node.
+    /// Notify the membership layer that the core has backfilled slots that are migrating to the
+    /// node.
     Filled(Vec<Filled>),
-    /// Tell the membership that the core has compared all its copies in a round of the collection,
-    /// including messages that had arrived before.
+    /// Notify the membership layer that the core has completed anti-entropy for a round of
+    /// tombstone garbage collection, including messages that had arrived earlier.
     Settled(Settled),
-    /// Tell the membership that the store of that number has lost acknowledged writes.
+    /// Notify the membership layer that the store with this ID has lost acknowledged writes.
     DataLossSuspected(u64),
-    /// A request has ended, with the client's reply or the text of an error.
+    /// A request completed with a reply or an error message.
     Replied {
         /// The request's tag.
         tag: u64,
         /// The reply.
         reply: Result<Vec<u8>, String>,
     },
-    /// A call has ended.
+    /// A call completed.
     Called {
         /// The call's tag.
         tag: u64,
@@ -176,17 +178,17 @@ pub(crate) struct Peer {
     pub(crate) node: NodeId,
     /// The node's address.
     pub(crate) address: SocketAddr,
-    /// The shard's number in the node.
+    /// The shard's index within the node.
     pub(crate) shard: u16,
 }
 
 /// A message from one core to another.
 pub(crate) struct Mail(forward::Mail);
 
-/// Results of calls that have ended.
+/// Results of completed calls.
 type Ended = Arc<Mutex<VecDeque<(u64, Result<Called, Error>)>>>;
 
-/// A core.
+/// A simulated core.
 pub(crate) struct Core {
     core: machine::Core,
     shared_reads: SharedReads,
@@ -195,7 +197,7 @@ pub(crate) struct Core {
 }
 
 impl Core {
-    /// Creates a core that was just started.
+    /// Creates a core in its initial state.
     #[must_use]
     pub(crate) fn new(setup: Setup) -> Self {
         let Setup { config, token_key, shard_count, core_count, core, stores, .. } = setup;
@@ -238,89 +240,88 @@ impl Core {
         self.core.replicate(event).expect("a simulated node is in a cluster")
     }
 
-    /// The latest state of the cluster.
+    /// Returns the latest cluster state.
     #[must_use]
     pub(crate) fn state(&self) -> Option<&ClusterState> {
         self.replication().state()
     }
 
-    /// Its coordinator, for its counters.
+    /// Returns the coordinator, for reading its counters.
     #[must_use]
     pub(crate) fn coordinator(&self) -> &Coordinator {
         self.replication().coordinator()
     }
 
-    /// The progress of its comparisons with each peer.
+    /// Returns the anti-entropy progress for each peer.
     #[must_use]
     pub(crate) fn compared(&self, now: Instant) -> BTreeMap<NodeId, Compared> {
         self.replication().compared(now)
     }
 
-    /// The counters of its comparisons.
+    /// Returns the anti-entropy counters.
     #[must_use]
     pub(crate) fn comparison_stats(&self) -> Stats {
         self.replication().comparison_stats()
     }
 
-    /// Starts to compare all copies with all peers.
+    /// Starts a full anti-entropy round with all peers.
     pub(crate) fn compare_all(&mut self, now: Instant) {
         self.tell(|it, _| drop(it.repair(now, now.as_nanos())));
     }
 
-    /// The standing of its copies.
+    /// Returns the state of this core's replicas.
     #[must_use]
     pub(crate) fn replica_state(&self) -> ReplicaState {
         self.replication().replica_state()
     }
 
-    /// Whether nothing waits here, neither requests nor answers.
+    /// Returns `true` if no requests or replies are pending.
     #[must_use]
     pub(crate) fn is_settled(&self) -> bool {
         self.core.is_settled()
     }
 
-    /// The number of commands that were handed to other nodes.
+    /// Returns the number of commands forwarded to other nodes.
     #[must_use]
     pub(crate) fn handed_count(&self) -> u64 {
         self.replication().handed_count()
     }
 
-    /// The number of promises that its replicas keep by key.
+    /// Returns the number of per-key promises that this core's replicas hold.
     #[must_use]
     pub(crate) fn promise_count(&self) -> usize {
         self.core.shards.iter().map(Shard::promise_count).sum()
     }
 
-    /// The numbers of messages that wait for a store, and of answers that wait for a log.
+    /// Returns the number of messages waiting for a store and of replies waiting for a WAL.
     #[must_use]
     pub(crate) fn held_counts(&self) -> (usize, usize) {
         let counts = self.core.shards.iter().map(Shard::held_counts);
         counts.fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1))
     }
 
-    /// The latest version of each of its shards.
+    /// Returns the latest version of each shard.
     pub(crate) fn latest(&self) -> impl Iterator<Item = (u16, Version)> {
         self.core.shards.iter().map(|shard| (shard.index(), shard.resume_after()))
     }
 
-    /// The versions up to which a peer's shards are durable, as the peer has reported them to this
-    /// core.
+    /// Returns the versions up to which a peer's shards are durable, as last reported to this core.
     pub(crate) fn marks_of(&self, peer: NodeId) -> impl Iterator<Item = (u16, Version)> {
         self.replication().marks_of(peer)
     }
 
-    /// Whether the log of a shard has failed.
+    /// Returns `true` if any shard's WAL has failed.
     #[must_use]
     pub(crate) fn has_failed(&self) -> bool {
         self.core.shards.iter().any(Shard::has_failed)
     }
 
-    /// The store of a token of this core.
+    /// Returns the store for a token that this core owns.
     pub(crate) fn store_mut(&mut self, token: Token) -> &mut dyn Storage {
         self.core.shards.of(token).store_mut()
     }
 
-    /// The stores of its shards, with the numbers of the shards.
+    /// Returns each shard's index and store.
     pub(crate) fn stores_mut(&mut self) -> impl Iterator<Item = (u16, &mut dyn Storage)> {
         self.core.shards.iter_mut().map(|shard| (shard.index(), shard.store_mut()))
     }
@@ -330,23 +331,23 @@ impl Core {
         self.core.pass(cut);
     }
 
-    /// Whether a token belongs to this core.
+    /// Returns `true` if this core owns the token.
     #[must_use]
     pub(crate) fn owns(&self, token: Token) -> bool {
         self.core.shards.owns(token)
     }
 
-    /// A version for a write of the node itself.
+    /// Returns a new version for a write that the node itself originates.
     pub(crate) fn tick(&mut self, now: Now) -> Version {
         self.tell(|it, _| it.tick(now))
     }
 
-    /// Starts a request of a client of this core for one key, which may belong to another core. Returns
-    /// `false` if there is no room.
+    /// Starts a single-key request from a client of this core. The key may belong to another core.
+    /// Returns `false` if there is no capacity for the request.
     ///
     /// # Panics
     ///
-    /// When it is not a command on one key.
+    /// Panics if the command is not a single-key command.
     #[must_use]
     pub(crate) fn request(&mut self, tag: u64, words: &[&[u8]], level: Level) -> bool {
         let command = command_of(words[0], || Some(words[1])).expect("it is a command");
@@ -376,7 +377,7 @@ impl Core {
         self.core.replication.as_ref()?.state()
     }
 
-    /// Starts a call of the API for a key of this core.
+    /// Starts an API call for a key that this core owns.
     pub(crate) fn call(&mut self, tag: u64, key: &[u8], call: Call, level: Level) {
         let token = self.core.shards.token_key().token(key);
         self.shared_reads.watch(token, key);
@@ -393,17 +394,17 @@ impl Core {
         self.core.start(Box::new(call));
     }
 
-    /// Posts messages to other cores. `post` returns a message for which there is no room. Returns
-    /// whether that happened.
+    /// Posts messages to other cores. `post` hands a message back if the mailbox is full. Returns
+    /// `true` if that happened.
     pub(crate) fn post(&mut self, mut post: impl FnMut(usize, Mail) -> Result<(), Mail>) -> bool {
         self.core.post(|core, mail| post(core, Mail(mail)).err().map(|mail| mail.0))
     }
 
-    /// Handles a message of another core.
+    /// Handles a message from another core.
     ///
     /// # Panics
     ///
-    /// When the message has a kind that is not simulated.
+    /// Panics if the simulator does not support this kind of message.
     pub(crate) fn take(&mut self, now: Now, mail: Mail) {
         match mail.0 {
             forward::Mail::Requests(mut batch) => {
@@ -427,29 +428,29 @@ impl Core {
         self.drain();
     }
 
-    /// Sets the peers that messages cannot reach.
+    /// Sets the peers that are currently unreachable.
     pub(crate) fn on_links(&mut self, now: Now, failing: BTreeSet<NodeId>) {
         self.tell(|it, shards| it.on_links(now, shards, failing.clone(), failing));
         self.drain();
     }
 
-    /// Called when a peer will not answer its messages any more.
+    /// Notifies the core that a peer will not reply to its outstanding messages.
     pub(crate) fn on_lost(&mut self, now: Now, node: NodeId) {
         self.tell(|it, shards| it.on_lost(now, shards, node));
         self.drain();
     }
 
-    /// Called when a command could not be sent.
+    /// Notifies the core that a command could not be sent.
     pub(crate) fn on_unsent(&mut self, now: Now, id: u64) {
         self.tell(|it, shards| it.on_unsent(now, shards, id));
         self.drain();
     }
 
-    /// Handles a frame of messages. Its sender's clock showed `remote`.
+    /// Handles a frame of messages. `remote` is the sender's wall clock time.
     ///
     /// # Errors
     ///
-    /// [`DecodeError`].
+    /// Returns [`DecodeError`] if the frame is malformed.
     pub(crate) fn on_messages(
         &mut self,
         now: Now,
@@ -462,11 +463,11 @@ impl Core {
         result.map(drop)
     }
 
-    /// Handles commands that another node has handed over.
+    /// Handles commands forwarded by another node.
     ///
     /// # Errors
     ///
-    /// The error in the commands.
+    /// Returns a description of the problem if the commands are malformed.
     pub(crate) fn on_commands(
         &mut self,
         now: Now,
@@ -478,11 +479,11 @@ impl Core {
         result.map(drop)
     }
 
-    /// Handles replies to commands that were handed over.
+    /// Handles replies to forwarded commands.
     ///
     /// # Errors
     ///
-    /// The error in the replies.
+    /// Returns a description of the problem if the replies are malformed.
     pub(crate) fn on_command_replies(
         &mut self,
         now: Now,
@@ -494,19 +495,19 @@ impl Core {
         result.map(drop)
     }
 
-    /// The number of tombstones in its stores, including expired records.
+    /// Returns the number of tombstones in the stores, including expired records.
     #[must_use]
     pub(crate) fn tombstone_count(&self) -> u64 {
         self.core.shards.iter().map(|shard| shard.stats().tombstone_count).sum()
     }
 
-    /// Accepts no writes until the next state of the cluster. Returns whether there are records,
-    /// and the latest timestamp.
+    /// Blocks writes until the next cluster state arrives. Returns whether any records exist, and
+    /// the latest timestamp.
     pub(crate) fn survey(&mut self) -> Survey {
         self.tell(|it, shards| it.survey(shards))
     }
 
-    /// Does the work that is due, and gives the stores their turn. Called after all other events.
+    /// Runs one event loop iteration, including the stores' work. Call it after all other events.
     pub(crate) fn turn(&mut self, now: Now) {
         self.core.shards.set_now(now.wall);
         self.turn_machine(now);
@@ -515,18 +516,19 @@ impl Core {
         self.turn_machine(now);
     }
 
-    /// Tells the time to the shards, for events before the next turn.
+    /// Sets the shards' current time for events that precede the next iteration.
     pub(crate) fn set_now(&mut self, now: Now) {
         self.core.shards.set_now(now.wall);
     }
 
-    /// When to call [`Core::turn`], if no event comes before. The needs of disks are not included.
+    /// Returns when to call [`Core::turn`] if no event arrives first. Disk deadlines are not
+    /// included.
     #[must_use]
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.core.poll_timeout()
     }
 
-    /// The next action for the driver.
+    /// Returns the next action for the driver.
     pub(crate) fn poll_effect(&mut self) -> Option<Effect> {
         self.effects.pop_front()
     }
@@ -578,7 +580,7 @@ impl Core {
 
 fn replied(reply_slot: ReplySlot, part: Part, bytes: Vec<u8>) -> Effect {
     let reply = match part {
-        // Without the array of EXEC.
+        // Strip the array header of the `EXEC` reply.
         Part::Reply => Ok(bytes.strip_prefix(b"*1\r\n").unwrap_or(&bytes).to_vec()),
         Part::Count(counted) => Ok(format!(":{}\r\n", u8::from(counted)).into_bytes()),
         Part::Failed => Err(String::from_utf8_lossy(&bytes).into_owned()),
@@ -592,7 +594,7 @@ fn peer(place: Place) -> Peer {
     Peer { node, address, shard }
 }
 
-/// A call, as it runs on its shard.
+/// An API call as a job that runs on its shard.
 struct SimulatedCall {
     tag: u64,
     key: Vec<u8>,
@@ -671,7 +673,7 @@ impl Job for SimulatedCall {
     }
 }
 
-/// The tokens of a node's shard.
+/// Returns the token range of a shard.
 #[must_use]
 pub(crate) fn range_of(shard: u16, shard_count: u16) -> ShardRange {
     ShardRange::new(shard, shard_count)

@@ -1,7 +1,8 @@
-//! Histories as text, for judges that are not ours.
+//! Exports histories as text for external linearizability checkers.
 //!
-//! A file for each key that was only used at level linearizable, and never expires, in the way of Jepsen's histories: a map
-//! in EDN for each call and each return, in the order of time.
+//! There is one file for each key that never expires and was only written at level `linearizable`.
+//! The format is that of Jepsen histories: one EDN map for each invocation and each completion, in
+//! chronological order.
 //!
 //! ```text
 //! {:process 3, :type :invoke, :f :append, :value "12,", :time 1234567}
@@ -14,11 +15,12 @@
 //! | `:write` | the new value | `nil` |
 //! | `:delete`, `:flush` | `nil` | `nil` |
 //! | `:incr` | `nil` | the new number |
-//! | `:append` | what is added | the new length |
+//! | `:append` | the appended bytes | the new length |
 //! | `:set-if-absent` | the new value | the old value |
 //! | `:cas` | the expected value, and the new one | the old value |
 //!
-//! `:fail` has changed nothing, and never will. The outcome of `:info` is not known.
+//! An operation that completes with `:fail` has no effect and never will. The outcome of `:info` is
+//! unknown.
 
 use std::fmt::Write as _;
 
@@ -29,7 +31,7 @@ use super::properties;
 use super::world::World;
 
 impl World {
-    /// The histories, by key.
+    /// Returns the history of each key.
     pub(super) fn histories(&self) -> Vec<(String, String)> {
         let operations = &self.ledger.operations;
         let is_register = |key: &usize| {
@@ -47,10 +49,11 @@ impl World {
     }
 }
 
-/// The history of one key.
+/// Formats the history of one key.
 fn text(operations: &[&Operation]) -> String {
     let mut lines = Vec::new();
-    // An operation without a return occupies its process for ever, so each gets one of its own.
+    // An operation that never returns blocks its process forever, so each operation gets its own
+    // process.
     for (process, operation) in operations.iter().enumerate() {
         let name = name_of(operation.kind);
         let mut line = |at: u64, what, value: &str| {
@@ -89,7 +92,7 @@ const fn name_of(kind: Kind) -> &'static str {
 }
 
 fn quoted(value: Option<&[u8]>) -> String {
-    // Values have digits, `x` and commas only.
+    // Values contain only digits, `x` and commas, so no escaping is needed.
     value.map_or_else(|| "nil".to_owned(), |it| format!("\"{}\"", String::from_utf8_lossy(it)))
 }
 
@@ -102,7 +105,7 @@ fn argument(operation: &Operation) -> String {
     }
 }
 
-/// The result as far as the reply has told it: `nil` else.
+/// Returns the result if the reply revealed it, and `nil` otherwise.
 fn result(operation: &Operation) -> String {
     if let Ending::Found(found) = &operation.ending {
         return quoted(found.as_ref().and_then(|it| it.1.as_deref()));

@@ -1,4 +1,4 @@
-//! What a process wants the world to do.
+//! The effects that a simulated process asks the world to perform.
 
 use std::net::SocketAddr;
 
@@ -17,16 +17,16 @@ pub(super) struct Way {
     pub(super) initiator: Port,
     /// The replica's shard.
     pub(super) shard: usize,
-    /// Number of the connection between these ends.
+    /// Distinguishes successive connections between the same endpoints.
     pub(super) generation: u64,
 }
 
-/// Data that travels together over a connection.
+/// Data sent as one unit over a connection.
 #[derive(Debug, Default)]
 pub(super) struct Frame {
     /// Requests and replies about keys.
     pub(super) messages: Vec<u8>,
-    /// Commands for another node, or replies to them.
+    /// Forwarded commands, or replies to them.
     pub(super) commands: Vec<u8>,
 }
 
@@ -52,7 +52,7 @@ pub(super) enum Effect {
     /// A frame to a peer's shard.
     Ask {
         core: usize,
-        /// The peer, and the address where this node looks for it.
+        /// The peer. `address` is the address that this node has for it.
         to: MemberId,
         address: SocketAddr,
         shard: usize,
@@ -63,32 +63,33 @@ pub(super) enum Effect {
         way: Way,
         frame: Frame,
     },
-    /// A client's operation has ended.
+    /// A client's operation completed.
     Ended {
         tag: u64,
         end: End,
-        /// Epoch of the topology that its core had then; 0 without one.
+        /// The core's topology epoch at completion, or 0 if it had no topology.
         epoch: u64,
     },
     /// This topology was installed.
     Installed(Topology),
-    /// This node wants all data up to this version removed.
+    /// This node requests the removal of all data up to this version.
     Flushing(Version),
-    /// The request to remove all data up to `asked` has ended.
+    /// The request to remove all data up to `asked` completed.
     Flushed {
         asked: Version,
         result: Result<Epoch, Failure>,
     },
-    /// Bytes for the agreement to store in its file.
+    /// Consensus state to persist to its file.
     Keep(Vec<u8>),
-    /// The store with this number has lost data.
+    /// The store with this ID has lost data.
     DataLossSuspected(u64),
-    /// The members do not let it in, as its program is too old.
+    /// The cluster rejected the node because its release is too old.
     Outdated,
 }
 
 impl Effect {
-    /// True when it tells a client or another node something that must hold from now on.
+    /// Returns `true` if the effect makes a commitment to a client or another node that must hold
+    /// from now on.
     pub(super) fn is_answer(&self) -> bool {
         matches!(self, Self::Answer { .. } | Self::Reply { .. } | Self::Ended { .. })
     }

@@ -1,4 +1,4 @@
-//! The course of a run, from its start to its end.
+//! The phases of a run, from cluster formation to the final checks.
 
 use std::time::Duration;
 
@@ -13,13 +13,14 @@ use super::world::World;
 
 /// Time limit for the cluster to form.
 const FORMING_MAX: Duration = Duration::from_secs(15);
-/// The same while some nodes speak an older protocol: each topology names one node that is filled.
+/// Time limit for the cluster to form while some nodes use an older protocol, in which each
+/// topology can name only one node as backfilled.
 const FORMING_MAX_UPGRADED: Duration = Duration::from_secs(40);
 /// Time limit for the cluster to recover after the last fault.
 const HEALING_MAX: Duration = Duration::from_secs(90);
-/// Client number of the final operations.
+/// Client ID of the final checking operations.
 const INSPECTOR: usize = usize::MAX;
-/// Most attempts for each of the final reads.
+/// Maximum number of attempts for each final read.
 const TRY_COUNT: usize = 5;
 
 impl World {
@@ -36,7 +37,7 @@ impl World {
             let time_max = if is_slow { FORMING_MAX_UPGRADED } else { FORMING_MAX };
             let has_formed = self.run_until(time_max, Self::has_formed);
             let is_calm = !self.options.is_troubled_early;
-            assert!(has_formed || !is_calm, "nodes that start find together: {:?}", self.epochs());
+            assert!(has_formed || !is_calm, "the cluster did not form: {:?}", self.epochs());
         }
         self.begin_clients();
         if !self.options.is_troubled_early {
@@ -61,7 +62,7 @@ impl World {
         self.account();
     }
 
-    /// True when all nodes are members.
+    /// Returns `true` if all nodes are members and no slots are migrating.
     fn has_formed(&self) -> bool {
         self.running().count() == self.options.node_count
             && self.running().all(|(_, process)| {
@@ -83,12 +84,13 @@ impl World {
         self.report.raise("most ms until all is well", u64::try_from(took).unwrap_or(u64::MAX));
         if !is_well {
             let reason = properties::is_well(self).expect_err("it is not");
-            panic!("all is mended, and {HEALING_MAX:?} later {reason}");
+            panic!("unhealthy {HEALING_MAX:?} after the last fault: {reason}");
         }
     }
 
-    /// Removes members whose machines belong to others by now, as an operator would: a removed member
-    /// may have been admitted again just before its machine was reused (seeds 0x44d1a0, 0x45024c).
+    /// Removes members whose machines have been reused by other nodes, as an operator would. A
+    /// removed member may have been readmitted just before its machine was reused (seeds 0x44d1a0,
+    /// 0x45024c).
     fn remove_strangers(&mut self) {
         let own: Vec<_> = (0..self.nodes.len()).map(|node| self.nodes[node].id(node)).collect();
         let members = self.running().filter(|(_, process)| process.own().is_some());
@@ -96,8 +98,9 @@ impl World {
         let Some((at, newest)) = topologies.max_by_key(|(_, it)| it.epoch) else { return };
         let strangers = newest.members.iter().map(|member| member.id());
         let strangers: Vec<_> = strangers.filter(|id| !own.contains(id)).collect();
-        // A late request of its earlier process can mark a member as behind that has lost nothing (seed 0x4c12c). The
-        // members cannot know that, and refuse the removal. All acknowledged writes must survive it nevertheless.
+        // A delayed request from an earlier process can mark a member as recovering although it
+        // lost nothing (seed 0x4c12c). The other members cannot detect this and reject the removal.
+        // All acknowledged writes must still survive the forced removal.
         let is_doubted = |node: &u16| self.loss_tracker.open().all(|(_, lost)| lost.0 != *node);
         let accepts_loss = !self.options.is_within_promise || newest.behind.iter().any(is_doubted);
         for id in strangers {
@@ -110,7 +113,7 @@ impl World {
         }
     }
 
-    /// Makes all nodes compare their copies, and waits until they have.
+    /// Starts anti-entropy on all nodes and waits for it to complete.
     fn compare(&mut self) {
         let now: Vec<_> = (0..self.nodes.len()).map(|node| self.node_now(node)).collect();
         for (node, now) in self.nodes.iter_mut().zip(now) {
@@ -124,10 +127,7 @@ impl World {
         let started = self.now;
         let has_compared =
             |world: &Self| world.running().all(|(_, process)| process.has_compared_since(started));
-        assert!(
-            self.run_until(HEALING_MAX, has_compared),
-            "nodes never end comparing their copies"
-        );
+        assert!(self.run_until(HEALING_MAX, has_compared), "anti-entropy did not complete");
         for (_, process) in
             self.nodes.iter().enumerate().filter_map(|it| Some((it.0, it.1.process.as_ref()?)))
         {
@@ -137,7 +137,7 @@ impl World {
         }
     }
 
-    /// Number of a key's replicas that serve.
+    /// Returns the number of a key's replicas that are serving.
     pub(super) fn serving(&self, key: usize) -> usize {
         let Some(placement) = self.placement() else { return 0 };
         let replicas = placement.replicas(crate::token_of(&key_of(key)));
@@ -148,7 +148,7 @@ impl World {
         self.running().filter(serves).count()
     }
 
-    /// The placement that all nodes agree on.
+    /// Returns the placement with the highest epoch among the running nodes.
     pub(super) fn placement(
         &self,
     ) -> Option<std::sync::Arc<gridkv_cluster::topology::placement::Placement>> {
@@ -156,8 +156,8 @@ impl World {
         newest.max_by_key(|placement| placement.epoch()).cloned()
     }
 
-    /// Reads each key at the highest possible level, twice: the first read repairs stale copies,
-    /// the second one shows the result.
+    /// Reads each key twice at the highest available consistency level. The first read repairs
+    /// stale replicas, and the second observes the result.
     fn inspect(&mut self) {
         let members: Vec<usize> = self
             .running()
@@ -223,7 +223,7 @@ impl World {
         for attempt in 0..try_count {
             let node = members[(key + attempt) % members.len()];
             if self.nodes[node].process.is_none() {
-                // The log of the node had failed, and the node is being restarted.
+                // The node is restarting after a WAL failure.
                 self.run_for(Duration::from_millis(500));
                 continue;
             }
@@ -240,7 +240,8 @@ impl World {
             self.run_for(Duration::from_millis(300));
         }
         if self.options.faults.wild_jump.is_some() {
-            // A version from a clock that was far ahead is refused until the other clocks reach it.
+            // A version from a clock that was far ahead is rejected until the other clocks catch
+            // up.
             return self.report.count("operations that fail because of a clock that was far ahead");
         }
         if self.is_only_copy_damaged() {
@@ -249,7 +250,7 @@ impl World {
         let seen: Vec<String> =
             self.running().map(|(node, it)| format!("n{node}: {}", it.seen())).collect();
         panic!(
-            "key-{key} cannot be used at {level:?} by those who are well: {kind:?} {last:?}; {}",
+            "key-{key} cannot be used at {level:?} on the healthy nodes: {kind:?} {last:?}; {}",
             seen.join(", ")
         );
     }
@@ -281,7 +282,7 @@ impl World {
             self.watch.note_held(most);
         }
         let handed: u64 = self.running().map(|(_, it)| it.handed_count()).sum();
-        self.report.add("commands handed over", handed);
+        self.report.add("commands forwarded", handed);
         let disks: Vec<_> =
             self.nodes.iter().flat_map(|it| &it.disks).map(|it| it.counts()).collect();
         for counts in disks {

@@ -1,11 +1,11 @@
-//! What happens in the simulated world.
+//! Events in the simulated world.
 
 use gridkv_cluster::Instant;
 
 use super::process::Port;
 use super::trouble::{Fault, Heal};
 
-/// A message of the agreement, or an exchange of the membership protocol.
+/// A consensus message, or a state exchange of the membership protocol.
 #[derive(Debug)]
 pub(super) enum Control {
     Exchange(Vec<u8>),
@@ -35,34 +35,34 @@ pub(super) enum Event {
         lane: usize,
         generation: u64,
     },
-    /// A node notices that its connection is broken.
+    /// A node detects that its connection is broken.
     Lost {
         initiator: Port,
         acceptor: Port,
         generation: u64,
     },
-    /// A node tries to make a broken connection again.
+    /// A node tries to reconnect.
     Connect {
         initiator: Port,
         acceptor: Port,
         generation: u64,
     },
-    /// A write of a node's membership to disk has ended.
+    /// A node has finished persisting its membership state.
     Kept {
         node: usize,
         run: u64,
         bytes: Vec<u8>,
     },
     Client(usize),
-    /// A client writes through a node that has not heard of a flush which is over.
+    /// A client writes through a node that has not yet learned of a completed flush.
     WriteLate(usize),
-    /// Somebody reads a key, through any node, at about the time at which it expires.
+    /// A key is read through a random node at about its expiry time.
     ReadEnding(usize),
-    /// A key is read where it may have a lease.
+    /// A key is read on the nodes that may hold a lease for it.
     ReadAtHolders(usize),
-    /// A backup of all nodes goes on.
+    /// The cluster-wide backup takes its next step.
     Backup,
-    /// A walk over all keys goes on.
+    /// The scan of all keys takes its next step.
     Walk,
     Start(usize),
     Resume(usize),
@@ -70,12 +70,12 @@ pub(super) enum Event {
     Fault(Fault),
     /// A fault ends.
     Heal(Heal),
-    /// The operator checks the progress of a change of the members.
+    /// The operator checks the progress of a membership change.
     Operator,
 }
 
 impl Event {
-    /// The node that the event is for.
+    /// Returns the node that the event is addressed to.
     pub(super) fn node(&self) -> Option<usize> {
         match *self {
             Self::Wake { node } | Self::Kept { node, .. } => Some(node),
@@ -92,7 +92,7 @@ impl Event {
     }
 }
 
-/// An event, in the order in which events happen.
+/// A scheduled event, ordered by time and then by sequence number.
 pub(super) struct Scheduled {
     pub(super) at: Instant,
     pub(super) number: u64,

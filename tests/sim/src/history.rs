@@ -12,22 +12,23 @@ use crate::driver::Called;
 use crate::effect::End;
 use crate::world::WALL_START;
 
-/// Length of the name of a field. With three of them, changes of a hash travel as differences.
+/// Length of a hash field name. Once a hash has three such fields, its changes are replicated as
+/// deltas.
 const FIELD_BYTES: usize = 1_400;
 
-/// The use of a key.
+/// The kinds of operations that clients run on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Class {
     /// Any operations at any level.
     Mixed,
     /// Writes at level linearizable, and reads at any level.
     Register,
-    /// Increments, and reads at level linearizable. Those with odd numbers are hashes: see [`shown`].
+    /// Increments, and reads at level linearizable. Odd-numbered keys are hashes: see [`shown`].
     Counter,
 }
 
 impl Class {
-    /// True when all writes of the key are agreed changes.
+    /// Returns `true` if all writes to the key go through consensus.
     pub(super) const fn is_agreed(self) -> bool {
         matches!(self, Self::Register | Self::Counter)
     }
@@ -42,18 +43,18 @@ pub(super) enum Kind {
     Append,
     SetIfAbsent,
     CompareAndSet,
-    /// Removes everything; not an operation of a client.
+    /// Removes all keys. Clients never issue it.
     Flush,
 }
 
 impl Kind {
-    /// True when the new value depends on the old one.
+    /// Returns `true` for a read-modify-write, whose new value depends on the old one.
     pub(super) const fn is_change(self) -> bool {
         matches!(self, Self::Increment | Self::Append | Self::SetIfAbsent | Self::CompareAndSet)
     }
 }
 
-/// The value of a key; `None` without one.
+/// The value of a key, or `None` if the key does not exist.
 pub(super) type Value = Option<Vec<u8>>;
 
 /// The value of a key, and its expiry.
@@ -66,27 +67,28 @@ pub(super) struct Held {
 /// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Ending {
-    /// No result yet, or never, since its node has died.
+    /// No result yet. There will never be one if the node has died.
     None,
     Found(Option<(Version, Value)>),
-    /// Acknowledged, with the version if the reply has it: commands handed to another node do not return it.
+    /// Acknowledged, with the version if the reply includes it. Forwarded commands do not return a
+    /// version.
     Acknowledged(Option<Version>),
     NotApplied,
     Unknown,
 }
 
-/// What the reply of a change tells about the old value.
+/// Information about the old value that the reply to a read-modify-write reveals.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Before {
     Exactly(Value),
-    /// Its length; 0 also stands for no value.
+    /// The length of the old value. 0 may also mean that the key did not exist.
     Bytes(usize),
     /// Some value, which may be empty.
     Something,
 }
 
 impl Before {
-    /// True when the old value may have been this one.
+    /// Returns `true` if `value` is consistent with this information.
     pub(super) fn fits(&self, value: &Value) -> bool {
         match self {
             Self::Exactly(before) => before == value,
@@ -95,7 +97,7 @@ impl Before {
         }
     }
 
-    /// The whole old value, if it is known.
+    /// Returns the complete old value, if it is known.
     pub(super) fn exactly(&self) -> Option<&Value> {
         match self {
             Self::Exactly(before) => Some(before),
@@ -104,12 +106,12 @@ impl Before {
     }
 }
 
-/// What a correct clock shows at this time.
+/// Returns the wall time that an accurate clock shows at `time`.
 pub(super) fn wall_at(time: Instant) -> WallTime {
     WallTime::from_millis(WALL_START) + time.saturating_since(Instant::ZERO)
 }
 
-/// A value as short text.
+/// Abbreviates a value for display.
 pub(super) fn text(value: &[u8]) -> String {
     String::from_utf8_lossy(&value[..value.len().min(40)]).replace("xxxx", "")
 }
@@ -149,22 +151,22 @@ pub(super) struct Operation {
     pub(super) key: usize,
     pub(super) kind: Kind,
     pub(super) level: Level,
-    /// Number of replicas that it waits for.
+    /// Number of replicas that the operation waits for.
     pub(super) needed: usize,
-    /// The value that it writes, appends or sets.
+    /// The value to write, append or set.
     pub(super) value: Vec<u8>,
     /// The expected value of a compare-and-set.
     pub(super) expected: Value,
     pub(super) expires_at: Option<WallTime>,
     pub(super) invoked: Instant,
     pub(super) completed: Option<Instant>,
-    /// The old value as far as the reply of a change tells.
+    /// The old value, as far as the reply to a read-modify-write reveals it.
     pub(super) before: Option<Before>,
     pub(super) ending: Ending,
 }
 
 impl Operation {
-    /// The new value after the operation; `None` when it changes nothing.
+    /// Returns the value after the operation, or `None` if the operation changes nothing.
     pub(super) fn apply(&self, before: &Value) -> Option<Value> {
         match self.kind {
             Kind::Read => None,
@@ -184,7 +186,7 @@ impl Operation {
         }
     }
 
-    /// The new state of a key after the operation.
+    /// Returns the value and expiry after the operation, or `None` if it changes nothing.
     pub(super) fn apply_to(&self, before: &Held) -> Option<Held> {
         let value = self.apply(&before.value)?;
         // Appends and increments keep the expiry; other writes set their own.
@@ -194,39 +196,39 @@ impl Operation {
         Some(Held { value, expires_at })
     }
 
-    /// True when the value that the operation writes has expired at this true time.
+    /// Returns `true` if the written value has expired at the given true time.
     pub(super) fn may_expire_by(&self, time: Instant) -> bool {
         self.expires_at.is_some_and(|at| at <= wall_at(time))
     }
 
-    /// True when the operation may have changed something.
+    /// Returns `true` if the operation may have modified the key.
     pub(super) fn may_have_written(&self) -> bool {
         self.kind != Kind::Read && self.ending != Ending::NotApplied
     }
 
-    /// The version of an acknowledged operation that has changed something.
+    /// Returns the version of an acknowledged operation that modified the key.
     pub(super) fn written(&self) -> Option<Version> {
         let Ending::Acknowledged(version) = self.ending else { return None };
         version.filter(|_| self.has_changed())
     }
 
-    /// True when the operation has changed something, provided that it was acknowledged.
+    /// Returns `true` if the operation modified the key, assuming that it was acknowledged.
     fn has_changed(&self) -> bool {
         let before = self.before.as_ref().and_then(Before::exactly);
         before.is_none_or(|before| self.apply(before).is_some())
     }
 
-    /// True when the operation has certainly changed something.
+    /// Returns `true` if the operation definitely modified the key.
     pub(super) fn has_written(&self) -> bool {
         matches!(self.ending, Ending::Acknowledged(_)) && self.has_changed()
     }
 
-    /// True when the operation has read a value that its reply does not contain.
+    /// Returns `true` if the operation read a value that its reply does not contain.
     pub(super) fn hides_what_it_saw(&self) -> bool {
         self.before.as_ref().is_some_and(|before| before.exactly().is_none())
     }
 
-    /// The words of the command, for an operation that depends on the old value.
+    /// Returns the command arguments for a read-modify-write.
     pub(super) fn words(&self, key: &[u8]) -> Vec<Vec<u8>> {
         let field = vec![b'a' + (self.client % 8) as u8; FIELD_BYTES];
         let words: Vec<&[u8]> = match (self.kind, &self.expected) {
@@ -249,7 +251,7 @@ impl Operation {
         words
     }
 
-    /// Takes the information from the reply to that command.
+    /// Records the information in the reply to a read-modify-write.
     fn on_reply(&mut self, reply: &[u8]) {
         let number = || {
             let digits = reply.strip_prefix(b":").and_then(|it| it.strip_suffix(b"\r\n"));
@@ -257,7 +259,7 @@ impl Operation {
             digits.parse::<usize>().expect("an integer")
         };
         self.ending = Ending::Acknowledged(None);
-        // The reply tells nothing of the other fields.
+        // The reply reveals nothing about the other fields.
         if self.is_on_hash() {
             if reply.starts_with(b"-") {
                 let text = String::from_utf8_lossy(reply);
@@ -284,14 +286,15 @@ impl Operation {
         matches!(self.kind, Kind::Increment) && self.key % 2 == 1
     }
 
-    /// True when the operation may have changed something, and its result is unknown.
+    /// Returns `true` for a write whose outcome is unknown.
     pub(super) fn is_uncertain(&self) -> bool {
         self.kind != Kind::Read && matches!(self.ending, Ending::None | Ending::Unknown)
     }
 }
 
-/// A value as properties see it. In a hash each client counts in a field of its own, and the value is their sum: so a
-/// change that loses another client's field is a lost increment.
+/// Converts a stored value to the form that the properties check. In a hash, each client increments
+/// its own field and the result is the sum of all fields, so dropping another client's field shows
+/// up as a lost increment.
 pub(super) fn shown(value_type: ValueType, value: &[u8]) -> Vec<u8> {
     let (value_type, value, _) = gridkv_cluster::receipts::split(value_type, value);
     if value_type == ValueType::String {
@@ -305,23 +308,23 @@ pub(super) fn shown(value_type: ValueType, value: &[u8]) -> Vec<u8> {
         .into_bytes()
 }
 
-/// The number in a counter's value.
+/// Parses the value of a counter.
 pub(super) fn number(text: &[u8]) -> u64 {
     std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).unwrap_or(u64::MAX / 2)
 }
 
-/// All operations, and those under way.
+/// The history of all operations, including those in flight.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     pub(super) operations: Vec<Operation>,
-    /// Numbers of the operations under way.
+    /// Indices of the operations in flight.
     pub(super) pending: BTreeSet<usize>,
-    /// How often operations were sent again.
+    /// Number of retries of each operation.
     pub(super) repeats: BTreeMap<usize, u8>,
 }
 
 impl Ledger {
-    /// Ends an operation. Returns its number if a client waits for it.
+    /// Completes an operation. Returns its index if a client is waiting for it.
     pub(super) fn end(&mut self, tag: u64, at: Instant, end: End) -> Option<usize> {
         let index = usize::try_from(tag).expect("an index");
         if !self.pending.remove(&index) {
@@ -336,7 +339,7 @@ impl Ledger {
                 operation.ending = Ending::Found(found);
             }
             End::Called(Ok(Called::Written(version))) => {
-                // Without a version, the value had expired before there was anything to replace.
+                // A zero version means that the value expired before there was anything to replace.
                 let version = Some(version).filter(|it| *it > Version::ZERO);
                 operation.ending = Ending::Acknowledged(version);
             }
@@ -360,7 +363,8 @@ impl Ledger {
         Some(index)
     }
 
-    /// Ends all operations of a node that has died, without results. Returns their clients.
+    /// Abandons all in-flight operations of a dead node, leaving them without a result. Returns
+    /// their clients.
     pub(super) fn abandon(&mut self, node: usize) -> Vec<usize> {
         let mut clients = Vec::new();
         let operations = &self.operations;

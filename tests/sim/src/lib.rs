@@ -1,37 +1,38 @@
-//! Simulates whole clusters in one thread, from one seed: the real machines and the real log of a
-//! store, on a simulated network, with simulated disks and clocks.
+//! A deterministic simulator for whole clusters. It runs the real state machines and the real
+//! write-ahead log on a simulated network with simulated disks and clocks, in one thread and from
+//! one seed.
 //!
-//! The handling of keys on a core is the engine's own machine, with one or more cores and shards
-//! per node. A run has two parts. During faults, the cluster must keep its promises of *safety*.
-//! Then the faults stop, and it must recover: *liveness*. The properties to hold are in
-//! [`properties`], one file for each.
+//! Keys are handled by the engine's own per-core state machine, with one or more cores and shards
+//! per node. A run has two phases. While faults are injected, the cluster must uphold its *safety*
+//! guarantees. After the faults stop, it must recover, which tests *liveness*. The checked
+//! properties are in [`properties`], one per file.
 //!
-//! | room | content |
+//! | module | content |
 //! |---|---|
-//! | [`options`] | the options of a run, drawn from its seed |
-//! | [`shrink`] | reduces a failing run to the least that fails in the same way |
-//! | `world`, `event` | the simulated world, and what happens in it |
-//! | `life` | start and end of nodes |
-//! | `process`, `effect` | one process of a node: its membership and its cores; what it wants done |
-//! | `driver` | gives one core its events, as the engine's loop does |
-//! | `walks` | a client that walks over all keys of the cluster |
-//! | [`standalone`] | a run of its own for each seed: one node with transactions, walks and snapshots |
-//! | `mail` | mail between the cores of a node |
-//! | `store` | the stores of its shards |
+//! | [`options`] | the options of a run, derived from its seed |
+//! | [`shrink`] | reduces a failing run to the smallest one that fails in the same way |
+//! | `world`, `event` | the simulated world and its events |
+//! | `life` | starting and stopping nodes |
+//! | `process`, `effect` | a node's process (membership and cores), and the effects it requests |
+//! | `driver` | delivers events to one core, as the engine's event loop does |
+//! | `walks` | a client that scans all keys in the cluster |
+//! | [`standalone`] | a separate simulation of one node with transactions, scans and snapshots |
+//! | `mail` | messages between the cores of a node |
+//! | `store` | the stores of a node's shards |
 //! | `network` | the network between nodes |
-//! | `trouble`, `moments` | faults, and those at the worst moments |
-//! | `backup` | backups of all nodes |
-//! | [`scale`] | the cost of large clusters |
-//! | `loss_tracker` | lost data, and the limit of losses at one time |
-//! | `majority` | a majority without the other nodes |
-//! | `changes` | members that come and go |
-//! | `cuts` | tests of chosen cuts between nodes |
-//! | `clients`, `history` | operations of clients, and their results |
-//! | `linear` | checks that a history is linearizable |
-//! | `edn` | histories for other judges |
-//! | `ending` | a run from start to end |
-//! | `afterlife` | what comes long after the last fault |
-//! | `trace`, [`report`] | the events of a run, and their counts |
+//! | `trouble`, `moments` | random faults, and faults timed for the worst moment |
+//! | `backup` | cluster-wide backups |
+//! | [`scale`] | the overhead of large clusters |
+//! | `loss_tracker` | tracks data loss and limits simultaneous losses |
+//! | `majority` | checks that a majority makes progress without the other nodes |
+//! | `changes` | membership changes |
+//! | `cuts` | tests of specific network partitions |
+//! | `clients`, `history` | client operations and their results |
+//! | `linear` | the linearizability checker |
+//! | `edn` | exports histories for external checkers |
+//! | `ending` | the phases of a run |
+//! | `afterlife` | the final phase, long after the last fault |
+//! | `trace`, [`report`] | the event log and the event counters of a run |
 
 #![forbid(unsafe_code)]
 
@@ -91,15 +92,15 @@ use self::world::World;
 
 /// Writes a line to standard error.
 pub fn say(line: &str) {
-    // Without standard error the line is lost.
+    // The line is dropped if standard error is closed.
     let _ = writeln!(std::io::stderr(), "{line}");
 }
 
-/// Parses a seed: `42`, or `0x2a`.
+/// Parses a decimal (`42`) or hexadecimal (`0x2a`) seed.
 ///
 /// # Errors
 ///
-/// When the text is not a number.
+/// Returns an error if the text is not a number.
 pub fn parse_seed(text: &str) -> Result<u64, ParseIntError> {
     text.strip_prefix("0x").map_or_else(|| text.parse(), |digits| u64::from_str_radix(digits, 16))
 }
@@ -113,7 +114,7 @@ pub struct Done {
     pub report: Report,
 }
 
-/// A run in which a property did not hold.
+/// A run that violated a property.
 #[derive(Clone, Debug)]
 pub struct Failure {
     /// The seed of the run.
@@ -122,22 +123,22 @@ pub struct Failure {
     pub reason: String,
 }
 
-/// Runs a seed. A failure is reported with its options, the smallest run that fails in the same
-/// way, and the command that repeats it; the event log of that run is kept.
+/// Runs one seed. On failure, prints the options of the smallest run that fails in the same way and
+/// the command that reproduces it, and keeps that run's event log.
 ///
 /// # Errors
 ///
-/// [`Failure`].
+/// Returns a [`Failure`] if a property is violated.
 pub fn run(seed: u64) -> Result<Done, Failure> {
     run_reduced(seed, &Reduction::default())
 }
 
-/// The histories of a seed's keys that were only used at level linearizable, as names and texts in EDN: see
-/// `sim/src/edn.rs`.
+/// Runs a seed and returns the name and EDN history of each key that was only written at level
+/// linearizable. See `sim/src/edn.rs` for the format.
 ///
 /// # Panics
 ///
-/// When a property does not hold.
+/// Panics if a property is violated.
 #[must_use]
 pub fn histories(seed: u64, reduction: &Reduction) -> Vec<(String, String)> {
     let mut world = World::new(reduction.options(seed), None);
@@ -145,17 +146,17 @@ pub fn histories(seed: u64, reduction: &Reduction) -> Vec<(String, String)> {
     world.histories()
 }
 
-/// As [`run`], with a reduced run.
+/// Like [`run`], but applies a reduction to the run.
 ///
 /// # Errors
 ///
-/// [`Failure`].
+/// Returns a [`Failure`] if a property is violated.
 pub fn run_reduced(seed: u64, reduction: &Reduction) -> Result<Done, Failure> {
     run_once(seed, reduction, None).map_err(|reason| {
         let again = |reduction: &Reduction| run_once(seed, reduction, None).err();
         let least = shrink::shrink(seed, (reduction, &reason), again);
         let log = log_path(seed);
-        // The same run again, with an event log.
+        // Repeat the run with the event log enabled.
         let again = run_once(seed, &least, Some(log.clone()));
         let is_same = again.is_err();
         say(&format!(
@@ -170,7 +171,7 @@ pub fn run_reduced(seed: u64, reduction: &Reduction) -> Result<Done, Failure> {
 }
 
 fn run_once(seed: u64, reduction: &Reduction, log: Option<PathBuf>) -> Result<Done, String> {
-    // Drops the probes of an earlier run that failed.
+    // Discard probes left over from an earlier failed run.
     drop(probe::take());
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         let mut world = World::new(reduction.options(seed), log.as_deref());
@@ -186,7 +187,7 @@ fn run_once(seed: u64, reduction: &Reduction, log: Option<PathBuf>) -> Result<Do
 fn text_of(panic: &dyn std::any::Any) -> String {
     let text = panic.downcast_ref::<String>().cloned();
     let text = text.or_else(|| panic.downcast_ref::<&str>().map(|it| (*it).to_owned()));
-    text.unwrap_or_else(|| "a panic without words".to_owned())
+    text.unwrap_or_else(|| "panic without a message".to_owned())
 }
 
 fn log_path(seed: u64) -> PathBuf {
@@ -209,7 +210,7 @@ fn token_of(key: &[u8]) -> Token {
     token_key().token(key)
 }
 
-/// Places in the code that many runs together have to reach.
+/// Probes that a large batch of runs must reach at least once.
 const REQUIRED_PROBES: &[&str] = &[
     "adopt",
     "two uncertain tries",
@@ -233,11 +234,11 @@ const REQUIRED_PROBES: &[&str] = &[
     "the holder of a lease is repaired",
 ];
 
-/// Checks that a batch of `seed_count` seeds has covered enough events to be useful.
+/// Checks that a batch of `seed_count` seeds covered enough events to be useful.
 ///
 /// # Panics
 ///
-/// When it has not.
+/// Panics if any event occurred too rarely.
 pub fn assert_busy(report: &Report, seed_count: u64) {
     let at_least = |what: &str, amount: u64| {
         let sum = report.sum(what);
@@ -250,7 +251,7 @@ pub fn assert_busy(report: &Report, seed_count: u64) {
     at_least("frames", seed_count * 200);
     at_least("simulated seconds", seed_count * 10);
     at_least("checked: ", seed_count * 20);
-    at_least("commands handed over", seed_count * 5);
+    at_least("commands forwarded", seed_count * 5);
     if seed_count < 50 {
         return;
     }
@@ -271,7 +272,7 @@ pub fn assert_busy(report: &Report, seed_count: u64) {
     ] {
         at_least(&format!("faults: {fault}"), seed_count / 50);
     }
-    // Runs are short, and few of them lose a disk or set a clock far off.
+    // Runs are short, so few of them lose a disk or have a large clock jump.
     for fault in ["Erase", "WildJump"] {
         at_least(&format!("faults: {fault}"), seed_count / 1_000);
     }
@@ -287,7 +288,7 @@ pub fn assert_busy(report: &Report, seed_count: u64) {
     for kind in ["Read", "Write", "Delete", "Increment", "Append", "SetIfAbsent", "CompareAndSet"] {
         at_least(&format!("operations: {kind}"), seed_count * 5);
     }
-    // Some of these probes are reached in one of ten runs only.
+    // Some of these probes are reached in only one run out of ten.
     for name in REQUIRED_PROBES.iter().filter(|_| seed_count >= 200) {
         at_least(&format!("probe: {name}"), 1);
     }

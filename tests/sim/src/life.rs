@@ -1,4 +1,4 @@
-//! Start and end of nodes and their processes.
+//! Starting and stopping nodes and their processes.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use super::stream::{seed_of, stream};
 use super::world::{Node, World};
 
 impl World {
-    /// Starts a process on a node without one.
+    /// Starts a process on a node, unless one is already running.
     pub(super) fn start(&mut self, node: usize) {
         if self.nodes[node].process.is_some() {
             return;
@@ -42,10 +42,10 @@ impl World {
         }
         let mut stores = match open_stores(options, it, options.layouts[node].shards, now.wall) {
             Ok(stores) => stores,
-            // Another attempt follows later.
+            // Retry later.
             Err(error) if it.disks.iter().any(|it| it.faults() != DiskFaults::NONE) => {
                 self.trace.say(self.now, || format!("n{node} cannot start: {error}"));
-                // The process ends, and with it the writes that it has begun (seed 0x7e1ef).
+                // The process exits, which also cancels its in-flight writes (seed 0x7e1ef).
                 it.disks.iter().for_each(SimulatedDisk::kill);
                 self.report.count("starts that a disk has refused");
                 return self.start_later(node, 3_000);
@@ -91,7 +91,8 @@ impl World {
         self.turn(node);
     }
 
-    /// Gives a node that starts an address: in some runs often another one, which another node may have had.
+    /// Assigns an address to a starting node. In some runs the address changes often, possibly to
+    /// one that another node used before.
     fn settle(&mut self, node: usize) {
         let it = &self.nodes[node];
         if it.run == 0 || !self.options.has_moves {
@@ -99,7 +100,7 @@ impl World {
         }
         let seed = seed_of(self.options.seed, "addresses", (node as u64) << 32 | it.run);
         let rng = &mut stream(seed, "draw");
-        // Others begin where nobody was before.
+        // Nodes that have never run must find their initial address unused.
         let known = self.nodes.iter().filter(|other| other.run > 0);
         let known: Vec<SocketAddr> = known.map(|other| other.address).collect();
         let fresh = SocketAddr::new(first_address(node).ip(), 7_000 + rng.u16(1..50_000));
@@ -116,14 +117,14 @@ impl World {
         }
     }
 
-    /// The node at an address; `None` if there is none.
+    /// Returns the node at an address, if any.
     pub(super) fn node_at(&self, address: SocketAddr) -> Option<usize> {
         let is_there = |node: &usize| self.nodes[*node].address == address;
         let running = self.running().map(|(node, _)| node).find(is_there);
         running.or_else(|| (0..self.nodes.len()).find(is_there))
     }
 
-    /// The membership machine for a process that starts.
+    /// Creates the membership state machine for a starting process.
     fn membership(&self, node: usize, now: Now) -> Member {
         let (it, options) = (&self.nodes[node], &self.options);
         let seed = |name: &str| seed_of(options.seed, name, (node as u64) << 32 | it.run);
@@ -137,7 +138,7 @@ impl World {
             member.zone = format!("zone-{}", node % 3);
         }
         let is_first = node == 0 && it.identity == 0;
-        // Nodes that move are told where all others are, or were last.
+        // If addresses can change, seed each node with the last known address of every node.
         let seed_count = if options.has_moves { self.nodes.len() } else { 2 };
         let seeds = self.nodes.iter().take(seed_count).map(|other| other.address);
         let is_alone = is_first && (it.run == 1 || !options.has_moves);
@@ -157,14 +158,14 @@ impl World {
         Member::new(now, swim, agreement, member::Config::default())
     }
 
-    /// Ends a process, and with `with_machine` also its machine.
+    /// Stops a process. With `with_machine`, its machine crashes as well.
     pub(super) fn stop(&mut self, node: usize, with_machine: bool) {
         let it = &mut self.nodes[node];
         let Some(process) = it.process.take() else { return };
         it.own = process.own().or(it.own);
         self.report.raise("most operations", process.most.ops as u64);
         self.watch.note_held(&process.most);
-        self.report.add("commands handed over", process.handed_count());
+        self.report.add("commands forwarded", process.handed_count());
         self.trace.note(self.now, [10, node as u64, u64::from(with_machine)]);
         self.trace.say(self.now, || format!("n{node} dies, with its machine: {with_machine}"));
         it.is_paused = false;
@@ -173,11 +174,11 @@ impl World {
             if with_machine { disk.crash() } else { disk.kill() }
         }
         if it.disks.is_empty() || self.options.durability != Durability::Commit {
-            // The node lacks data that was not on disk yet, and knows that.
+            // The node loses data that was not yet durable, and is aware of the loss.
             it.store += 1 << 20;
             self.loss_tracker.lose(self.now, node, it.own);
         }
-        // The process is dropped after its disk is cut off, so it cannot write any more.
+        // Drop the process only after its disks are detached, so that it cannot write any more.
         drop(process);
         for client in self.ledger.abandon(node) {
             self.report.count("operations cut off");
@@ -185,7 +186,7 @@ impl World {
             let pause = self.clients.think();
             self.after(pause, Event::Client(client));
         }
-        // After the loss of a machine, nothing reports the broken connections.
+        // A crashed machine does not reset its connections, so peers detect the failure late.
         let noticed = Duration::from_millis(if with_machine { 4_000 } else { 50 });
         let all: Vec<(Port, Port)> = self.network.links.keys().copied().collect();
         for ends in all {
@@ -197,7 +198,7 @@ impl World {
         }
     }
 
-    /// Replaces the disks of a node without a process by empty ones.
+    /// Replaces the disks of a stopped node with empty ones.
     pub(super) fn erase(&mut self, node: usize) {
         let it = &mut self.nodes[node];
         assert!(it.process.is_none());
@@ -209,7 +210,7 @@ impl World {
         }
     }
 
-    /// Replaces a node by a new one without knowledge or data.
+    /// Replaces a node with a new one that has no cluster state and no data.
     pub(super) fn renew(&mut self, node: usize, replaces: &str) {
         let it = &mut self.nodes[node];
         assert!(it.process.is_none());
@@ -260,7 +261,7 @@ fn open_stores(
     (0..count).map(open).collect()
 }
 
-/// Empty disks, one for each shard of a node.
+/// Returns one empty disk for each shard of a node.
 pub(super) fn new_disks(options: &Options, node: usize, store: u64) -> Vec<SimulatedDisk> {
     let disk = |shard: u16| {
         let seed = seed_of(options.seed, "disk", store ^ u64::from(shard) << 48);

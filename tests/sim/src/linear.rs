@@ -1,18 +1,18 @@
-//! Checks whether the observations of one key have an order in which a single register could have
-//! produced them.
+//! Linearizability checker: searches for an order of one key's operations in which a single
+//! register could have produced the observed results.
 //!
 //! Sources: Wing, Gong, "Testing and Verifying Concurrent Objects" (1993); Lowe, "Testing for
-//! linearizability" (2017), whose memory of visited states makes the search affordable.
+//! linearizability" (2017), whose memoization of visited states makes the search affordable.
 //!
-//! An operation that was acknowledged takes effect between its call and its return. One whose
-//! outcome is unknown takes effect at any time after its call, or never. A search that would take
-//! too long ends without a verdict, which is counted.
+//! An acknowledged operation takes effect between its invocation and its return. An operation with
+//! an unknown outcome takes effect at any time after its invocation, or never. A search that would
+//! take too long stops without a verdict, and such searches are counted.
 //!
 //! # Expiry
 //!
-//! A key with an expiry ends once, by itself: a step without a client. It may come before the
-//! expiry by as much as a clock may be ahead. A read that begins after the expiry by more than a
-//! clock may be behind must not see the value.
+//! A key with an expiry time expires exactly once, in a step that belongs to no client. That step
+//! may precede the expiry time by up to the maximum clock drift. A read that starts more than the
+//! maximum drift after the expiry time must not see the value.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -23,34 +23,34 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::history::{Ending, Held, Kind, Operation, text};
 use super::world::WALL_START;
 
-/// Most states of a search. With fifteen times as many, one more of two hundred histories would get
-/// a verdict, and a quarter fewer seeds would be run.
+/// Maximum number of states per search. A limit 15 times higher would decide one more history in
+/// 200, but would reduce the number of seeds run by a quarter.
 const PLACE_COUNT_MAX: usize = 20_000;
 
-/// The result for a history.
+/// The result of checking a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Linearizable,
-    /// Not linearizable: the text describes how far the search has come.
+    /// Not linearizable. The text describes the longest valid prefix found.
     Not(String),
     /// The search would take too long.
     Undecided,
 }
 
-/// Checks the operations of one key that starts without a value. `drift_max` is the largest error
-/// of any clock; `None` without a limit.
+/// Checks the operations on one key that initially has no value. `drift_max` is the maximum error
+/// of any clock, or `None` if the error is unbounded.
 pub(super) fn check(operations: &[&Operation], drift_max: Option<Duration>) -> Verdict {
     let verdict = Search::new(relevant(operations, false), drift_max).run();
     let hides_some = |it: &&Operation| it.expires_at.is_some() || it.hides_what_it_saw();
     if matches!(verdict, Verdict::Not(_)) && operations.iter().any(hides_some) {
-        // Values that were never seen may be part of a value of which only the length is known, or
-        // may have expired.
+        // A value that was never observed may be part of a value of which only the length is known,
+        // or may have expired. Retry with those operations included.
         return Search::new(relevant(operations, true), drift_max).run();
     }
     verdict
 }
 
-/// The time at which correct clocks show `wall`.
+/// Returns the time at which an accurate clock shows `wall`.
 fn instant_of(wall: WallTime) -> Instant {
     let since = wall.saturating_since(WallTime::from_millis(WALL_START));
     Instant::ZERO + since
@@ -63,8 +63,8 @@ struct Call<'a> {
     completed: Option<Instant>,
 }
 
-/// The operations that matter, in the order of their calls; with `all`, also those whose effects
-/// were never seen.
+/// Returns the operations that the search must consider, in invocation order. With `all`, includes
+/// those whose effects were never observed.
 fn relevant<'a>(operations: &[&'a Operation], all: bool) -> Vec<Call<'a>> {
     let mut seen: HashSet<&[u8]> = HashSet::new();
     for operation in operations {
@@ -76,7 +76,7 @@ fn relevant<'a>(operations: &[&'a Operation], all: bool) -> Vec<Call<'a>> {
             }
             _ => None,
         };
-        // Each value ends with a comma, and so does an appended one.
+        // Every written or appended value ends with a comma.
         seen.extend(observed.unwrap_or_default().split(|byte| *byte == b','));
     }
     let mut calls: Vec<Call<'_>> = Vec::new();
@@ -91,7 +91,7 @@ fn relevant<'a>(operations: &[&'a Operation], all: bool) -> Vec<Call<'a>> {
                 let id = operation.value.split(|byte| *byte == b',').next().unwrap_or_default();
                 let is_unseen = is_value && !seen.contains(id) && !all;
                 if operation.kind == Kind::Read || is_unseen {
-                    // No read has seen it, so it can be left out.
+                    // No read observed the operation, so it can be omitted.
                     continue;
                 }
                 None
@@ -106,15 +106,16 @@ fn relevant<'a>(operations: &[&'a Operation], all: bool) -> Vec<Call<'a>> {
 
 struct Search<'a> {
     calls: Vec<Call<'a>>,
-    /// Finished operations, as bits.
+    /// Bit set of the operations already linearized.
     done: Vec<u64>,
     state: Held,
     drift_max: Option<Duration>,
-    /// All operations before this one are finished.
+    /// All operations before this index are linearized.
     first: usize,
-    /// Number of required operations that are not finished.
+    /// Number of required operations that are not yet linearized.
     left: usize,
-    /// Hashes of the visited states: the operations finished from `first` on, and the value.
+    /// Hashes of the visited states, each covering the value and the operations linearized from
+    /// `first` on.
     places: HashSet<u128>,
 }
 
@@ -143,7 +144,8 @@ impl<'a> Search<'a> {
         self.done[index / 64] >> (index % 64) & 1 == 1
     }
 
-    /// Searches depth first. The steps are on `path` and not on the stack, so histories may be long.
+    /// Runs a depth-first search. It keeps its steps in `path` instead of recursing, so that long
+    /// histories cannot overflow the stack.
     fn run(mut self) -> Verdict {
         let mut path: Vec<(usize, Held, usize)> = Vec::new();
         let mut deepest: Vec<usize> = Vec::new();
@@ -179,7 +181,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Describes the state after these steps: the last of them, and those that could come next.
+    /// Describes the state after `steps`: the last few steps, and the candidates for the next one.
     fn describe(mut self, steps: &[usize]) -> String {
         steps.iter().for_each(|index| self.take(*index));
         let last = steps.iter().rev().take(4).rev();
@@ -195,7 +197,8 @@ impl<'a> Search<'a> {
         format!("after{last}\nit is {value:?} until {until:?}, and left are{left}")
     }
 
-    /// The first call from `next` on that can come now; after the last call, the end of the key by its expiry.
+    /// Returns the first call at or after `next` that can be linearized now. The index after the
+    /// last call represents the key's expiry.
     fn step_from(&self, next: usize) -> Option<usize> {
         let bound = self.bound();
         let call = (next.max(self.first)..self.calls.len())
@@ -206,9 +209,10 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// The latest time for the next step.
+    /// Returns the latest time at which the next step can take effect.
     fn bound(&self) -> Instant {
-        // No call may begin after another one has returned that is not finished.
+        // A call cannot be next if it started after the return of a call that is not yet
+        // linearized.
         let mut bound = Instant::from_nanos(u64::MAX);
         for index in self.first..self.calls.len() {
             let call = &self.calls[index];
@@ -224,19 +228,19 @@ impl<'a> Search<'a> {
         bound
     }
 
-    /// True when the key may expire by `bound`.
+    /// Returns `true` if the key may expire by `bound`.
     fn can_end(&self, bound: Instant) -> bool {
         let Some(expires_at) = self.state.expires_at else { return false };
         self.drift_max.is_none_or(|drift_max| instant_of(expires_at - drift_max) <= bound)
     }
 
-    /// True when a read that began at `invoked` may see the value.
+    /// Returns `true` if a read that started at `invoked` may see the value.
     fn may_be_seen(&self, invoked: Instant) -> bool {
         let bounds = self.state.expires_at.zip(self.drift_max);
         bounds.is_none_or(|(expires_at, drift_max)| invoked <= instant_of(expires_at + drift_max))
     }
 
-    /// True when the call's observation matches the present value.
+    /// Returns `true` if the call's observation matches the current value.
     fn fits(&self, index: usize) -> bool {
         let operation = self.calls[index].operation;
         match &operation.ending {
@@ -247,7 +251,7 @@ impl<'a> Search<'a> {
             Ending::Acknowledged(_) => operation.before.as_ref().is_none_or(|before| {
                 before.fits(&self.state.value) && self.may_be_seen(operation.invoked)
             }),
-            // An operation without effect need not take place.
+            // An operation that would have no effect can be treated as never applied.
             _ => operation.apply_to(&self.state).is_some_and(|after| after != self.state),
         }
     }

@@ -1,9 +1,9 @@
-//! Tracks the nodes that have lost data and have not fetched it from others yet.
+//! Tracks the nodes that have lost data and have not yet recovered it from their peers.
 //!
-//! An acknowledged write survives while the replicas that lose their stores at one time are fewer
-//! than those that had to have it ([`LossTracker::most_at_once`]). Most runs stay within this limit: no
-//! fault may take one more copy than a quorum can do without ([`World::may_lose`]). Then every
-//! write of a majority must be there at the end, however often each single node fails.
+//! An acknowledged write survives as long as fewer replicas lose their stores simultaneously
+//! ([`LossTracker::most_at_once`]) than had to acknowledge it. Most runs stay within this limit: no
+//! fault may destroy more replicas than a quorum can tolerate ([`World::may_lose`]). In those runs,
+//! every majority write must exist at the end, no matter how often each individual node fails.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,14 +15,14 @@ use gridkv_storage::disk::SimulatedDisk;
 
 use super::world::World;
 
-/// The loss of a node's store, or of the end of its log.
+/// The loss of a node's store, or of the tail of its WAL.
 #[derive(Clone, Copy, Debug)]
 struct Loss {
     at: Instant,
     node: usize,
-    /// The member's number at that time.
+    /// The member's node ID at the time of the loss.
     own: NodeId,
-    /// Time at which the node, or others, had the acknowledged data again.
+    /// Time at which the node, or other nodes, held the acknowledged data again.
     healed_at: Option<Instant>,
 }
 
@@ -33,7 +33,8 @@ pub(super) struct LossTracker {
 }
 
 impl LossTracker {
-    /// Notes that a member lacks data. A node that was no member has acknowledged nothing.
+    /// Records that a member lost data. Non-members are ignored, because they have acknowledged
+    /// nothing.
     pub(super) fn lose(&mut self, at: Instant, node: usize, own: Option<NodeId>) {
         let Some(own) = own else { return };
         let is_same = |it: &Loss| it.node == node && it.own == own && it.healed_at.is_none();
@@ -42,20 +43,20 @@ impl LossTracker {
         }
     }
 
-    /// Notes that a member's data is complete again.
+    /// Records that a member's data is complete again.
     pub(super) fn heal(&mut self, at: Instant, node: usize, own: Option<NodeId>) {
         let is_its = |it: &&mut Loss| it.node == node && Some(it.own) == own;
         let open = self.losses.iter_mut().filter(is_its).filter(|it| it.healed_at.is_none());
         open.for_each(|it| it.healed_at = Some(at));
     }
 
-    /// True when a node lacks data.
+    /// Returns `true` if the node has an unrecovered loss.
     pub(super) fn is_open(&self, node: usize) -> bool {
         self.open().any(|(it, _)| it == node)
     }
 
-    /// Members that lack data, with their nodes. The node that replaces a lost member may have lost
-    /// data, too.
+    /// Returns the members with unrecovered losses, and their nodes. A node that replaces a lost
+    /// member may have a loss of its own.
     pub(super) fn open(&self) -> impl Iterator<Item = (usize, NodeId)> {
         self.losses.iter().filter(|it| it.healed_at.is_none()).map(|it| (it.node, it.own))
     }
@@ -64,9 +65,9 @@ impl LossTracker {
         self.losses.len()
     }
 
-    /// Largest number of machines on which members selected by `counts` lacked data at one time,
-    /// from `since` on. Two members on one machine count once: one replaces the other, so they are
-    /// never in the same set of replicas.
+    /// Returns the maximum number of machines on which members selected by `counts` were missing
+    /// data simultaneously, from `since` on. Two members on one machine count once: one replaces
+    /// the other, so they are never in the same replica set.
     pub(super) fn most_at_once(&self, since: Instant, counts: impl Fn(NodeId) -> bool) -> usize {
         let ended = |it: &Loss| it.healed_at.is_some_and(|at| at <= since);
         let relevant = |it: &&Loss| !ended(it) && counts(it.own);
@@ -80,12 +81,12 @@ impl LossTracker {
 }
 
 impl World {
-    /// Number of replicas that every slot's majority can do without.
+    /// Returns the number of replicas that a slot can lose and still have a majority.
     pub(super) fn spare_count(&self) -> usize {
         usize::from(self.options.replica_count.saturating_sub(1)) / 2
     }
 
-    /// The same while not all copies are there yet.
+    /// Like `spare_count`, but accounts for slots that do not yet have all of their replicas.
     fn present_spare_count(&self) -> usize {
         let topologies = self.running().filter_map(|(_, process)| process.topology());
         let newest = topologies.max_by_key(|it| it.epoch);
@@ -94,12 +95,12 @@ impl World {
         present.min(self.spare_count())
     }
 
-    /// True when a node loses data when its process ends.
+    /// Returns `true` if the node loses data when its process stops.
     pub(super) fn is_forgetful(&self, node: usize) -> bool {
         self.nodes[node].disks.is_empty() || self.options.durability != Durability::Commit
     }
 
-    /// True when a node may lose its data now.
+    /// Returns `true` if a fault may destroy the node's data now.
     pub(super) fn may_lose(&self, node: usize) -> bool {
         let it = &self.nodes[node];
         let own = it.process.as_ref().and_then(|process| process.own()).or(it.own);
@@ -109,8 +110,9 @@ impl World {
         !is_alone && (!self.options.is_within_promise || others < self.present_spare_count())
     }
 
-    /// Number of other nodes whose log has failed, or may fail now, and that lose data at the restart
-    /// that this takes. Such a node does not wait for others like it (seed 0x2626e6b).
+    /// Returns the number of other nodes whose WAL has failed or may fail now, and that will lose
+    /// data in the resulting restart. Returns 0 if `node` is itself such a node, so that these
+    /// nodes do not wait for each other (seed 0x2626e6b).
     fn doomed_beside(&self, node: usize) -> usize {
         let is_sound = |disk: &SimulatedDisk| {
             let faults = disk.faults();
@@ -124,9 +126,10 @@ impl World {
         if is_doomed(node) { 0 } else { others.count() }
     }
 
-    /// True when a member has the only copy of some slots, as when the second of two members has
-    /// left and another joins. If there is one copy of each slot, all nodes have such slots, and no
-    /// write is promised to outlast a loss (seed 0x557506).
+    /// Returns `true` if a member holds the only replica of some slots, for example after the
+    /// second of two members has left and while another joins. Always `false` with a replication
+    /// factor of 1, where every node has such slots and no write is guaranteed to survive a loss
+    /// (seed 0x557506).
     fn is_only_copy(&self, own: NodeId) -> bool {
         let topologies = self.running().filter_map(|(_, process)| process.topology());
         let newest = topologies.max_by_key(|it| it.epoch);
@@ -134,12 +137,12 @@ impl World {
         newest.is_some_and(|it| it.slots.iter().any(|run| run.present[..] == [own.0]))
     }
 
-    /// True when a node's process may end now.
+    /// Returns `true` if a fault may stop the node's process now.
     pub(super) fn may_stop(&self, node: usize) -> bool {
         !self.is_forgetful(node) || self.may_lose(node)
     }
 
-    /// Checks whether a node with a loss has its data again.
+    /// Marks the node's loss as healed if the node has recovered its data.
     pub(super) fn look_at_loss(&mut self, node: usize) {
         if self.departure.is_some_and(|it| it.is_given_up_alive(node)) {
             return;
@@ -154,7 +157,7 @@ impl World {
     }
 }
 
-/// Time limit for a majority until all requests to it succeed.
+/// Time limit for a majority to start serving all requests.
 pub(super) const MAJORITY_MAX: Duration = Duration::from_secs(20);
 
 #[cfg(test)]

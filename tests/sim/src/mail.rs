@@ -1,4 +1,4 @@
-//! The mail between a node's cores: it takes some time, and a full inbox accepts no more.
+//! Messages between the cores of a node. Delivery is delayed, and a full inbox rejects new batches.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,24 +14,24 @@ use gridkv_cluster::topology::slots::Filled;
 
 use crate::driver::{Call, Mail};
 
-/// Options of the mail.
+/// Options for messages between cores.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// Longest delay.
+    /// Maximum delivery delay.
     pub delay_max: Duration,
-    /// Batches that an inbox holds; more wait at their sender.
+    /// Number of batches that an inbox holds. Further batches wait at their sender.
     pub capacity: usize,
 }
 
 pub(super) enum Item {
     Mail(Mail),
-    /// The present state of the cluster.
+    /// The current cluster state.
     State(Box<ClusterState>),
-    /// Take no more writes, and report whether there is data, for the survey with this number.
+    /// Stop accepting writes and report whether the core has data. Carries the survey's ID.
     Survey(usize),
-    /// All cores have answered a survey; for the core that speaks for the node.
+    /// All cores have replied to a survey. Sent to the core that runs the membership protocol.
     Surveyed(Via, Survey),
-    /// News of a core for the membership machine; for the core that speaks for the node.
+    /// An update from a core. Sent to the core that runs the membership protocol.
     MemberNews(MemberNews),
     /// A call from another thread.
     Call {
@@ -42,20 +42,21 @@ pub(super) enum Item {
     },
 }
 
-/// News of a core for the membership machine.
+/// An update from a core for the membership state machine.
 pub(super) enum MemberNews {
-    /// The core lacks nothing that peers have.
+    /// The core has caught up with its peers.
     CaughtUp { core: usize },
-    /// The core has filled slots.
+    /// The core has backfilled slots.
     Filled(Vec<Filled>),
-    /// The core has compared all its copies in a round of the collection.
+    /// The core has completed anti-entropy for a round of tombstone garbage collection.
     Settled { core: usize, settled: Settled },
 }
 
 pub(super) struct Inboxes {
     options: Options,
     rng: Rng,
-    /// Queues by receiver and sender; the last sender stands for no core. Each queue keeps its order.
+    /// FIFO queues, indexed by receiver and sender. The last sender index is for items that do not
+    /// come from a core.
     queues: Vec<Vec<VecDeque<(Instant, Item)>>>,
 }
 
@@ -66,7 +67,7 @@ impl Inboxes {
         Self { options, rng: Rng::with_seed(seed ^ 0x6d61_696c), queues }
     }
 
-    /// Posts an item that is never refused.
+    /// Posts an item regardless of the inbox's capacity.
     pub(super) fn post(&mut self, now: Instant, (from, to): (usize, usize), item: Item) {
         let delay = self.options.delay_max * self.rng.u32(0..=1_000) / 1_000;
         let queue = &mut self.queues[to][from];
@@ -78,7 +79,7 @@ impl Inboxes {
         self.post(now, (self.queues.len(), to), item);
     }
 
-    /// Posts a batch, if there is room.
+    /// Posts a batch, or returns it if the inbox is full.
     pub(super) fn try_post(
         &mut self,
         now: Instant,
@@ -93,7 +94,7 @@ impl Inboxes {
         Ok(())
     }
 
-    /// The next item that has arrived, with its receiver.
+    /// Returns the next item that has arrived, and its receiver.
     pub(super) fn take(&mut self, now: Instant) -> Option<(usize, Item)> {
         let fronts = self.queues.iter().enumerate().flat_map(|(to, inbox)| {
             let front = move |(from, queue): (usize, &VecDeque<(Instant, Item)>)| {
@@ -109,7 +110,7 @@ impl Inboxes {
         Some((to, item))
     }
 
-    /// Time at which the next item arrives.
+    /// Returns the arrival time of the next item.
     pub(super) fn due_at(&self) -> Option<Instant> {
         self.queues.iter().flatten().filter_map(|queue| queue.front()).map(|(at, _)| *at).min()
     }

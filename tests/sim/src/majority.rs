@@ -1,6 +1,7 @@
-//! Tests a majority without the other nodes. After all faults, only as many nodes are repaired as each
-//! slot needs for a majority of its replicas; the others stay dead, paused or cut off. All requests to the
-//! repaired nodes must succeed, and soon (the liveness check of TigerBeetle's simulator is the model).
+//! Checks that a majority makes progress without the other nodes. After the fault phase, only as
+//! many nodes are repaired as each slot needs for a majority of its replicas; the others stay dead,
+//! paused or partitioned. All requests to the repaired nodes must succeed within a time limit. This
+//! is modelled on the liveness check of TigerBeetle's simulator.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,18 +12,18 @@ use super::loss_tracker::MAJORITY_MAX;
 use super::world::World;
 use gridkv_cluster::replication::Level;
 
-/// Most attempts for each operation, and the most seconds for them.
+/// Maximum number of attempts for each operation.
 const TRY_COUNT: usize = 20;
-/// Time limit for nodes to find each other after a cut.
+/// Time limit for nodes to find each other after a partition.
 const FOUND_MAX: Duration = Duration::from_secs(90);
-/// Most keys that are tested.
+/// Maximum number of keys to test.
 const KEY_COUNT_MAX: usize = 8;
 
 impl World {
-    /// Repairs a majority and tests it, if there is one that lacks no data.
+    /// Repairs and tests a majority, if one exists that has lost no data.
     pub(super) fn try_majority(&mut self) {
         let Some(others) = self.choose_others() else { return };
-        self.trace.say(self.now, || format!("all but {others:?} are mended"));
+        self.trace.say(self.now, || format!("all but {others:?} are repaired"));
         self.trouble.end();
         self.network.set_calm(true);
         for node in &others {
@@ -33,8 +34,8 @@ impl World {
         self.majority.clone_from(&chosen);
         chosen.iter().for_each(|node| self.mend(*node));
         self.go_on();
-        // Nodes that were started while they were cut off look for the others now and then. Real ones also hear of them by
-        // their connections.
+        // Nodes that started while partitioned look for their peers only periodically. Real nodes
+        // also discover peers through their connections.
         let sees_all = |world: &Self, node: usize| {
             let process = world.nodes[node].process.as_ref();
             let sees =
@@ -69,8 +70,9 @@ impl World {
         self.report.raise("most ms that a majority took", took.as_millis() as u64);
     }
 
-    /// Nodes that every slot can do without: those that lack data, and random others. `None` when
-    /// too many lack data, or not all nodes are members.
+    /// Chooses the nodes to exclude, at most as many as every slot can tolerate: those that have
+    /// lost data, plus random others. Returns `None` if too many have lost data or not all nodes
+    /// are members.
     fn choose_others(&mut self) -> Option<BTreeSet<usize>> {
         let options = &self.options;
         let is_wild = options.faults.wild_jump.is_some();
@@ -83,11 +85,12 @@ impl World {
         let is_member = |node: &usize| newest.member(self.nodes[*node].id(*node)).is_some();
         let mut others: BTreeSet<usize> = self.loss_tracker.open().map(|(node, _)| node).collect();
         others.extend((0..options.node_count).filter(|node| !is_member(node)));
-        // A node whose log has failed takes no writes until it is restarted.
+        // A node whose WAL has failed accepts no writes until it restarts.
         others.extend((0..options.node_count).filter(|node| self.nodes[*node].is_doomed));
-        // A leaving member may be gone at any time, and its machine be used by a node without knowledge.
+        // A leaving member may disappear at any time, and its machine may be reused by a new, empty
+        // node.
         others.extend(self.departure.iter().flat_map(Departure::nodes));
-        // Sets that are still growing can do without fewer members.
+        // Replica sets that are still growing tolerate fewer failures.
         let can_spare = |set: &[u16]| set.is_empty() || (set.len() - 1) / 2 >= spare;
         let is_young =
             newest.slots.iter().any(|run| !can_spare(&run.present) || !can_spare(&run.next));
@@ -104,8 +107,8 @@ impl World {
         Some(others)
     }
 
-    /// Leaves a node as it is, kills it or pauses it, and cuts it off. Some of these nodes still
-    /// receive messages.
+    /// Partitions a node away, and randomly also kills or pauses it. Some partitions are one-way,
+    /// so the node's messages still reach the others.
     fn leave_out(&mut self, node: usize) {
         let rng = &mut self.trouble.rng;
         let (how, is_heard) = (rng.u8(..3), rng.u8(..4) == 0);

@@ -1,7 +1,8 @@
-//! Faults at the worst moments: power fails just after a node has answered, when it may have told more than its disk
-//! has; and a store is lost when a peer has missed the latest writes, so that a majority no longer has them.
+//! Faults timed for the worst moment. Power fails just after a node has replied, when it may have
+//! acknowledged more than is on its disk. A store is lost while a peer has missed the latest
+//! writes, so that a majority no longer has them.
 //!
-//! Faults that come at random times hit such a moment in one of thousands of runs.
+//! Randomly timed faults hit such a moment only once in thousands of runs.
 
 use std::time::Duration;
 
@@ -12,12 +13,12 @@ use super::process::Port;
 use super::trouble::Heal;
 use super::world::World;
 
-/// Most power cuts of a run that are aimed at a write which loses.
+/// Maximum number of power failures per run that target a superseded write.
 const AIMED_COUNT_MAX: u64 = 3;
 
 impl World {
-    /// Lets the power of a node fail after its next answer: it gets a write that loses against one which may be on its
-    /// way to disk.
+    /// Schedules a power failure after the node's next reply. The node is receiving a write that is
+    /// superseded by another write, which may not be durable yet.
     pub(super) fn aim_power_cut(&mut self, node: usize) {
         let is_writing = self.nodes[node].disks.iter().any(|disk| disk.under_way_count() > 0);
         let what = "aimed power cuts";
@@ -30,8 +31,8 @@ impl World {
         }
     }
 
-    /// Lets the power fail that a node was to lose after its next answer while something is being written: in half of
-    /// the cases that of all machines.
+    /// Triggers a scheduled power failure if the node has replied while a disk write is in flight.
+    /// Half of the time, all machines lose power.
     pub(super) fn fail_after_answer(&mut self, node: usize) {
         let is_writing = self.nodes[node].disks.iter().any(|disk| disk.under_way_count() > 0);
         let is_meant = self.trouble.fails_after_answer == Some(node);
@@ -53,7 +54,7 @@ impl World {
         self.report.count(if are_all { "power cuts of all" } else { "power cuts" });
     }
 
-    /// Delivers the answers of a node that are on their way: they arrive though the node is gone.
+    /// Delivers a node's in-flight replies, which arrive even though the node is about to fail.
     fn deliver_answers(&mut self, node: usize) {
         let has_sent = |ends: &&(Port, Port)| ends.1.0 == node;
         let links: Vec<_> = self.network.links.keys().filter(has_sent).copied().collect();
@@ -71,18 +72,20 @@ impl World {
         }
     }
 
-    /// Cuts off one peer of a node, which then loses its store.
+    /// Partitions one peer away, and schedules the loss of the node's store.
     pub(super) fn cut_off_before_loss(&mut self, node: usize) {
         let count = self.options.node_count;
         let peer = (node + self.trouble.rng.usize(1..count)) % count;
         let cuts = self.cut_around(&[peer]);
         let time = Duration::from_millis(20) + self.trouble.up_to(1_000);
         self.after(time, Event::Heal(Heal::Missed { node, peer, cuts }));
-        // A key that nobody else uses: its write has the answer of the node, and waits for the peer.
+        // Use an otherwise unused key. The node acknowledges the write, which then waits for the
+        // peer.
         self.write_beside(self.options.key_count + 6, Level::All);
     }
 
-    /// Loses the store of a node when a peer has missed the latest writes, and repairs the cuts around the peer.
+    /// Destroys the node's store after the peer has missed the latest writes, and heals the peer's
+    /// partition.
     pub(super) fn lose_latest(&mut self, (node, peer): (usize, usize), cuts: &[(usize, usize)]) {
         if self.nodes[node].process.is_some() && self.may_lose(node) {
             self.stop(node, true);
@@ -90,11 +93,12 @@ impl World {
             self.start_later(node, 60);
             self.report.count("stores lost when a peer had missed writes");
             if self.trouble.rng.u8(..3) == 0 {
-                // Writes that the lost store has confirmed wait for the peer until the new store is known.
+                // Writes that the lost store acknowledged keep waiting for the peer until the new
+                // store is known.
                 let time = Duration::from_millis(100) + self.trouble.up_to(1_000);
                 return self.after(time, Event::Heal(Heal::Cuts(cuts.to_vec())));
             }
-            // Otherwise the peer would get at once what waits in its connections.
+            // Otherwise the peer would immediately receive the writes queued in its connections.
             for from in (0..self.options.node_count).filter(|it| *it != peer) {
                 self.break_links((from, peer), Duration::from_millis(200));
             }

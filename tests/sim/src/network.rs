@@ -1,5 +1,5 @@
-//! The network between nodes: datagrams are lost, repeated and reordered; connections deliver in
-//! order, or break.
+//! The simulated network. Datagrams may be lost, duplicated and reordered. Connections deliver in
+//! order or break.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -14,10 +14,10 @@ use super::effect::Frame;
 use super::options::Network as Options;
 use super::process::Port;
 
-/// A frame on its way.
+/// A frame in flight.
 pub(super) struct Sent {
     pub(super) arrives: Instant,
-    /// The sender's wall clock at that time.
+    /// The sender's wall clock time when the frame was sent.
     pub(super) wall: WallTime,
     pub(super) frame: Frame,
 }
@@ -27,9 +27,9 @@ pub(super) struct Sent {
 pub(super) struct Lane {
     pub(super) frames: VecDeque<Sent>,
     latest: Instant,
-    /// True when frames of this direction are lost.
+    /// If set, frames in this direction are dropped.
     pub(super) is_mute: bool,
-    /// True when an event is scheduled that will deliver the frames.
+    /// Set while a delivery event is scheduled for this lane.
     pub(super) is_scheduled: bool,
 }
 
@@ -37,7 +37,7 @@ pub(super) struct Lane {
 pub(super) struct Link {
     pub(super) generation: u64,
     pub(super) is_up: bool,
-    /// Requests, and their answers.
+    /// Lane 0 carries requests and lane 1 carries replies.
     pub(super) lanes: [Lane; 2],
 }
 
@@ -48,28 +48,29 @@ impl Default for Link {
 }
 
 impl Link {
-    /// Loses all frames on the way.
+    /// Drops all frames in flight.
     pub(super) fn cut_off(&mut self) {
         self.generation += 1;
         self.lanes = [Lane::default(), Lane::default()];
     }
 }
 
-/// Time after which a connection with unacknowledged data breaks, as nodes configure it.
+/// Time after which a connection with unacknowledged data breaks. Matches the setting of real
+/// nodes.
 pub(super) const USER_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Network {
     options: Options,
     rng: Rng,
-    /// Number of reasons why messages from one node do not reach another.
+    /// Number of active faults that block messages, by sender and receiver.
     cuts: Vec<Vec<u32>>,
-    /// Time since when they do not.
+    /// Time at which each direction became blocked.
     cut_at: Vec<Vec<Instant>>,
     /// Additional delay of a node's messages.
     pub(super) stalls: Vec<Duration>,
-    /// Time until which a node's requests are held up.
+    /// Time until which each node's requests are delayed.
     held: Vec<Instant>,
-    /// Number of reasons why a node gets and sends no messages about the topology.
+    /// Number of active faults that block each node's incoming and outgoing topology messages.
     pub(super) deaf: Vec<u32>,
     pub(super) links: BTreeMap<(Port, Port), Link>,
     controls: BTreeMap<(usize, usize), Instant>,
@@ -92,7 +93,8 @@ impl Network {
         }
     }
 
-    /// Turns loss and damage off, or on again.
+    /// Disables or re-enables message loss and corruption. Calming the network also heals all
+    /// partitions.
     pub(super) fn set_calm(&mut self, is_calm: bool) {
         self.is_calm = is_calm;
         if is_calm {
@@ -102,7 +104,7 @@ impl Network {
         }
     }
 
-    /// Adds a reason why messages from one node do not reach another.
+    /// Adds a fault that blocks messages from one node to another.
     pub(super) fn cut(&mut self, now: Instant, from: usize, to: usize) {
         if !self.is_cut(from, to) {
             self.cut_at[from][to] = now;
@@ -110,7 +112,7 @@ impl Network {
         self.cuts[from][to] += 1;
     }
 
-    /// Removes one such reason.
+    /// Removes one fault added by `cut`.
     pub(super) fn mend(&mut self, from: usize, to: usize) {
         self.cuts[from][to] = self.cuts[from][to].saturating_sub(1);
     }
@@ -119,25 +121,26 @@ impl Network {
         self.cuts[from][to] > 0
     }
 
-    /// True when connections between the two nodes have failed: acknowledgements were missing for
-    /// too long.
+    /// Returns `true` if connections between the two nodes have timed out waiting for
+    /// acknowledgements.
     pub(super) fn is_given_up(&self, now: Instant, from: usize, to: usize) -> bool {
         self.is_cut(to, from) && now.saturating_since(self.cut_at[to][from]) > USER_TIMEOUT
     }
 
-    /// True when a connection can be made.
+    /// Returns `true` if a connection can be established.
     pub(super) fn is_open(&self, one: usize, other: usize) -> bool {
         !self.is_cut(one, other) && !self.is_cut(other, one)
     }
 
     fn delay(&mut self, from: usize, to: usize) -> Duration {
         let (min, max) = (self.options.delay_min, self.options.delay_max);
-        // Mostly short delays.
+        // Skew the distribution towards short delays.
         let part = self.rng.u32(0..1_000).min(self.rng.u32(0..1_000)).min(self.rng.u32(0..1_000));
         min + (max - min) * part / 1_000 + self.stalls[from].max(self.stalls[to])
     }
 
-    /// Time until which a frame is held up: an answer alone, a request with all requests of its node.
+    /// Returns the time until which a frame is delayed. A reply is delayed on its own; a request is
+    /// delayed together with all other requests of its node.
     fn held_until(&mut self, now: Instant, initiator: usize, lane: usize) -> Instant {
         let permille = if self.is_calm { 0 } else { self.options.held_permille };
         let is_request = lane == 0;
@@ -152,7 +155,7 @@ impl Network {
         until
     }
 
-    /// Arrival times of a datagram: none, one or two.
+    /// Returns the arrival times of a datagram: none if it is lost, two if it is duplicated.
     pub(super) fn datagram(&mut self, now: Instant, from: usize, to: usize) -> Vec<Instant> {
         let loss = if self.is_calm { 0 } else { self.options.loss_permille };
         let twice = if self.is_calm { 0 } else { self.options.twice_permille };
@@ -163,7 +166,7 @@ impl Network {
         (0..count).map(|_| now + self.delay(from, to)).collect()
     }
 
-    /// Arrival time of a message over a connection that keeps the order.
+    /// Returns the arrival time of a message on an ordered connection.
     pub(super) fn control(&mut self, now: Instant, from: usize, to: usize) -> Instant {
         let at = now + self.delay(from, to);
         let latest = self.controls.entry((from, to)).or_default();
@@ -171,7 +174,8 @@ impl Network {
         *latest
     }
 
-    /// Puts a frame on a lane of a connection. Returns its arrival time if an event has to be scheduled for it.
+    /// Queues a frame on a lane of a connection. Returns its arrival time if the caller must
+    /// schedule a delivery event.
     pub(super) fn put(
         &mut self,
         now: Instant,
@@ -197,24 +201,24 @@ impl Network {
         lane.frames.front().map(|sent| sent.arrives)
     }
 
-    /// True when a frame is damaged on the way.
+    /// Randomly decides whether a frame is corrupted in transit.
     pub(super) fn is_damaged(&mut self) -> bool {
         self.rng.u32(0..100_000) < if self.is_calm { 0 } else { self.options.damage_per_100k }
     }
 
-    /// A random time up to `max`.
+    /// Returns a random duration of at most `max`.
     pub(super) fn up_to(&mut self, max: Duration) -> Duration {
         max * self.rng.u32(0..=1_000) / 1_000
     }
 }
 
-/// The address of a node's first process.
+/// Returns the address of a node's first process.
 pub(super) fn first_address(node: usize) -> SocketAddr {
     let host = u32::try_from(node).expect("few nodes") + 1;
     SocketAddr::new(Ipv4Addr::from(0x0a00_0000 + host).into(), 7_000)
 }
 
-/// The description of a node as a member of the cluster.
+/// Returns a node's entry for the cluster's member list.
 pub(super) fn member_of(
     node: usize,
     (id, address): (MemberId, SocketAddr),

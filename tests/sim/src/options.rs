@@ -1,5 +1,5 @@
-//! The options of a run. Each run turns on a random part of all faults, at random rates: a bug that
-//! one kind of fault hides shows up in runs without that kind (Groce et al., "Swarm Testing",
+//! The options of a run. Each run enables a random subset of the faults, at random rates, so that a
+//! bug masked by one kind of fault shows up in the runs without it (Groce et al., "Swarm Testing",
 //! 2012).
 
 use std::time::Duration;
@@ -11,22 +11,22 @@ use gridkv_storage::Durability;
 pub use super::mail::Options as Mail;
 use super::stream::stream;
 
-/// The storage of the nodes.
+/// The storage backend of the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Backend {
-    /// In memory: a node that stops has lost its data.
+    /// In memory. A node loses its data when it stops.
     Memory,
-    /// In the log, on simulated disks.
+    /// In the write-ahead log, on simulated disks.
     File,
 }
 
-/// The average interval between faults of one kind; `None` for never.
+/// The mean interval between faults of one kind, or `None` if the fault is disabled.
 pub type Every = Option<Duration>;
 
-/// The faults, by their average intervals.
+/// The mean interval of each kind of fault.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
-    /// A process dies; with a disk, sometimes its machine.
+    /// A process crashes. If it has a disk, its machine sometimes crashes with it.
     pub crash: Every,
     /// A node loses its disk.
     pub erase: Every,
@@ -34,63 +34,63 @@ pub struct Faults {
     pub pause: Every,
     /// Some nodes cannot reach some others.
     pub partition: Every,
-    /// A process is killed, and restarted at once.
+    /// A process is killed and immediately restarted.
     pub bounce: Every,
     /// A connection breaks.
     pub reset: Every,
-    /// One direction of a connection loses everything, and its ends notice that late.
+    /// One direction of a connection drops everything, and the endpoints detect that late.
     pub half_open: Every,
-    /// The messages of a node are slow.
+    /// A node's messages are delayed.
     pub stall: Every,
-    /// A node gets no messages about the topology.
+    /// A node receives no topology messages.
     pub deaf: Every,
     /// A clock jumps within the allowed drift.
     pub jump: Every,
     /// A clock jumps far beyond the allowed drift.
     pub wild_jump: Every,
-    /// A disk has errors for a while.
+    /// A disk returns errors for a while.
     pub disk: Every,
     /// A disk is slow for a while.
     pub slow_disk: Every,
     /// All data is removed (a flush).
     pub flush: Every,
-    /// A member leaves, or dies for good, and another one joins.
+    /// A member leaves or dies permanently, and another one joins.
     pub change: Every,
     /// The disks of a node are replaced by older copies of themselves.
     pub roll_back: Every,
-    /// All nodes die at once.
+    /// All nodes crash simultaneously.
     pub outage: Every,
-    /// A machine, or all of them, loses power just after it has answered.
+    /// One machine, or all machines, lose power just after a reply.
     pub power_cut: Every,
-    /// A node loses its disk when a peer has missed the latest writes.
+    /// A node loses its disk while a peer has missed the latest writes.
     pub missed: Every,
-    /// A backup of all nodes is begun.
+    /// A cluster-wide backup starts.
     pub backup: Every,
 }
 
 /// Properties of the network.
 #[derive(Clone, Copy, Debug)]
 pub struct Network {
-    /// Shortest delay.
+    /// Minimum delay.
     pub delay_min: Duration,
-    /// Longest delay.
+    /// Maximum delay.
     pub delay_max: Duration,
     /// Lost datagrams per thousand.
     pub loss_permille: u32,
     /// Duplicated datagrams per thousand.
     pub twice_permille: u32,
-    /// Delayed frames per thousand: an answer delays those behind it, a request delays all requests
-    /// of its node.
+    /// Delayed frames per thousand. A delayed reply holds up the replies behind it, and a delayed
+    /// request holds up all requests of its node.
     pub held_permille: u32,
-    /// Longest such delay.
+    /// Maximum duration of such a delay.
     pub held_max: Duration,
-    /// Longest pause before a node makes a broken connection again.
+    /// Maximum pause before a node reconnects.
     pub pause_max: Duration,
-    /// Damaged frames per 100,000; each breaks its connection.
+    /// Corrupted frames per 100,000. Each one breaks its connection.
     pub damage_per_100k: u32,
 }
 
-/// The structure of a node.
+/// The shard and core layout of a node.
 #[derive(Clone, Copy, Debug)]
 pub struct Layout {
     /// Number of shards.
@@ -106,78 +106,78 @@ pub struct Options {
     pub seed: u64,
     /// Number of nodes.
     pub node_count: usize,
-    /// Structure of each node.
+    /// Layout of each node.
     pub layouts: Vec<Layout>,
-    /// Properties of the mail between their cores.
+    /// Properties of the messages between the cores of a node.
     pub mail: Mail,
-    /// Number of copies of each key.
+    /// The replication factor.
     pub replica_count: u8,
-    /// Storage of the copies.
+    /// The storage backend.
     pub backend: Backend,
-    /// The moment at which a write to disk counts as done.
+    /// The durability level required to acknowledge a write.
     pub durability: Durability,
-    /// Duration of the faults.
+    /// Duration of the fault phase.
     pub trouble: Duration,
-    /// True when faults begin at the start, while the cluster forms.
+    /// If set, faults start immediately, while the cluster is still forming.
     pub is_troubled_early: bool,
-    /// True when clients begin before all nodes have joined.
+    /// If set, clients start before all nodes have joined.
     pub is_hasty: bool,
-    /// True when a quorum can always do without the copies lost at one time.
+    /// If set, simultaneous data losses never exceed what a quorum tolerates.
     pub is_within_promise: bool,
-    /// True when a majority is tested before all nodes are repaired.
+    /// If set, a majority is tested on its own before all nodes are repaired.
     pub tries_majority: bool,
-    /// True when the run goes on long after the last fault.
+    /// If set, the run continues long after the last fault.
     pub has_afterlife: bool,
-    /// True when clients aim at rare interleavings.
+    /// If set, the workload targets rare interleavings.
     pub is_aimed: bool,
-    /// True when nodes start with the previous protocol version and are upgraded at later starts.
+    /// If set, nodes start with the previous protocol version and are upgraded at later restarts.
     pub is_upgraded: bool,
-    /// True when nodes often have other addresses after a restart.
+    /// If set, nodes often restart with a different address.
     pub has_moves: bool,
-    /// True when the nodes are in three zones.
+    /// If set, the nodes are spread over three zones.
     pub has_zones: bool,
-    /// True when the nodes use read leases.
+    /// If set, the nodes use read leases.
     pub has_read_leases: bool,
-    /// Places of each node on the ring, at first. With one, the nodes have even ranges.
+    /// Initial number of ring positions per node. With a weight of 1, the nodes own equal ranges.
     pub weight: u16,
     /// Number of clients.
     pub client_count: usize,
     /// Number of keys.
     pub key_count: usize,
-    /// Longest pause of a client between two operations.
+    /// Maximum think time of a client between two operations.
     pub think_max: Duration,
-    /// Longest value, in bytes.
+    /// Maximum value size, in bytes.
     pub value_bytes_max: usize,
-    /// Percentage of operations on aimed keys that change something.
+    /// Percentage of register operations that are writes, if `is_aimed` is set.
     pub change_percent: u8,
-    /// Percentage of reads of agreed keys at another level.
+    /// Percentage of reads of linearizable keys that choose a random consistency level.
     pub weak_percent: u8,
-    /// True when some values expire.
+    /// If set, some values have an expiry time.
     pub has_expiry: bool,
-    /// Largest accepted difference between clocks.
+    /// Maximum tolerated difference between clocks.
     pub drift_max: Duration,
-    /// Largest error of a clock at the start.
+    /// Maximum initial clock offset.
     pub clock_spread: Duration,
-    /// Largest error of a clock's rate, in parts per million.
+    /// Maximum error of a clock's rate, in parts per million.
     pub drift_ppm: u32,
-    /// Most that a monotonic clock runs too fast, in parts per million.
+    /// Maximum rate at which a monotonic clock runs fast, in parts per million.
     pub monotonic_ppm: u64,
     /// Time limit of an operation.
     pub request_timeout: Duration,
-    /// Interval at which all copies are compared.
+    /// Interval between full anti-entropy rounds.
     pub repair_interval: Duration,
-    /// Most slots in a section that is compared: a power of two. With as few as real nodes use,
-    /// comparisons are most of the cost of a run.
+    /// Maximum number of slots in an anti-entropy section. Must be a power of two. With sections as
+    /// small as those of real nodes, anti-entropy dominates the cost of a run.
     pub section_slots: u16,
     /// Size of a core's sync log, in bytes.
     pub sync_log_bytes: usize,
-    /// Size of the cache of a store on disk, in bytes.
+    /// Cache size of a disk-backed store, in bytes.
     pub cache_bytes_max: u64,
-    /// Time that a disk takes for one step.
+    /// Duration of one disk step.
     pub disk_step: Duration,
-    /// Percentage of the membership's writes to disk that fail, which ends the process.
+    /// Percentage of membership state writes that fail. A failure stops the process.
     pub keep_fails_percent: u8,
-    /// Percentage of these writes that are slow.
+    /// Percentage of membership state writes that are slow.
     pub keep_slow_percent: u8,
     /// Properties of the network.
     pub network: Network,
@@ -186,7 +186,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// Draws the options of a seed.
+    /// Derives the options from a seed.
     #[must_use]
     pub fn draw(seed: u64) -> Self {
         let rng = &mut stream(seed, "options");
@@ -200,7 +200,7 @@ impl Options {
         let key_count = [3, 6, 12, 30, 80, 200][rng.usize(..6)];
         let delay_min = Duration::from_micros(rng.u64(50..500));
         let drift_max = Duration::from_millis(500);
-        // Most runs are short, with many faults in little time: most failures come early.
+        // Most runs are short and dense with faults, because most failures appear early.
         let is_brisk = rng.u8(..6) > 0;
         let faults = draw_faults(rng, backend, if is_brisk { 5 } else { 1 });
         let is_clock_bad = rng.bool();
@@ -259,7 +259,7 @@ impl Options {
         options
     }
 
-    /// Draws what depends on the options before it.
+    /// Draws the options that depend on earlier ones.
     fn draw_more(&mut self) {
         self.draw_changes();
         self.draw_moments();
@@ -267,12 +267,12 @@ impl Options {
         self.draw_afterlife();
         self.draw_moves();
         self.draw_leases();
-        // The previous protocol moves slots without regard to zones.
+        // The previous protocol version migrates slots without regard to zones.
         self.has_zones = !self.is_upgraded && stream(self.seed, "zones").u8(..3) == 0;
     }
 
-    /// A third of the runs have read leases. Where clocks are wrong, the monotonic ones are, too: by as much as nodes
-    /// bear before they take their wall clocks for wrong.
+    /// Enables read leases in a third of the runs. If wall clocks are inaccurate, monotonic clocks
+    /// also drift, by as much as nodes tolerate before they consider their wall clocks wrong.
     fn draw_leases(&mut self) {
         self.has_read_leases = stream(self.seed, "leases").u8(..3) == 0;
         if self.has_read_leases && !self.has_true_clocks() {
@@ -280,7 +280,8 @@ impl Options {
         }
     }
 
-    /// A failed log needs a restart, which may lose the only copy of the last interval.
+    /// Disables disk faults where the restart after a WAL failure could lose the only replica of
+    /// the last sync interval.
     fn spare_logs(&mut self) {
         let may_lose = self.replica_count > 2 || !self.is_within_promise;
         if !may_lose && self.durability != Durability::Commit {
@@ -288,22 +289,22 @@ impl Options {
         }
     }
 
-    /// Members join and leave in a third of the runs.
+    /// Enables membership changes in a third of the runs.
     fn draw_changes(&mut self) {
         let rng = &mut stream(self.seed, "changes");
         let every = Duration::from_millis(rng.u64(500..6_000));
         self.faults.change = (rng.u8(..3) == 0).then_some(every);
         let is_alone_at_first = self.is_hasty || self.is_troubled_early;
         if self.node_count > 1 && (self.replica_count == 1 || is_alone_at_first) {
-            // A version from a clock that was far ahead has only one copy until its time comes, an
-            // hour later, and its slots do not move meanwhile.
+            // A version from a clock that was far ahead has only one replica until the other clocks
+            // reach it an hour later, and its slots cannot migrate in the meantime.
             self.faults.wild_jump = None;
         }
         self.spare_logs();
     }
 
-    /// In a third of the runs nodes often restart elsewhere, and in half of these sometimes all at once, if their disks
-    /// have what they acknowledged.
+    /// Enables address changes in a third of the runs. Half of those runs also have full outages,
+    /// provided that acknowledged writes are durable.
     fn draw_moves(&mut self) {
         let rng = &mut stream(self.seed, "moves");
         self.has_moves = rng.u8(..3) == 0;
@@ -312,7 +313,8 @@ impl Options {
         self.faults.outage = (self.has_moves && has_logs && rng.bool()).then_some(every);
     }
 
-    /// In many runs with disks, faults come at the worst moments, and operators take backups meanwhile.
+    /// Enables precisely timed faults and concurrent backups in many of the runs with durable
+    /// commits.
     fn draw_moments(&mut self) {
         let rng = &mut stream(self.seed, "moments");
         let has_logs = self.backend == Backend::File && self.durability == Durability::Commit;
@@ -325,8 +327,8 @@ impl Options {
         self.faults.backup = every(2, 300, 3_000);
     }
 
-    /// In some runs with disks, one node is set back. These runs have no faults that would keep the
-    /// others from telling it.
+    /// Enables disk rollbacks in some of the runs with durable commits. These runs exclude the
+    /// faults that would prevent peers from notifying the node of its rollback.
     fn draw_roll_backs(&mut self) {
         let rng = &mut stream(self.seed, "set back");
         let has_logs = self.backend == Backend::File && self.durability == Durability::Commit;
@@ -351,7 +353,8 @@ impl Options {
         self.is_within_promise = true;
     }
 
-    /// Some runs with disks go on for long, and compare all copies often, so that deletions are forgotten.
+    /// Enables the epilogue in some of the runs with durable commits. These runs use frequent
+    /// anti-entropy so that tombstones get collected.
     fn draw_afterlife(&mut self) {
         let has_logs = self.backend == Backend::File && self.durability == Durability::Commit;
         let is_drawn = stream(self.seed, "afterlife").u8(..6) == 0;
@@ -363,10 +366,10 @@ impl Options {
         self.key_count = self.key_count.min(30);
     }
 
-    /// Fewest replicas that an operation waits for.
+    /// Returns the minimum number of replicas that an operation waits for.
     pub(super) fn needed(&self, level: Level) -> usize {
         let majority = self.replica_count / 2 + 1;
-        // Not all replicas are there while members join and leave.
+        // Some replicas may be missing while members join and leave.
         let are_few = self.is_hasty || self.is_troubled_early || self.faults.change.is_some();
         usize::from(match level {
             Level::One => 1,
@@ -377,8 +380,8 @@ impl Options {
         })
     }
 
-    /// Half of the runs aim at rare interleavings: a few keys with many changes, requests that
-    /// arrive after later ones, and replicas that are restarted in between.
+    /// Makes half of the runs target rare interleavings: few keys with many writes, requests that
+    /// are overtaken by later ones, and replicas that restart in between.
     fn aim(&mut self) {
         let rng = &mut stream(self.seed, "aim");
         if rng.bool() {
@@ -420,7 +423,7 @@ impl Options {
         }
     }
 
-    /// True when no clock is ever wrong.
+    /// Returns `true` if all clocks are accurate throughout the run.
     #[must_use]
     pub fn has_true_clocks(&self) -> bool {
         let Faults { jump, wild_jump, .. } = self.faults;
@@ -428,7 +431,7 @@ impl Options {
     }
 }
 
-/// Some nodes have one core, and some have several, with at least as many shards.
+/// Draws node layouts with one or more cores, and at least as many shards as cores.
 fn draw_layouts(seed: u64, node_count: usize) -> Vec<Layout> {
     let rng = &mut stream(seed, "layouts");
     let max = [1, 2, 3, 4][rng.usize(..4)];
@@ -469,7 +472,7 @@ fn draw_network(rng: &mut Rng, delay_min: Duration) -> Network {
     }
 }
 
-/// Each kind of fault occurs in half of the runs, or in fewer.
+/// Draws the fault intervals. Each kind of fault is enabled in at most half of the runs.
 fn draw_faults(rng: &mut Rng, backend: Backend, haste: u32) -> Faults {
     let is_calm = rng.u8(..20) == 0;
     let mut draw = |of_eight: u8, seconds: u64| {
@@ -480,7 +483,7 @@ fn draw_faults(rng: &mut Rng, backend: Backend, haste: u32) -> Faults {
     let disk = |every: Every| every.filter(|_| backend == Backend::File);
     let crash = draw(4, 12);
     Faults {
-        // Data in memory would not survive many crashes.
+        // In-memory data would not survive frequent crashes.
         crash: if backend == Backend::Memory { crash.map(|it| it * 4) } else { crash },
         erase: draw(1, 60),
         pause: draw(3, 15),

@@ -1,12 +1,14 @@
-//! One process of a node: its membership machine and its cores, with their driver.
+//! One process of a node: its membership state machine, its cores, and their driver.
 //!
-//! A process takes events and returns [`Effect`]s, which the world executes. The handling of keys
-//! on a core is the engine's; the process passes frames, mail and the time to it.
+//! A process consumes events and returns [`Effect`]s, which the world executes. Keys are handled by
+//! the engine's own per-core code; the process only supplies frames, inter-core messages and the
+//! time.
 //!
 //! # Invariants
 //!
-//! - Data of the agreement is stored before any later effect is executed.
-//! - Mail from one core to another arrives in order; mail from different cores arrives in any order.
+//! - Consensus state is persisted before any later effect is executed.
+//! - Messages from one core to another arrive in order. Messages from different cores arrive in any
+//!   order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -34,17 +36,17 @@ use crate::effect::{Effect, End, Frame, Way};
 use crate::mail::{Inboxes, Item, MemberNews, Options as MailOptions};
 use crate::rest::Rest;
 
-/// Most operations under way on a core.
+/// Maximum number of operations in flight on a core.
 pub(super) const OP_COUNT_MAX: usize = 4_096;
 
-/// An end of a connection: a node, with its core that made it, or its shard that it was made for.
+/// A connection endpoint: a node, plus the initiating core or the target shard.
 pub(super) type Port = (usize, usize);
 
 /// The settings of a process.
 pub(super) struct Start {
     pub(super) member: Member,
     pub(super) stores: Vec<Box<dyn Storage>>,
-    /// The disk of each shard; none if records are in memory.
+    /// The disk of each shard. Empty for the memory backend.
     pub(super) disks: Vec<SimulatedDisk>,
     pub(super) durability: Durability,
     pub(super) repair_interval: Duration,
@@ -57,7 +59,7 @@ pub(super) struct Start {
     pub(super) is_newcomer: bool,
 }
 
-/// The largest numbers of items held at one time.
+/// Numbers of items that a process holds, either currently or at their peak.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Held {
     pub(super) ops: usize,
@@ -66,14 +68,14 @@ pub(super) struct Held {
     pub(super) answers: usize,
 }
 
-/// Something that could not be sent.
+/// A message or command that could not be sent.
 #[derive(Debug, PartialEq, Eq)]
 enum Unsent {
     To(NodeId),
     Command(u64),
 }
 
-/// A survey of all cores. The same request may lead to another survey meanwhile.
+/// A survey of all cores. The same request may start another survey while this one is in progress.
 struct Surveyed {
     via: Via,
     left: usize,
@@ -83,31 +85,31 @@ struct Surveyed {
 pub(super) struct Process {
     pub(super) member: Member,
     cores: Vec<Core>,
-    /// For each core.
+    /// The idle state of each core.
     rests: Vec<Rest>,
     shard_count: u16,
     inboxes: Inboxes,
-    /// For each core: peers to which a connection is known to be broken.
+    /// For each core, the peer shards whose connection is known to be broken.
     broken: Vec<BTreeSet<(MemberId, usize)>>,
     unsent: VecDeque<(usize, Unsent)>,
-    /// Frames to peers' shards: by the core, the peer's address, the shard and the peer.
+    /// Outgoing request frames, keyed by core, peer address, shard and peer.
     asks: BTreeMap<(usize, SocketAddr, usize, MemberId), Frame>,
     replies: BTreeMap<Way, Frame>,
-    /// The connections over which requests have come, by number.
+    /// The connections on which requests have arrived, indexed by link ID.
     ways: Vec<Way>,
     vias: BTreeMap<Via, usize>,
     via_count: u64,
     surveys: Vec<Surveyed>,
     flushes: BTreeMap<Tag, Version>,
-    /// Other changes that this node wants, without a result yet.
+    /// Pending topology changes that this node requested, other than flushes.
     orders: BTreeSet<Tag>,
     order_count: u64,
     effects: Vec<Effect>,
     for_member: VecDeque<MemberNews>,
     pub(super) most: Held,
-    /// True when the node has left the cluster, and its program would end.
+    /// Set once the node has left the cluster. A real server would exit at this point.
     pub(super) has_left: bool,
-    /// True when its stores were opened with a token key of their own.
+    /// Set if the stores were opened with their own token key, not yet the cluster's.
     is_newcomer: bool,
 }
 
@@ -162,7 +164,7 @@ impl Process {
         }
     }
 
-    /// The topology installed here.
+    /// Returns the installed topology.
     pub(super) fn topology(&self) -> Option<&Arc<Topology>> {
         self.member.state().map(|state| &state.topology)
     }
@@ -171,23 +173,23 @@ impl Process {
         self.member.state().map(|state| &state.placement)
     }
 
-    /// True when a change that this node wants has no result yet.
+    /// Returns `true` if a change that this node requested is still pending.
     pub(super) fn has_orders(&self) -> bool {
         !self.orders.is_empty()
     }
 
-    /// The node's number.
+    /// Returns the node's ID.
     pub(super) fn own(&self) -> Option<NodeId> {
         self.member.state()?.own
     }
 
-    /// True when the node believes a member alive.
+    /// Returns `true` if the node considers a member alive.
     pub(super) fn sees(&self, id: MemberId) -> bool {
         let Some(state) = self.member.state() else { return false };
         state.topology.member(id).is_some_and(|member| state.alive.contains(&member.node()))
     }
 
-    /// The members that the node believes alive or suspects, as short text.
+    /// Describes which members the node considers alive or suspect.
     pub(super) fn seen(&self) -> String {
         let Some(state) = self.member.state() else { return "nobody".to_owned() };
         format!(
@@ -196,7 +198,7 @@ impl Process {
         )
     }
 
-    /// The standing of the node: `Serving` only if all cores serve.
+    /// Returns the node's replica state, which is `Serving` only if all cores are serving.
     pub(super) fn replica_state(&self) -> ReplicaState {
         let mut standings = self.cores.iter().map(Core::replica_state);
         let odd = standings.find(|replica_state| *replica_state != ReplicaState::Serving);
@@ -215,18 +217,18 @@ impl Process {
         self.cores.len()
     }
 
-    /// True when the log of a shard has failed.
+    /// Returns `true` if any shard's WAL has failed.
     pub(super) fn has_failed(&self) -> bool {
         self.cores.iter().any(Core::has_failed)
     }
 
-    /// The store of the shard that owns a token.
+    /// Returns the store of the shard that owns a token.
     pub(super) fn store_mut(&mut self, token: Token) -> &mut dyn Storage {
         let core = self.cores.iter().position(|core| core.owns(token));
         self.core_mut(core.expect("one core has it")).store_mut(token)
     }
 
-    /// The stores of all shards, with the numbers of the shards.
+    /// Returns the index and store of every shard.
     pub(super) fn stores_mut(&mut self) -> Vec<(u16, &mut dyn Storage)> {
         self.rests.iter_mut().for_each(|rest| rest.is_touched = true);
         self.cores.iter_mut().flat_map(Core::stores_mut).collect()
@@ -241,17 +243,17 @@ impl Process {
         self.cores.iter().flat_map(Core::latest).collect()
     }
 
-    /// The versions of a peer's shards, as the peer has reported them.
+    /// Returns the versions that a peer has reported for its shards.
     pub(super) fn marks_of(&self, peer: NodeId) -> BTreeMap<u16, Version> {
         self.cores.iter().flat_map(|core| core.marks_of(peer)).collect()
     }
 
-    /// The missed writes of each peer, as the cores know them.
+    /// Returns the writes that each peer has missed, according to each core.
     pub(super) fn lags(&self) -> impl Iterator<Item = (NodeId, Missed)> {
         self.cores.iter().flat_map(|core| core.coordinator().lags())
     }
 
-    /// True when all copies were compared with all peers since `at`.
+    /// Returns `true` if anti-entropy has covered all data with all peers since `at`.
     pub(super) fn has_compared_since(&self, at: Instant) -> bool {
         let compared = self.cores.iter().flat_map(|core| core.compared(at).into_values());
         let is_since = |it: Compared| {
@@ -260,7 +262,7 @@ impl Process {
         compared.into_iter().all(is_since)
     }
 
-    /// Makes all cores compare their copies now.
+    /// Starts a full anti-entropy round on all cores.
     pub(super) fn compare_all(&mut self, now: Now) {
         (0..self.cores.len()).for_each(|core| self.core_mut(core).compare_all(now.at));
     }
@@ -271,12 +273,12 @@ impl Process {
         stats
     }
 
-    /// Number of deletions and ended records that are kept.
+    /// Returns the number of stored tombstones and expired records.
     pub(super) fn dead_count(&self) -> u64 {
         self.cores.iter().map(Core::tombstone_count).sum()
     }
 
-    /// Number of commands handed to other nodes.
+    /// Returns the number of commands forwarded to other nodes.
     pub(super) fn handed_count(&self) -> u64 {
         self.cores.iter().map(Core::handed_count).sum()
     }
@@ -293,13 +295,13 @@ impl Process {
         held
     }
 
-    /// Starts a client's command on a core. Returns false when it did not start.
+    /// Starts a client's command on a core. Returns `false` if the core has no capacity for it.
     #[must_use]
     pub(super) fn request(&mut self, core: usize, tag: u64, words: &[&[u8]], level: Level) -> bool {
         self.core_mut(core).request(tag, words, level)
     }
 
-    /// Starts a call of the API.
+    /// Starts an API call.
     pub(super) fn call(&mut self, now: Now, tag: u64, key: Vec<u8>, call: Call, level: Level) {
         let token = crate::token_of(&key);
         let core = self.cores.iter().position(|core| core.owns(token)).expect("one core has it");
@@ -310,14 +312,15 @@ impl Process {
     pub(super) fn flush(&mut self, now: Now) {
         let version = self.core_mut(0).tick(now);
         let change = Change::Clear(version.timestamp.0, version.node.0);
-        // No other flush of this process has this version.
+        // The version is unique among this process's flushes, so it can serve as the tag.
         let tag = Tag(version.timestamp.0);
         self.flushes.insert(tag, version);
         self.effects.push(Effect::Flushing(version));
         self.on_member(now, member::Input::ChangeRequest(tag, change));
     }
 
-    /// Proposes a change of the members; it is refused if acknowledged writes would be lost, unless that is accepted.
+    /// Proposes a membership change. Unless `accepts_loss` is set, the change is rejected if it
+    /// would lose acknowledged writes.
     pub(super) fn order(&mut self, now: Now, change: Change, accepts_loss: bool) {
         self.order_count += 1;
         let tag = Tag(u64::MAX - self.order_count);
@@ -330,14 +333,14 @@ impl Process {
         self.on_member(now, change_request(tag, change));
     }
 
-    /// Passes an event to the node's membership machine.
+    /// Passes an input to the node's membership state machine.
     pub(super) fn on_member(&mut self, now: Now, input: member::Input<'_>) {
         self.drain_member(now);
         self.member.handle(now, input);
         self.drain_member(now);
     }
 
-    /// Executes the outputs of the membership machine.
+    /// Executes the outputs of the membership state machine.
     fn drain_member(&mut self, now: Now) {
         while let Some(output) = self.member.poll_output() {
             let effect = match output {
@@ -391,7 +394,7 @@ impl Process {
         self.via_count += 1;
         let via = Via(self.via_count);
         self.vias.insert(via, from);
-        // The simulated nodes have no keys, which a newcomer would have to prove.
+        // Simulated nodes have no signing keys with which a joining node could prove its identity.
         self.on_member(now, member::Input::Request(via, Sender::Unproven, request));
     }
 
@@ -419,7 +422,7 @@ impl Process {
         self.drain_core(core);
     }
 
-    /// Handles a frame with answers for a core of this node.
+    /// Handles a frame of replies for a core of this node.
     pub(super) fn on_replied(
         &mut self,
         now: Now,
@@ -442,9 +445,9 @@ impl Process {
         (from, wall): (MemberId, WallTime),
         body: &[u8],
     ) {
-        // As on a real link, frames from nodes that are no members are ignored.
+        // As on a real link, frames from non-members are ignored.
         let Some(node) = self.number_of(core, from) else { return };
-        // The body with the alignment that a frame's reader gives it.
+        // Align the body as the real frame reader does.
         let mut aligned: AlignedVec = AlignedVec::with_capacity(body.len());
         aligned.extend_from_slice(body);
         let taken = self.core_mut(core).on_messages(now, (node, link, wall), &aligned);
@@ -452,25 +455,25 @@ impl Process {
         self.drain_core(core);
     }
 
-    /// The number of a member, as a core knows it.
+    /// Returns a member's node ID according to a core's topology.
     fn number_of(&self, core: usize, id: MemberId) -> Option<NodeId> {
         let topology = &self.cores[core].state()?.topology;
         topology.member(id).map(|member| member.node())
     }
 
-    /// The identity of a member that a core sends something.
+    /// Returns the member ID of a node to which a core is sending.
     fn identity_of(&self, core: usize, node: NodeId) -> MemberId {
         let state = self.cores[core].state().expect("it knows to whom it sends");
         state.topology.by_node(node).expect("one sends to members").id()
     }
 
-    /// True when a core looks for a member at this address.
+    /// Returns `true` unless the core has a different address for the member.
     pub(super) fn finds(&self, core: usize, id: MemberId, address: SocketAddr) -> bool {
         let member = self.cores[core].state().and_then(|state| state.topology.member(id));
         member.is_none_or(|member| member.address == address)
     }
 
-    /// Notes that a core's connection to a peer's shard is broken, or works again.
+    /// Records that a core's connection to a peer's shard has broken or recovered.
     pub(super) fn on_link(
         &mut self,
         now: Now,
@@ -499,7 +502,7 @@ impl Process {
 
     /// Runs all work that is due, and returns its effects.
     pub(super) fn turn(&mut self, now: Now) -> Vec<Effect> {
-        // The first outputs of a node that starts.
+        // Drain the initial outputs of a node that has just started.
         self.drain_member(now);
         if self.member.poll_timeout().is_some_and(|at| at <= now.at) {
             self.on_member(now, member::Input::Timeout);
@@ -583,7 +586,8 @@ impl Process {
         self.drain_core(core);
     }
 
-    /// Runs the work of a core, if it may have any: most events concern one core of one node.
+    /// Runs one event loop iteration of a core, unless the core is idle. Most events concern only
+    /// one core of one node.
     fn turn_core(&mut self, now: Now, core: usize) {
         if !self.rests[core].is_over(now.at) {
             return self.cores[core].set_now(now);
@@ -597,7 +601,7 @@ impl Process {
         (rest.is_touched, rest.due_at) = (is_held_up, self.cores[core].poll_timeout());
     }
 
-    /// A core that is about to change.
+    /// Returns a core for modification and marks it as having work.
     fn core_mut(&mut self, core: usize) -> &mut Core {
         self.rests[core].is_touched = true;
         &mut self.cores[core]
@@ -670,14 +674,14 @@ impl Process {
         };
     }
 
-    /// Time of the next work, if no other event comes first; without work for the disks.
+    /// Returns when work is next due if no event arrives first. Disk work is not included.
     pub(super) fn due_at(&self) -> Option<Instant> {
         let cores = self.rests.iter().filter_map(|rest| rest.due_at);
         let others = [self.member.poll_timeout(), self.inboxes.due_at()];
         cores.chain(others.into_iter().flatten()).min()
     }
 
-    /// True when no operation or message waits in this process.
+    /// Returns `true` if no operation or message is pending in this process.
     pub(super) fn is_settled(&self) -> bool {
         self.inboxes.is_empty() && self.cores.iter().all(Core::is_settled)
     }

@@ -1,9 +1,9 @@
-//! Counts the events of a run, so that a run without events cannot pass.
+//! Counts the events of a run, so that a run that exercises nothing cannot pass.
 
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Counts by name.
+/// Named counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     counts: BTreeMap<String, u64>,
@@ -14,7 +14,7 @@ impl Report {
         self.add(what, 1);
     }
 
-    /// Adds `amount` to a count.
+    /// Adds `amount` to a counter.
     pub(super) fn add(&mut self, what: &str, amount: u64) {
         match self.counts.get_mut(what) {
             Some(count) => *count += amount,
@@ -24,25 +24,26 @@ impl Report {
         }
     }
 
-    /// Raises a count to `amount`, if it is smaller.
+    /// Sets a counter to the maximum of its value and `amount`.
     pub(super) fn raise(&mut self, what: &str, amount: u64) {
         let count = self.counts.entry(what.to_owned()).or_default();
         *count = amount.max(*count);
     }
 
-    /// The value of a count.
+    /// Returns the value of a counter.
     #[must_use]
     pub fn get(&self, what: &str) -> u64 {
         self.counts.get(what).copied().unwrap_or(0)
     }
 
-    /// The sum of all counts whose names begin with `prefix`.
+    /// Returns the sum of all counters whose names start with `prefix`.
     #[must_use]
     pub fn sum(&self, prefix: &str) -> u64 {
         self.counts.iter().filter(|(name, _)| name.starts_with(prefix)).map(|(_, it)| it).sum()
     }
 
-    /// Adds the counts of another report.
+    /// Merges another report into this one. Counters named `most ...` take the maximum; all others
+    /// are added.
     pub fn merge(&mut self, other: &Self) {
         for (name, amount) in &other.counts {
             if name.starts_with("most ") {

@@ -1,7 +1,7 @@
-//! The forms in which clients send a change, and the repeats of those that take effect once.
+//! The forms in which clients send a read-modify-write, and the retries of idempotent requests.
 //!
-//! A repeat is the same operation in the history. So the properties convict one that counts twice, or that answers with
-//! anything but the result of the one time that it took effect.
+//! A retry is the same operation in the history. The properties therefore catch a retry that takes
+//! effect twice, or that returns anything other than the result of its single execution.
 
 use gridkv_core::acl::User;
 use gridkv_core::commands::key_transaction::words_of;
@@ -12,12 +12,13 @@ use crate::clients::key_of;
 use crate::history::{Ending, Kind, Operation};
 use crate::world::World;
 
-/// Most repeats of one operation.
+/// Maximum number of retries of one operation.
 const REPEAT_COUNT_MAX: u8 = 3;
 
 impl World {
-    /// True when the operation with this index has an id. An answer goes with its value, and by the clock: so none has
-    /// one in runs with flushes, wild clocks, or more lost than may be.
+    /// Returns `true` if the operation at this index carries an idempotency ID. A stored reply is
+    /// removed together with its value and expires by the clock, so runs with flushes, large clock
+    /// jumps or excessive data loss use no IDs.
     fn is_once(&self, index: usize, operation: &Operation) -> bool {
         let options = &self.options;
         let keeps_answers = options.is_within_promise
@@ -27,7 +28,8 @@ impl World {
         keeps_answers && operation.kind == Kind::Increment && !index.is_multiple_of(3)
     }
 
-    /// The words for a change. Some become a script or stand between MULTI and EXEC, which must make no difference.
+    /// Returns the command arguments for a read-modify-write. Some commands are wrapped in a script
+    /// or in `MULTI`/`EXEC`, which must not change the result.
     pub(super) fn request_of(&self, index: usize, operation: &Operation) -> Vec<Vec<u8>> {
         let key = key_of(operation.key);
         let plain = operation.words(&key);
@@ -51,8 +53,8 @@ impl World {
         words_of(&transaction, &key, &User::first(None), once)
     }
 
-    /// Sends an operation that has ended again through the next node, if its outcome is unknown or its reply is taken for
-    /// lost. Returns true when it is under way again.
+    /// Retries a completed operation through the next node if its outcome is unknown or its reply
+    /// is treated as lost. Returns `true` if the operation is in flight again.
     pub(super) fn repeat(&mut self, index: usize) -> bool {
         let operation = &self.ledger.operations[index];
         let count = self.ledger.repeats.get(&index).copied().unwrap_or(0);
@@ -79,7 +81,7 @@ impl World {
             self.report.count("operations: repeated with their id");
             self.turn(node);
         } else if operation.ending == Ending::NotApplied {
-            // That speaks of the last try alone.
+            // "Not applied" refers only to the last attempt. An earlier one may have been applied.
             operation.ending = Ending::Unknown;
         }
         is_begun

@@ -1,20 +1,20 @@
-//! The time in which a core has no work.
+//! Tracks when a core is idle.
 
 use gridkv_cluster::Instant;
 use gridkv_storage::disk::SimulatedDisk;
 
-/// When a core has work again.
+/// The conditions under which an idle core has work again.
 pub(super) struct Rest {
-    /// Whether the core has changed since its last turn.
+    /// Set if the core has been modified since its last event loop iteration.
     pub(super) is_touched: bool,
-    /// Time of its next work, if nothing changes before.
+    /// The core's next deadline, if nothing changes before then.
     pub(super) due_at: Option<Instant>,
-    /// The disks of its shards; none if records are in memory.
+    /// The disks of the core's shards. Empty for the memory backend.
     pub(super) disks: Vec<SimulatedDisk>,
 }
 
 impl Rest {
-    /// Whether the core has work.
+    /// Returns `true` if the core has work.
     pub(super) fn is_over(&self, now: Instant) -> bool {
         let is_due = self.due_at.is_some_and(|at| at <= now);
         self.is_touched || is_due || !self.disks.iter().all(SimulatedDisk::is_quiet)

@@ -1,9 +1,10 @@
-//! Sets a node back to an older copy of its disks, like a virtual machine that returns to a
-//! snapshot. The disks themselves do not show this.
+//! Rolls a node back to an older copy of its disks, like a virtual machine restored from a
+//! snapshot. The disks themselves show no sign of the rollback.
 //!
-//! The other nodes remember the versions of its shards, while one of them runs that was told them
-//! and can be asked. So a node is set back only if that is the case, and if it already knew others
-//! at the time of the copy. No other fault begins until it has asked.
+//! The other nodes remember the versions of the node's shards, but only as long as one that
+//! received them is still running and reachable. A node is therefore rolled back only under that
+//! condition, and only if it already knew other nodes when the copy was taken. No other fault
+//! starts until the node has queried its peers.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,9 +18,9 @@ use super::stream::seed_of;
 use super::trouble::Heal;
 use super::world::World;
 
-/// Time for the node and the others to discover it.
+/// Time allowed for the node and its peers to detect the rollback.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Interval between checks whether the node can be set back.
+/// Interval between checks of whether the node can be rolled back.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 /// A copy of a node's disks.
@@ -27,21 +28,21 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 pub(super) struct Copy {
     node: usize,
     store: u64,
-    /// The runs of all nodes at the time of the copy.
+    /// The run number of each node when the copy was taken.
     runs: Vec<u64>,
     kept: Option<Vec<u8>>,
     images: Vec<Image>,
     /// The latest version of each shard at that time.
     latest: BTreeMap<u16, Version>,
-    /// Time at which the attempt is given up.
+    /// Deadline after which the rollback is abandoned.
     until: Instant,
 }
 
 impl World {
-    /// A copy of a node's disks.
+    /// Returns a copy of a node's disks.
     pub(super) fn copy_of(&self, node: usize) -> Option<Copy> {
         let it = &self.nodes[node];
-        // A node that was alone at that time knows no other to ask (seed 0x5a0b99).
+        // A node that was alone when the copy was taken has no peer to query (seed 0x5a0b99).
         let knows_others = |process: &&Process| {
             process.topology().is_some_and(|topology| topology.members.len() > 1)
         };
@@ -57,7 +58,7 @@ impl World {
         })
     }
 
-    /// Copies a node's disks, to restore the copies later.
+    /// Copies a node's disks and schedules a rollback to that copy.
     pub(super) fn copy_disks(&mut self, node: usize) -> bool {
         let Some(copy) = self.copy_of(node) else { return false };
         let time = self.trouble.up_to(4_000);
@@ -65,7 +66,7 @@ impl World {
         true
     }
 
-    /// Sets a node back, if the others can know that by now.
+    /// Rolls a node back, provided that its peers can detect the rollback by now.
     pub(super) fn roll_back(&mut self, copy: Copy) {
         let node = copy.node;
         let is_same = self.nodes[node].store == copy.store
@@ -84,7 +85,7 @@ impl World {
         self.set_back(copy);
     }
 
-    /// Starts a node with an older copy of its disks.
+    /// Restarts a node with an older copy of its disks.
     pub(super) fn set_back(&mut self, copy: Copy) {
         let node = copy.node;
         self.report.count("nodes set back");
@@ -101,7 +102,8 @@ impl World {
         self.start_later(node, 60);
     }
 
-    /// True when some shards were written since the copy, and other nodes know of each of them.
+    /// Returns `true` if some shards were written since the copy, and other nodes know about each
+    /// of them.
     fn is_remembered(&self, copy: &Copy) -> bool {
         let Some(process) = &self.nodes[copy.node].process else { return false };
         let Some(own) = process.own() else { return false };
@@ -120,7 +122,7 @@ impl World {
     pub(super) fn on_data_loss_suspected(&mut self, node: usize, store: u64) {
         let it = &mut self.nodes[node];
         if it.store != store {
-            // Another core has reported it before.
+            // Another core has already reported the loss.
             return;
         }
         assert!(std::mem::take(&mut it.is_set_back), "node {node} doubts a store that has all");

@@ -1,5 +1,5 @@
-//! Silent damage on disks: no write is lost while other nodes have the data, and no client has to
-//! read it for the repair.
+//! Silent disk corruption (bit rot). No write may be lost while other nodes have the data, and the
+//! repair must not depend on a client reading the key.
 
 use gridkv_storage::disk::{FileId, SimulatedDisk};
 
@@ -8,14 +8,14 @@ use super::store::SCRUB_INTERVAL;
 use super::stream::{seed_of, stream};
 use super::world::World;
 
-/// Most keys whose records are damaged.
+/// Maximum number of keys whose records are corrupted.
 const KEYS_MAX: usize = 8;
-/// An upper bound of a store's file numbers.
+/// Upper bound on a store's file numbers.
 const FILES_MAX: u32 = 64;
 
 impl World {
-    /// In some runs the files of one node are damaged when the cluster is healthy. Its scrub or its
-    /// next start finds the damage, and a comparison of copies must repair it.
+    /// In some runs, corrupts one node's files while the cluster is healthy. The node's scrub or
+    /// its next start detects the corruption, and anti-entropy must repair it.
     pub(super) fn rot(&mut self) {
         let mut rng = stream(self.options.seed, "rot");
         let node = self.rotten().unwrap_or_else(|| rng.usize(..self.nodes.len()));
@@ -32,11 +32,12 @@ impl World {
         } else if !it.is_rotten {
             return;
         }
-        // The rest of the present round, and the next one.
+        // Wait for the rest of the current scrub round and for the next one.
         self.run_for(SCRUB_INTERVAL * 5 / 2);
     }
 
-    /// True when damage has hit records that no other node has: reading them fails for good (seed 0x4db50).
+    /// Returns `true` if corruption hit records that have no other replica, so that reads of them
+    /// fail permanently (seed 0x4db50).
     pub(super) fn is_only_copy_damaged(&self) -> bool {
         self.options.replica_count == 1 && self.rotten().is_some()
     }
@@ -45,7 +46,8 @@ impl World {
         self.nodes.iter().position(|node| node.is_rotten)
     }
 
-    /// In some runs the files of a stopped node are damaged, instead of being lost as a whole.
+    /// In some runs, corrupts a stopped node's files instead of erasing them. Returns `true` if it
+    /// did.
     pub(super) fn loses_only_records(&mut self, node: usize) -> bool {
         let number = (node as u64) << 32 | self.nodes[node].run;
         let mut rng = fastrand::Rng::with_seed(seed_of(self.options.seed, "rot at rest", number));
@@ -65,7 +67,7 @@ impl World {
         self.loss_tracker.lose(self.now, node, it.own);
     }
 
-    /// Damages the last records of some keys.
+    /// Corrupts the latest records of some keys.
     fn rot_records(&mut self, node: usize, what: &'static str, rng: &mut fastrand::Rng) {
         for _ in 0..rng.usize(1..=KEYS_MAX) {
             let key = key_of(rng.usize(..self.options.key_count));
@@ -75,14 +77,14 @@ impl World {
         }
     }
 
-    /// True when clocks may be far ahead. If most replicas have accepted a version from such a
-    /// clock, a replica that has lost it does not get it back before its time comes, and does not
-    /// count until then (seed 0x47ea16).
+    /// Returns `true` if clocks may be far ahead. If a majority has accepted a version from such a
+    /// clock, a replica that loses it cannot recover it, and does not count towards quorums, until
+    /// the other clocks reach it (seed 0x47ea16).
     fn is_wild(&self) -> bool {
         self.options.faults.wild_jump.is_some()
     }
 
-    /// True when all data has at least two copies.
+    /// Returns `true` if every slot has at least two replicas.
     fn has_other_copies(&self) -> bool {
         let newest = self.running().filter_map(|(_, it)| it.topology()).max_by_key(|it| it.epoch);
         newest.is_some_and(|it| it.slots.iter().all(|run| run.present.len() > 1))

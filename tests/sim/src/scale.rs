@@ -1,5 +1,6 @@
-//! Measures the cost of large clusters: all nodes of a cluster start at once, rest, then another one
-//! joins, then one leaves. There are no faults and no clients, so only messages between nodes count.
+//! Measures the overhead of large clusters in four steps: all nodes start simultaneously, the
+//! cluster idles, one node joins, and one node leaves. There are no faults and no clients, so only
+//! messages between nodes are counted.
 
 use std::time::Duration;
 
@@ -15,30 +16,31 @@ use super::world::World;
 /// Time limit of each step.
 const LIMIT: Duration = Duration::from_secs(600);
 
-/// Time for which a cluster is watched at rest.
+/// Duration of the idle step.
 pub const REST: Duration = Duration::from_secs(10);
 
-/// Places of each node on the ring: the default weight.
+/// Ring positions per node. This is the default weight.
 const WEIGHT: u16 = 128;
 
 /// The cost of a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cost {
-    /// Time until all nodes know all others, and each slot is in its place.
+    /// Time until all nodes know each other and no slot is migrating.
     pub time: Duration,
     /// Average number of messages sent per node.
     pub message_count: u64,
-    /// Size of these messages, in bytes.
+    /// Average number of bytes sent per node.
     pub byte_count: u64,
-    /// Number of topologies that were agreed on.
+    /// Number of topologies decided.
     pub epoch_count: u64,
 }
 
-/// Measures the cost of starting all nodes of a cluster, of [`REST`], of one more that joins, and of one that leaves.
+/// Measures the cost of starting all nodes, of idling for [`REST`], of one join, and of one
+/// departure.
 ///
 /// # Panics
 ///
-/// When a step does not end.
+/// Panics if a step does not complete in time.
 #[must_use]
 pub fn measure(seed: u64, count: usize) -> [Cost; 4] {
     let drawn = Options::draw(seed);
@@ -82,7 +84,7 @@ pub fn measure(seed: u64, count: usize) -> [Cost; 4] {
     [starts, rests, joins, leaves]
 }
 
-/// The topology of the first nodes, with each slot in its place.
+/// Returns a fully balanced topology of the first `count` nodes.
 fn settled(world: &World, count: usize) -> Topology {
     let member = |node: usize| {
         let it = &world.nodes[node];

@@ -1,9 +1,9 @@
-//! Simulates whole clusters: with kept seeds that have found bugs, with fixed seeds, and in CI
-//! for a limited time with new seeds for each commit.
+//! Runs the simulator as a test, with regression seeds and fixed seeds. CI also runs new seeds,
+//! derived from the commit, for a limited time.
 //!
 //! ```text
-//! SEED=0x2a cargo test --workspace --lib seeds:: -- --nocapture   repeats one run
-//! SIM_SECONDS=60 cargo test --workspace --lib seeds::             runs new seeds, too
+//! SEED=0x2a cargo test --workspace --lib seeds:: -- --nocapture   replays one run
+//! SIM_SECONDS=60 cargo test --workspace --lib seeds::             also runs new seeds
 //! cargo run --release -p gridkv-sim -- --seeds 10000              runs many seeds
 //! ```
 
@@ -13,14 +13,14 @@ use std::time::{Duration, Instant};
 use crate::report::Report;
 use crate::{Done, Failure, assert_busy, parse_seed, run, say, standalone};
 
-/// Seeds that have found bugs, with descriptions. A seed leads to other events when the simulator
-/// changes, so each bug also has a unit test beside its machine.
+/// Seeds that found bugs, with a description of each bug. A seed produces different events whenever
+/// the simulator changes, so each bug also has a unit test next to the affected state machine.
 const FOUND: [(u64, &str); 5] = [
-    (0x49d, "who had heard once of a newer topology, and got no answer, never asked again"),
-    (0x23c35670, "a node whose disk was full when all keys were removed never served again"),
-    (0x7cd47, "a node that had given out versions far ahead never ended a comparison"),
-    (0x817d6, "a restore brought flushed keys back from a member that had missed the flush"),
-    (0x83933, "newcomers asked for the first topology where its owner had been before"),
+    (0x49d, "a node never repeated an unanswered request for a newer topology"),
+    (0x23c35670, "a node whose disk was full during a flush never served again"),
+    (0x7cd47, "a node that had issued far-future versions never completed anti-entropy"),
+    (0x817d6, "a restore resurrected flushed keys from a member that had missed the flush"),
+    (0x83933, "joining nodes requested the first topology from its owner's old address"),
 ];
 
 /// Number of seeds that run every time.
@@ -30,7 +30,7 @@ fn is_replay() -> Option<u64> {
     std::env::var("SEED").ok().map(|text| parse_seed(&text).expect("SEED is a number"))
 }
 
-/// Runs seeds on all processors until there are no more, or one fails.
+/// Runs seeds on all CPUs until they are exhausted or one fails.
 fn run_all(
     run: fn(u64) -> Result<Done, Failure>,
     seeds: impl Iterator<Item = u64> + Send,
@@ -63,7 +63,7 @@ fn run_all(
     sum.into_inner().expect("nobody panics with it")
 }
 
-/// A number that changes with each commit.
+/// Returns a number derived from the current commit hash.
 fn commit() -> u64 {
     let head = || {
         let git = std::process::Command::new("git").args(["rev-parse", "HEAD"]).output().ok()?;

@@ -1,4 +1,5 @@
-//! Threads that read beside a core. What they find is what its store has.
+//! Simulates threads that read a core's data concurrently, and checks that they see exactly what
+//! its store contains.
 
 use std::collections::BTreeMap;
 
@@ -13,26 +14,28 @@ use gridkv_storage::{Accepted, Lookup, ReadError};
 /// The read indexes of one core.
 pub(crate) struct SharedReads {
     readers: BTreeMap<u16, IndexReader>,
-    /// The keys that clients have used, which are checked in turn.
+    /// The keys that clients have used. They are checked round-robin.
     keys: Vec<(Token, Vec<u8>)>,
     step_count: usize,
 }
 
 impl SharedReads {
-    /// Opens the views of a core whose stores were just opened. With `is_ordered` they keep the order of keys, too.
+    /// Opens the views of a core whose stores were just opened. With `is_ordered`, the views also
+    /// maintain key order.
     pub(crate) fn open(core: &mut Core, is_ordered: bool) -> Self {
         let mut readers = BTreeMap::new();
         for shard in core.shards.iter_mut() {
             let index = read_index(0);
             readers.insert(shard.index(), index.reader());
             shard.open_views(ViewOptions { read_index: Some(index), is_ordered, listener: None });
-            // A simulated disk goes on whenever its store looks at it.
+            // A simulated disk makes progress whenever its store polls it, so there is no need to
+            // wait.
             shard.load_keys(|| Ok::<_, ReadError>(())).expect("a store that opens can be read");
         }
         Self { readers, keys: Vec::new(), step_count: 0 }
     }
 
-    /// Adds a key of this core.
+    /// Adds one of this core's keys to the set that is checked.
     pub(crate) fn watch(&mut self, token: Token, key: &[u8]) {
         if self.keys.iter().all(|(known, _)| *known != token) {
             self.keys.push((token, key.to_vec()));
@@ -43,7 +46,8 @@ impl SharedReads {
         self.readers.values().find_map(|reader| reader.find(token, key))
     }
 
-    /// Checks what a thread finds for the next key. If that is nothing, the core publishes the key, as after a read.
+    /// Checks what a reader thread finds for the next key. On a miss, the core publishes the key,
+    /// as it would after a read.
     pub(crate) fn step(&mut self, core: &mut Core) {
         self.step_count += 1;
         let Some(index) = self.step_count.checked_rem(self.keys.len()) else { return };

@@ -1,7 +1,7 @@
-//! Reduces a failing run: turns its features off one by one, then shortens it and reduces its keys
-//! and clients, while it still fails in the same way.
+//! Shrinks a failing run. It disables features one at a time, then shortens the run and reduces the
+//! number of keys and clients, as long as the run still fails in the same way.
 //!
-//! Each kind of fault has a random stream of its own, so the others stay the same.
+//! Each kind of fault has its own random stream, so disabling one does not affect the others.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use super::options::Options;
 
-/// Most repetitions of a failing seed.
+/// Maximum number of reruns of a failing seed.
 const TRY_COUNT_MAX: usize = 80;
 
 /// A part of a run that can be turned off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(missing_docs, reason = "each is named as what it turns off in the options")]
+#[expect(missing_docs, reason = "each variant is named after the option that it disables")]
 pub enum Feature {
     Crash,
     Bounce,
@@ -90,7 +90,7 @@ impl Feature {
         Self::Zones,
     ];
 
-    /// The name of the feature on a command line.
+    /// Returns the feature's command-line name.
     fn name(self) -> String {
         format!("{self:?}").to_lowercase()
     }
@@ -141,7 +141,7 @@ impl Feature {
 pub struct Reduction {
     /// Features that are turned off.
     pub without: BTreeSet<Feature>,
-    /// Duration of the faults, in milliseconds.
+    /// Duration of the fault phase, in milliseconds.
     pub trouble_ms: Option<u64>,
     /// Number of keys.
     pub key_count: Option<usize>,
@@ -150,7 +150,7 @@ pub struct Reduction {
 }
 
 impl Reduction {
-    /// The options of a seed after the reduction.
+    /// Returns the options for a seed with this reduction applied.
     #[must_use]
     pub fn options(&self, seed: u64) -> Options {
         let mut options = Options::draw(seed);
@@ -161,23 +161,25 @@ impl Reduction {
         options
     }
 
-    /// Parses names of features from a command line, separated by commas.
+    /// Parses a comma-separated list of feature names.
     ///
     /// # Errors
     ///
-    /// The unknown name, and all known names.
+    /// Returns a message with the unknown name and all valid names.
     pub fn without(names: &str) -> Result<BTreeSet<Feature>, String> {
         let feature = |name: &str| {
             let found = Feature::ALL.into_iter().find(|it| it.name() == name);
             let all: Vec<String> = Feature::ALL.into_iter().map(Feature::name).collect();
-            found.ok_or_else(|| format!("{name} is none of {}", all.join(", ")))
+            found.ok_or_else(|| {
+                format!("unknown feature {name}; expected one of {}", all.join(", "))
+            })
         };
         names.split(',').filter(|name| !name.is_empty()).map(feature).collect()
     }
 }
 
 impl fmt::Display for Reduction {
-    /// The form for a command line.
+    /// Formats the reduction as command-line arguments.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let names: Vec<String> = self.without.iter().map(|it| it.name()).collect();
         if !names.is_empty() {
@@ -197,14 +199,15 @@ impl fmt::Display for Reduction {
     }
 }
 
-/// The text of a failure without its numbers, which identifies its kind.
+/// Returns the kind of a failure: the start of its message, with digits removed.
 #[must_use]
 pub fn kind_of(reason: &str) -> String {
     let words = reason.split([':', '\n']).next().unwrap_or_default();
     words.chars().filter(|it| !it.is_ascii_digit()).collect()
 }
 
-/// Finds the smallest run with the same kind of failure; `run` runs a seed and returns its failure.
+/// Finds the smallest run with the same kind of failure. `run` executes a candidate and returns its
+/// failure message, if any.
 pub(super) fn shrink(
     seed: u64,
     (from, reason): (&Reduction, &str),
@@ -257,7 +260,7 @@ pub(super) fn shrink(
 mod tests {
     use super::*;
 
-    /// What a failure does not need is left out.
+    /// Shrinking removes everything that the failure does not depend on.
     #[test]
     fn shrinking_drops_needless_features() {
         let needs = |it: &Reduction| {

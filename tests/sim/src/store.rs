@@ -15,21 +15,21 @@ pub(super) struct Shard {
     pub(super) index: u16,
     /// Number of shards of its node.
     pub(super) count: u16,
-    /// True for the token key of a node that has joined no cluster yet.
+    /// If set, the store uses the token key of a node that has not joined a cluster yet.
     pub(super) has_own_key: bool,
 }
 
-/// Size of a log file, in bytes.
+/// Size of a WAL segment, in bytes.
 const SEGMENT_BYTES: u32 = 1 << 17;
-/// Time in which a scrub reads all data once.
+/// Duration of one complete scrub pass.
 pub(super) const SCRUB_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Opens the store of a shard in memory.
+/// Opens an in-memory store for a shard.
 pub(super) fn in_memory(shard: Shard, seed: u64) -> Box<dyn Storage> {
     Box::new(MemoryStorage::new(&options(shard, seed)))
 }
 
-/// Opens the store of a shard on a disk.
+/// Opens a disk-backed store for a shard.
 pub(super) fn on_disk(
     shard: Shard,
     disk: SimulatedDisk,
@@ -43,7 +43,7 @@ pub(super) fn on_disk(
     Ok(Box::new(store))
 }
 
-/// A copy of a shard's log, to restore it.
+/// Wraps a copy of a shard's WAL so that it can be restored.
 pub(super) fn copy(shard: Shard, disk: SimulatedDisk) -> ShardCopy<SimulatedDisk> {
     ShardCopy { disk, setup: setup(1 << 20, Durability::None), options: options(shard, 0) }
 }

@@ -1,5 +1,5 @@
-//! Random streams: each part of the world draws from its own stream of the seed, so that a new draw
-//! in one leaves the others unchanged.
+//! Independent random streams. Each part of the simulation draws from its own stream derived from
+//! the seed, so adding a draw to one part does not change the others.
 
 use fastrand::Rng;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -8,7 +8,7 @@ pub(super) fn stream(seed: u64, name: &str) -> Rng {
     Rng::with_seed(seed_of(seed, name, 0))
 }
 
-/// The seed of stream `number` among those with this name.
+/// Derives the seed of a stream from the run's seed, a name and a number.
 pub(super) fn seed_of(seed: u64, name: &str, number: u64) -> u64 {
     xxh3_64_with_seed(name.as_bytes(), xxh3_64_with_seed(&number.to_le_bytes(), seed))
 }

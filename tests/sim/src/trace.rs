@@ -1,4 +1,4 @@
-//! The events of a run: a hash of all, and their text when a failed run is repeated.
+//! The event trace of a run: a hash of all events, plus a text log when a failed run is replayed.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -7,7 +7,7 @@ use std::path::Path;
 use gridkv_cluster::Instant;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Largest size of an event log, in bytes.
+/// Maximum size of an event log, in bytes.
 const BYTES_MAX: usize = 64 << 20;
 
 /// The events of one run.
@@ -19,7 +19,7 @@ pub(super) struct Trace {
 }
 
 impl Trace {
-    /// A trace with a hash, and with a log if there is a path for it.
+    /// Creates a trace. It always computes the hash, and also writes a log if `path` is given.
     pub(super) fn new(path: Option<&Path>) -> Self {
         let file = path.and_then(|path| {
             std::fs::create_dir_all(path.parent()?).ok()?;
@@ -38,7 +38,7 @@ impl Trace {
         self.hash = xxh3_64_with_seed(&bytes, self.hash);
     }
 
-    /// Writes the text of an event, if there is a log.
+    /// Writes a description of an event to the log, if logging is enabled.
     pub(super) fn say(&mut self, now: Instant, what: impl FnOnce() -> String) {
         if self.bytes_left == 0 {
             return;
@@ -48,16 +48,16 @@ impl Trace {
         let line =
             format!("{:>4}.{:06} {}\n", nanos / 1_000_000_000, nanos / 1_000 % 1_000_000, what());
         self.bytes_left = self.bytes_left.saturating_sub(line.len());
-        // A log that cannot be written is ignored.
+        // Errors while writing the log are ignored.
         let _ = file.write_all(line.as_bytes());
     }
 
-    /// True when there is a log.
+    /// Returns `true` if logging is enabled.
     pub(super) const fn is_on(&self) -> bool {
         self.file.is_some()
     }
 
-    /// Hash of all events so far.
+    /// Returns a hash of all events so far.
     pub(super) const fn hash(&self) -> u64 {
         self.hash
     }

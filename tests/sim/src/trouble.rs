@@ -1,4 +1,4 @@
-//! Faults: their start and their end.
+//! Fault injection: starting and healing faults.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use super::roll_back::Copy;
 use super::stream::stream;
 use super::world::World;
 
-/// Time after which a node whose log has failed is restarted, even if that loses more than is promised.
+/// Time after which a node with a failed WAL is restarted even if that exceeds the tolerated data
+/// loss.
 const DOOMED_MAX: Duration = Duration::from_secs(45);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,19 +95,19 @@ impl Fault {
 #[derive(Debug)]
 pub(super) enum Heal {
     Cuts(Vec<(usize, usize)>),
-    /// Data on a connection was not acknowledged for so long that the kernel gives the connection up.
+    /// Data on a connection went unacknowledged for so long that the kernel drops the connection.
     Unheard((Port, Port), u64),
-    /// Both ends of a connection notice that one direction was dead.
+    /// Both ends of a connection detect that one direction was dead.
     HalfOpen((Port, Port), u64),
     Stall(usize),
     Deaf(usize),
     Clock(usize),
     Disk(usize),
-    /// A node whose log has failed is restarted.
+    /// A node whose WAL has failed is restarted.
     Doomed(usize, u64),
-    /// A node is set back to an older copy of its disks.
+    /// A node is rolled back to an older copy of its disks.
     RollBack(Copy),
-    /// A peer that was cut off has missed writes, and the node loses its store.
+    /// A partitioned peer has missed writes, and the node now loses its store.
     Missed {
         node: usize,
         peer: usize,
@@ -116,14 +117,14 @@ pub(super) enum Heal {
 
 pub(super) struct Trouble {
     pub(super) rng: Rng,
-    /// A stream for each kind of fault, so that a change of one leaves the others unchanged.
+    /// One random stream per kind of fault, so that changing one does not affect the others.
     rngs: Vec<Rng>,
-    /// A stream for the membership's writes to disk.
+    /// The random stream for membership state writes.
     keeps: Rng,
     is_on: bool,
-    /// No new fault begins before this time.
+    /// No new fault starts before this time.
     rests_until: Instant,
-    /// The node whose machine loses power after its next answer.
+    /// The node whose machine loses power after its next reply.
     pub(super) fails_after_answer: Option<usize>,
 }
 
@@ -141,7 +142,7 @@ impl Trouble {
         }
     }
 
-    /// True when a write of the membership to disk fails.
+    /// Randomly decides whether a membership state write fails.
     pub(super) fn fails_to_keep(&mut self, percent: u8) -> bool {
         self.is_on && self.keeps.u8(..100) < percent
     }
@@ -150,31 +151,31 @@ impl Trouble {
         self.is_on
     }
 
-    /// Starts no new fault until `at`.
+    /// Suspends new faults until `at`.
     pub(super) const fn rest_until(&mut self, at: Instant) {
         self.rests_until = at;
     }
 
-    /// True when no new fault may begin.
+    /// Returns `true` if no new fault may start.
     pub(super) fn rests(&self, now: Instant) -> bool {
         !self.is_on || now < self.rests_until
     }
 
-    /// Ends all faults for good.
+    /// Permanently stops fault injection.
     pub(super) fn end(&mut self) {
         self.is_on = false;
         self.fails_after_answer = None;
     }
 
     pub(super) fn up_to(&mut self, max_ms: u64) -> Duration {
-        // Mostly short times.
+        // Skew the distribution towards short durations.
         let bound = self.rng.u64(1..=max_ms);
         Duration::from_millis(self.rng.u64(1..=bound))
     }
 }
 
 impl World {
-    /// Starts the faults.
+    /// Starts fault injection.
     pub(super) fn begin_trouble(&mut self) {
         self.trouble.is_on = true;
         self.network.set_calm(false);
@@ -208,7 +209,7 @@ impl World {
         }
     }
 
-    /// Starts a fault. Returns false when it is not possible now.
+    /// Starts a fault. Returns `false` if the fault is not currently possible.
     fn do_fault(&mut self, fault: Fault) -> bool {
         let node = self.trouble.rng.usize(..self.options.node_count);
         let is_up = self.nodes[node].process.is_some();
@@ -267,7 +268,8 @@ impl World {
         true
     }
 
-    /// In half of the cases, keeps another node from hearing of a flush before it is over: it takes writes meanwhile.
+    /// Half of the time, prevents another node from learning of a flush until after it has
+    /// completed. That node keeps accepting writes in the meantime.
     fn leave_one_uninformed(&mut self, node: usize) {
         let other = self.trouble.rng.usize(..self.options.node_count);
         if other != node && self.trouble.rng.bool() {
@@ -279,7 +281,8 @@ impl World {
     }
 
     fn crash(&mut self, node: usize, is_erased: bool) {
-        // After a failed log the machine restarts, so that only the data really on disk is read.
+        // After a WAL failure, restart the machine so that only data that really reached the disk
+        // is read.
         let with_machine = self.trouble.rng.bool() || self.nodes[node].is_doomed;
         self.stop(node, with_machine);
         if is_erased && !self.loses_only_records(node) {
@@ -288,7 +291,8 @@ impl World {
         self.start_later(node, 15_000);
     }
 
-    /// Kills all nodes, which are started again soon. Returns false when one of them may not stop.
+    /// Kills all nodes and schedules their restart. Returns `false`, and does nothing, if any node
+    /// would lose data.
     fn stop_all(&mut self) -> bool {
         let may_stop = (0..self.nodes.len()).all(|node| !self.is_forgetful(node));
         let running: Vec<usize> = self.running().map(|(node, _)| node).collect();
@@ -300,7 +304,7 @@ impl World {
         may_stop
     }
 
-    /// Duration of a write of the membership to disk.
+    /// Returns a random duration for a membership state write.
     pub(super) fn draw_keep_time(&mut self) -> Duration {
         let rng = &mut self.trouble.keeps;
         let quick = Duration::from_micros(rng.u64(50..3_000));
@@ -311,7 +315,7 @@ impl World {
         quick + Duration::from_millis(rng.u64(1..1_500))
     }
 
-    /// Sets a clock wrong for the start of its node, in some cases; it is corrected later.
+    /// Sometimes starts a node with a wrong clock, which is corrected later.
     pub(super) fn set_clock_wrong_at_boot(&mut self, node: usize) {
         let is_wild = self.trouble.is_on && self.options.faults.wild_jump.is_some();
         if is_wild && self.trouble.rng.u8(..4) == 0 && self.jump_far(node) {
@@ -343,7 +347,7 @@ impl World {
                 }
             }
         }
-        // Connections that are cut for long break at some time.
+        // In half of the partitions, the affected connections also break.
         let breaks = rng.bool();
         for (from, to) in &cuts {
             self.network.cut(self.now, *from, *to);
@@ -356,7 +360,7 @@ impl World {
         self.after(time, Event::Heal(Heal::Cuts(cuts)));
     }
 
-    /// Cuts nodes off from all others.
+    /// Partitions the given nodes from all others. Returns the blocked directions.
     pub(super) fn cut_around(&mut self, nodes: &[usize]) -> Vec<(usize, usize)> {
         let others = (0..self.options.node_count).filter(|node| !nodes.contains(node));
         let both_ways = |it| nodes.iter().flat_map(move |one| [(it, *one), (*one, it)]);
@@ -367,7 +371,7 @@ impl World {
         cuts
     }
 
-    /// Cuts two nodes off from all others for some seconds.
+    /// Partitions two nodes from all others for a few seconds.
     pub(super) fn cut_off(&mut self, two: [usize; 2]) {
         let cuts = self.cut_around(&two);
         let time = Duration::from_secs(1) + self.trouble.up_to(8_000);
@@ -388,7 +392,7 @@ impl World {
         }
     }
 
-    /// Kills one direction of one of a node's connections.
+    /// Makes one of a node's connections half-open by dropping all frames in one direction.
     fn open_half(&mut self, node: usize) -> bool {
         let its = |ends: &&(Port, Port)| ends.0.0 == node && ends.1.0 != node;
         let links: Vec<_> = self.network.links.keys().filter(its).copied().collect();
@@ -400,13 +404,14 @@ impl World {
         let link = self.network.links.get_mut(&ends).expect("it is listed");
         link.lanes[lane].is_mute = true;
         let generation = link.generation;
-        // At most the time for which the kernel waits for an acknowledgement.
+        // The fault lasts at most as long as the kernel waits for an acknowledgement.
         let time = self.trouble.up_to(3_000);
         self.after(time, Event::Heal(Heal::HalfOpen(ends, generation)));
         true
     }
 
-    /// The node to restart: in half of the cases one that is being fed the writes that it missed.
+    /// Chooses the node to restart. Half of the time, prefers a node that is catching up on missed
+    /// writes.
     fn whom_to_bounce(&mut self, node: usize) -> usize {
         if self.trouble.rng.bool() {
             return node;
@@ -434,14 +439,15 @@ impl World {
     }
 
     fn jump(&mut self, node: usize) {
-        // Each clock stays within a third of the drift, so that two clocks differ by less than the drift.
+        // Each clock stays within a third of the maximum drift, so any two clocks differ by less
+        // than it.
         let third = i64::try_from(self.options.drift_max.as_millis() / 3).expect("it is short");
         self.nodes[node].clock_ms = self.trouble.rng.i64(-third..=third);
     }
 
-    /// Sets a clock wrong by up to an hour, for some seconds. Returns false when that is not
-    /// allowed: if two clocks that a majority needs are wrong one after the other, no node can tell
-    /// which clocks are right, and the later of two writes may lose (seed 0x7a5fd3).
+    /// Offsets a clock by up to an hour for a few seconds. Returns `false` if too many clocks are
+    /// already wrong: if two clocks that a majority needs are wrong in succession, no node can
+    /// determine which clocks are right, and the later of two writes may lose (seed 0x7a5fd3).
     fn jump_far(&mut self, node: usize) -> bool {
         let drift_max = self.options.drift_max.as_millis();
         let is_wrong = |it: &usize| u128::from(self.nodes[*it].clock_ms.unsigned_abs()) > drift_max;
@@ -469,13 +475,13 @@ impl World {
                 _ => faults.capacity_bytes = Some(rng.u64(1..6) << 17),
             }
         }
-        // All shards of a node are on one disk.
+        // All shards of a node share one physical disk, so they get the same faults.
         self.nodes[node].disks.iter().for_each(|disk| disk.set_faults(faults));
         let time = self.trouble.up_to(12_000);
         self.after(time, Event::Heal(Heal::Disk(node)));
     }
 
-    /// Schedules the restart of a node whose log has failed, together with its machine.
+    /// Schedules a machine restart for a node whose WAL has failed.
     pub(super) fn doom(&mut self, node: usize) {
         self.report.count("logs that have failed");
         let time = self.trouble.up_to(4_000);
@@ -486,7 +492,7 @@ impl World {
 
     pub(super) fn on_mend(&mut self, mend: Heal) {
         match mend {
-            // After the end of all faults there are no cuts.
+            // All partitions were already healed when fault injection stopped.
             Heal::Cuts(_) | Heal::Missed { .. } if !self.trouble.is_on => {}
             Heal::Unheard(ends, generation) => self.give_up_link(ends, generation),
             Heal::Cuts(cuts) => self.repair_cuts(&cuts),
@@ -501,7 +507,7 @@ impl World {
                 let deaf = &mut self.network.deaf[node];
                 *deaf = deaf.saturating_sub(1);
             }
-            // After the end of all faults the clocks are right again.
+            // Clocks were already corrected if fault injection has stopped.
             Heal::Clock(node) if self.trouble.is_on => self.jump(node),
             Heal::Clock(..) => {}
             Heal::RollBack(copy) => self.roll_back(copy),
@@ -509,7 +515,8 @@ impl World {
                 self.nodes[node].mend_disks();
             }
             Heal::Doomed(node, run) => {
-                // The operator waits for a departure, and that for this node's log (seed 0xab64b).
+                // Avoid a deadlock: the restart waits for a departure, which in turn waits for this
+                // node's WAL (seed 0xab64b).
                 let is_overdue = self.now > self.nodes[node].doomed_at + DOOMED_MAX;
                 let is_forced =
                     self.nodes[node].run == run && is_overdue && self.departure.is_some();
@@ -526,7 +533,7 @@ impl World {
         }
     }
 
-    /// Ends all faults, and repairs their effects.
+    /// Stops fault injection and repairs all of its effects.
     pub(super) fn calm(&mut self) {
         self.trouble.end();
         self.network.set_calm(true);
@@ -535,7 +542,8 @@ impl World {
         self.trace.say(self.now, || "calm".to_owned());
     }
 
-    /// Corrects a node's clock and disks, and makes sure that it runs, or will soon.
+    /// Corrects a node's clock, clears its disk faults, and ensures that it is running or about to
+    /// start.
     pub(super) fn mend(&mut self, node: usize) {
         let third = i64::try_from(self.options.drift_max.as_millis() / 3).expect("it is short");
         let it = &mut self.nodes[node];

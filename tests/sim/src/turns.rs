@@ -1,4 +1,4 @@
-//! When a node runs, and for how long it rests.
+//! Scheduling of nodes: when a node runs, and how long it sleeps.
 
 use std::time::Duration;
 
@@ -8,12 +8,13 @@ use gridkv_storage::disk::SimulatedDisk;
 use super::event::Event;
 use super::world::World;
 
-/// Most turns in a row after which work may still be due.
+/// Maximum number of consecutive iterations after which work may still be due.
 const LATE_COUNT_MAX: u32 = 200;
 
 impl World {
-    /// Lets time pass for a node that waits for its disks alone, if no operation ends now. Whole turns
-    /// for that would take most of the simulator's time.
+    /// Advances a node that is waiting only for its disks, provided that no disk operation
+    /// completes now. Returns `true` if it did. Running full iterations for this would take most of
+    /// the simulator's time.
     pub(super) fn wait_for_disks(&mut self, node: usize) -> bool {
         let it = &mut self.nodes[node];
         let is_due = it.due_at.is_some_and(|at| at <= self.now);

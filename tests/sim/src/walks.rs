@@ -1,7 +1,8 @@
-//! A client that walks over all keys of the cluster, again and again, through any node.
+//! A client that repeatedly scans all keys in the cluster through random nodes.
 //!
-//! Time passes between two calls of a step, so slots move and nodes fail in between. The calls themselves take no
-//! frames: a node that is reachable and serves answers from its stores.
+//! Time passes between the calls of a scan step, so slots can migrate and nodes can fail in
+//! between. The calls do not use network frames: a reachable, serving node replies directly from
+//! its stores.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use super::event::Event;
 use super::stream::stream;
 use super::world::World;
 
-/// A walk from the first token to the last.
+/// A scan from the first token to the last.
 #[derive(Debug)]
 pub(super) struct Walk {
     pub(super) begun: Instant,
@@ -28,9 +29,9 @@ pub(super) struct Walk {
 pub(super) struct Walks {
     rng: Rng,
     pub(super) done: Vec<Walk>,
-    /// The walk under way, and the token at which its next step begins.
+    /// The scan in progress, and the token at which its next step starts.
     under_way: Option<(Walk, Token)>,
-    /// The step under way, and the node that takes it.
+    /// The step in progress, and the node that coordinates it.
     step: Option<(usize, ReplicatedStep)>,
 }
 
@@ -41,12 +42,13 @@ impl Walks {
 }
 
 impl World {
-    /// Begins a step, makes one of its calls, or ends it. A step that fails is repeated, as clients do.
+    /// Starts a step, makes one of its calls, or completes it. A failed step is retried, as a real
+    /// client would.
     pub(super) fn go_on_with_walk(&mut self) {
         if !self.clients.is_on {
             return;
         }
-        // Some calls wait for a time limit.
+        // Occasionally model a call that waits for a timeout.
         let millis_max = if self.walks.rng.u8(..16) == 0 { 1_000 } else { 30 };
         let pause = Duration::from_millis(self.walks.rng.u64(1..millis_max));
         self.after(pause, Event::Walk);
@@ -71,7 +73,7 @@ impl World {
         self.walks.under_way = Some((walk, from));
     }
 
-    /// The state of the cluster, as a node knows it that runs.
+    /// Returns a node's view of the cluster state, or `None` if the node is stopped or paused.
     fn cluster_state(&self, node: usize) -> Option<&ClusterState> {
         self.nodes[node].process.as_ref().filter(|_| !self.nodes[node].is_paused)?.cluster_state()
     }

@@ -1,11 +1,11 @@
-//! The simulated world: nodes, network, disks and clocks, in one thread, with one order of events
-//! from one seed.
+//! The simulated world: nodes, network, disks and clocks. Everything runs in one thread, and the
+//! seed determines the order of events.
 //!
 //! # Invariants
 //!
-//! - Events happen in the order of their times; those at the same time happen in the order of their numbers.
-//! - A paused node gets no events; it gets those that came meanwhile when it resumes.
-//! - Data in the memory of a process is lost with the process.
+//! - Events occur in time order. Simultaneous events occur in the order of their sequence numbers.
+//! - A paused node receives no events. It receives the accumulated events when it resumes.
+//! - Data in a process's memory is lost when the process stops.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -42,55 +42,56 @@ use super::trace::Trace;
 use super::trouble::{Heal, Trouble};
 use super::walks::Walks;
 
-/// Wall clock at the start, in milliseconds since 1970.
+/// Wall clock time at the start of a run, in milliseconds since the Unix epoch.
 pub(super) const WALL_START: u64 = 1_700_000_000_000;
-/// Most datagrams that wait for a paused node; more are lost.
+/// Maximum number of datagrams queued for a paused node. Further ones are dropped.
 const BACKLOG_MAX: usize = 200;
 
 /// A node: the state that outlives its processes.
 pub(super) struct Node {
     pub(super) process: Option<Process>,
-    /// Number of processes so far.
+    /// Number of processes started so far.
     pub(super) run: u64,
-    /// Address of its present process, or of the last one.
+    /// Address of the current or most recent process.
     pub(super) address: SocketAddr,
-    /// Number of the node among those that were in this place.
+    /// Distinguishes the successive nodes that have used this machine.
     pub(super) identity: u64,
-    /// Its number in the cluster when its last process ended.
+    /// The node ID that it had when its last process stopped.
     pub(super) own: Option<NodeId>,
     pub(super) weight: u16,
-    /// Latest protocol version that its program speaks.
+    /// The highest protocol version that its release supports.
     pub(super) version: u16,
-    /// The member that it replaces; empty for none.
+    /// The name of the member that it replaces, or empty.
     pub(super) replaces: String,
     pub(super) kept: Option<Vec<u8>>,
-    /// One disk for each shard; none if records are in memory.
+    /// One disk per shard. Empty for the memory backend.
     pub(super) disks: Vec<SimulatedDisk>,
-    /// Identifies its present store.
+    /// The ID of its current store.
     pub(super) store: u64,
-    /// Distance of its clock ahead of the true time, in milliseconds.
+    /// Offset of its wall clock from true time, in milliseconds. Positive means ahead.
     pub(super) clock_ms: i64,
     /// Error of its clock's rate, in parts per million.
     pub(super) clock_ppm: i64,
-    /// How much faster than the true time its monotonic clock runs, in parts per million.
+    /// Rate at which its monotonic clock runs fast, in parts per million.
     pub(super) monotonic_ppm: u64,
     pub(super) is_paused: bool,
     pub(super) backlog: Vec<Event>,
     pub(super) wake_at: Option<Instant>,
-    /// Time of its next work, as of its last turn.
+    /// Its next deadline, as of its last event loop iteration.
     pub(super) due_at: Option<Instant>,
-    /// Time of its last turn in which it took writes.
+    /// Time of the last iteration in which it accepted writes.
     pub(super) served_at: Instant,
-    /// Number of turns in a row after which work was still due.
+    /// Number of consecutive iterations after which work was still due.
     pub(super) late_count: u32,
-    /// True when its start is scheduled.
+    /// Set while its start is scheduled.
     pub(super) is_starting: bool,
-    /// True when its log has failed, and its end is scheduled.
+    /// Set if its WAL has failed and its restart is scheduled.
     pub(super) is_doomed: bool,
     pub(super) doomed_at: Instant,
-    /// True when its disks were replaced by older copies, and the node has not noticed yet.
+    /// Set if its disks were rolled back and it has not detected that yet.
     pub(super) is_set_back: bool,
-    /// True when some data on its disks is damaged: any of it may be missing until all copies are compared.
+    /// Set if data on its disks is corrupted. Any record may be missing until anti-entropy
+    /// completes.
     pub(super) is_rotten: bool,
 }
 
@@ -99,18 +100,18 @@ impl Node {
         MemberId(node as u64 * 1_000_003 + 17 + (self.identity << 40))
     }
 
-    /// Gives it the latest program. Returns whether it had an older one.
+    /// Upgrades the node to the latest release. Returns `true` if it had an older one.
     pub(super) fn upgrade(&mut self) -> bool {
         std::mem::replace(&mut self.version, VERSION) < VERSION
     }
 
-    /// Ends the faults of its disks.
+    /// Clears the injected faults of its disks.
     pub(super) fn mend_disks(&self) {
         self.disks.iter().for_each(|disk| disk.set_faults(DiskFaults::NONE));
     }
 }
 
-/// The place of a node, whichever of its identities this is.
+/// Returns the index of the machine that a member ID belongs to.
 pub(super) fn node_of(id: MemberId) -> usize {
     let number = (id.0 & ((1 << 40) - 1)) / 1_000_003;
     usize::try_from(number).expect("few nodes")
@@ -127,9 +128,9 @@ pub(super) struct World {
     pub(super) trouble: Trouble,
     pub(super) backups: Backups,
     pub(super) walks: Walks,
-    /// The departure under way.
+    /// The departure in progress.
     pub(super) departure: Option<Departure>,
-    /// The nodes that are being tested without the others.
+    /// The nodes of the majority that is currently being tested on its own.
     pub(super) majority: Vec<usize>,
     pub(super) loss_tracker: LossTracker,
     pub(super) watch: Watch,
@@ -176,7 +177,7 @@ impl World {
         self.queue.push(Reverse(Scheduled { at, number: self.event_count, event }));
     }
 
-    /// The time by a node's clocks.
+    /// Returns the time according to a node's clocks.
     pub(super) fn node_now(&self, node: usize) -> Now {
         let it = &self.nodes[node];
         let millis = i64::try_from(self.now.as_nanos() / 1_000_000).expect("a run is short");
@@ -197,7 +198,7 @@ impl World {
         self.now = end;
     }
 
-    /// Runs until `holds` is true. Returns false when it is not within `max`.
+    /// Runs until `holds` returns `true`. Returns `false` if that does not happen within `max`.
     pub(super) fn run_until(&mut self, max: Duration, holds: impl Fn(&Self) -> bool) -> bool {
         let end = self.now + max;
         while !holds(self) {
@@ -221,7 +222,7 @@ impl World {
         }
         self.report.count("events");
         match event {
-            // Other wake-ups were replaced by an earlier one.
+            // Ignore wake-ups that were superseded by an earlier one.
             Event::Wake { node } => {
                 if self.nodes[node].wake_at.take_if(|at| *at == self.now).is_some()
                     && !self.wait_for_disks(node)
@@ -310,7 +311,7 @@ impl World {
             }
             let frames = &mut link.lanes[lane];
             if frames.frames.is_empty() || is_cut {
-                // Frames behind a cut are sent again when it is repaired, if that is soon enough.
+                // Frames blocked by a partition are retransmitted if it heals soon enough.
                 frames.is_scheduled = false;
                 if is_cut && !frames.frames.is_empty() {
                     self.after(USER_TIMEOUT, Event::Heal(Heal::Unheard(ends, generation)));
@@ -331,7 +332,7 @@ impl World {
         }
     }
 
-    /// Breaks a connection on which data has waited behind a cut for too long.
+    /// Breaks a connection whose data has been blocked by a partition for too long.
     pub(super) fn give_up_link(&mut self, ends: (Port, Port), generation: u64) {
         let ways = [(ends.0.0, ends.1.0), (ends.1.0, ends.0.0)];
         let link = &self.network.links[&ends];
@@ -381,7 +382,7 @@ impl World {
         self.turn(to);
     }
 
-    /// Breaks a connection: the end that made it notices within `noticed`.
+    /// Breaks a connection. The initiator detects that within `noticed`.
     pub(super) fn break_link(&mut self, ends: (Port, Port), noticed: Duration) {
         let delay = self.network.up_to(noticed);
         let link = self.network.links.entry(ends).or_default();
@@ -393,7 +394,7 @@ impl World {
                 .say(self.now, || format!("connection n{initiator:?} - n{acceptor:?} breaks"));
             self.after(delay, Event::Lost { initiator, acceptor, generation });
         } else {
-            // The events under way for this connection stay valid.
+            // The connection was already down, so keep its scheduled events valid.
             link.generation -= 1;
         }
     }
@@ -435,7 +436,7 @@ impl World {
         self.turn(initiator.0);
     }
 
-    /// Delivers the frames behind cuts that were repaired.
+    /// Schedules delivery of the frames that were blocked by partitions that have healed.
     pub(super) fn go_on(&mut self) {
         let mut events = Vec::new();
         for (&(initiator, acceptor), link) in &mut self.network.links {
@@ -453,7 +454,7 @@ impl World {
         }
     }
 
-    /// Schedules a write of the membership to disk: it may be slow, or fail, which ends the process.
+    /// Schedules a membership state write. It may be slow, or it may fail and stop the process.
     fn keep(&mut self, node: usize, bytes: Vec<u8>) {
         let run = self.nodes[node].run;
         let time = self.draw_keep_time();
@@ -464,7 +465,7 @@ impl World {
         let now = self.node_now(node);
         let it = &mut self.nodes[node];
         if it.run != run || it.process.is_none() {
-            // The process died before the end of the write.
+            // The process died before the write completed.
             return;
         }
         let may_fail = self.may_stop(node);
@@ -506,7 +507,7 @@ impl World {
                 } else if self.nodes[to].address == address {
                     self.put(ends, 0, now, frame);
                 } else {
-                    // Another node has shaken hands there, or none.
+                    // The handshake at that address reaches a different node, or none.
                     self.report.count("links to where a node was before");
                     self.break_link(ends, Duration::from_millis(50));
                 }
@@ -530,7 +531,7 @@ impl World {
             Effect::Flushed { asked, result } => self.on_flushed(node, asked, result),
             Effect::Keep(bytes) => self.keep(node, bytes),
             Effect::DataLossSuspected(store) => self.on_data_loss_suspected(node, store),
-            // Somebody upgrades it.
+            // The operator upgrades the node.
             Effect::Outdated => {
                 self.nodes[node].version = VERSION;
                 self.stop(node, false);
@@ -563,7 +564,7 @@ impl World {
         }
         self.trace.say(self.now, || format!("n{node} goes on"));
         let backlog = std::mem::take(&mut self.nodes[node].backlog);
-        // The time may have passed in the meantime.
+        // Its wake-up time may have passed during the pause.
         self.nodes[node].wake_at = None;
         self.turn(node);
         for event in backlog {
@@ -571,19 +572,19 @@ impl World {
         }
     }
 
-    /// The running processes, with their nodes.
+    /// Returns the running processes and their node indices.
     pub(super) fn running(&self) -> impl Iterator<Item = (usize, &Process)> {
         self.nodes.iter().enumerate().filter_map(|(node, it)| Some((node, it.process.as_ref()?)))
     }
 
-    /// The epoch of each running node's topology.
+    /// Returns the topology epoch of each running node.
     pub(super) fn epochs(&self) -> BTreeMap<usize, u64> {
         let epoch = |process: &Process| process.topology().map_or(0, |it| it.epoch);
         self.running().map(|(node, process)| (node, epoch(process))).collect()
     }
 }
 
-/// A mutation as short text.
+/// Abbreviates a mutation for the event log.
 fn brief(mutation: Option<&Mutation<'_>>) -> String {
     let Some(mutation) = mutation else { return "-".to_owned() };
     let Mutation { key, value, version, .. } = mutation;
@@ -633,13 +634,13 @@ fn new_node(options: &Options, node: usize, clocks: &mut Rng) -> Node {
 const MILLION: u64 = 1_000_000;
 
 impl Node {
-    /// The first true time at which its monotonic clock shows `at`.
+    /// Returns the earliest true time at which the node's monotonic clock shows `at`.
     pub(super) fn true_time(&self, at: Instant) -> Instant {
         scaled(at, MILLION, MILLION + self.monotonic_ppm)
     }
 }
 
-/// Rounds up, so that a node which is woken finds its time has come.
+/// Scales a time by `times / by`. Rounds up, so that a node is never woken before its deadline.
 fn scaled(at: Instant, times: u64, by: u64) -> Instant {
     let nanos = (u128::from(at.as_nanos()) * u128::from(times)).div_ceil(by.into());
     Instant::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))

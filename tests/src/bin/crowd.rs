@@ -1,4 +1,5 @@
-//! The program `crowd`: strangers who hold as many connections to a port as they can get, until it is ended.
+//! The `crowd` binary: holds as many unauthenticated connections to a node's ports as possible,
+//! until it is killed.
 
 #![forbid(unsafe_code)]
 
@@ -18,11 +19,11 @@ fn main() {
     };
     let count = Arg::new("count").long("count").value_name("N").default_value("2000");
     let matches = Command::new("crowd")
-        .about("Holds connections that prove nothing: silent, slow and half-done ones.")
-        .arg(port("clients", "the port for clients"))
-        .arg(port("cluster", "the port for other nodes"))
-        .arg(port("admin", "the admin port"))
-        .arg(count.value_parser(value_parser!(usize)).help("how many at each port"))
+        .about("Holds unauthenticated connections open: idle ones, slow ones and ones with partial requests.")
+        .arg(port("clients", "address of the client port"))
+        .arg(port("cluster", "address of the cluster port"))
+        .arg(port("admin", "address of the admin port"))
+        .arg(count.value_parser(value_parser!(usize)).help("number of connections per port"))
         .get_matches();
     let count = *matches.get_one("count").expect("it has a default");
     let preamble = Preamble::new(CONTROL, false).encode();

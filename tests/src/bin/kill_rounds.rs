@@ -1,5 +1,5 @@
-//! The program `kill_rounds`: repeatedly kills a node while clients write, and compares its data
-//! after each start with the acknowledged writes.
+//! The `kill_rounds` binary: repeatedly kills a node while clients write, and checks after each
+//! restart that no acknowledged write was lost.
 
 #![forbid(unsafe_code)]
 
@@ -20,7 +20,7 @@ fn main() -> ExitCode {
         Ok(summary) => {
             tell(&text(&summary));
             if is_ours {
-                // A directory that stays is only untidy.
+                // A leftover directory is harmless.
                 let _ = std::fs::remove_dir_all(&options.data);
             }
             ExitCode::SUCCESS
@@ -41,19 +41,23 @@ fn command() -> Command {
         let parser = value_parser!(PathBuf);
         Arg::new(name).long(name).value_name(value).value_parser(parser).help(help)
     };
-    let rounds = number("rounds", "how often the node is ended").default_value("50");
-    let clients = number("clients", "how many clients write").default_value("4");
-    let cores = number("cores", "cores of the node").default_value("1");
+    let rounds = number("rounds", "number of times to stop the node").default_value("50");
+    let clients = number("clients", "number of writing clients").default_value("4");
+    let cores = number("cores", "number of cores for the node").default_value("1");
     let storage = Arg::new("storage").long("storage").value_name("NAME").default_value("file");
-    let storage = storage.help("the node's backend");
+    let storage = storage.help("storage backend of the node");
     Command::new("kill_rounds")
-        .about("Kills a node at random moments under load, and looks for what it has lost.")
+        .about("Kills a node at random times under load and checks for lost writes.")
         .arg(rounds.value_parser(value_parser!(u32).range(1..)))
         .arg(clients.value_parser(value_parser!(u16).range(1..=256)))
         .arg(cores.value_parser(value_parser!(u16).range(1..)))
         .arg(storage)
-        .arg(number("seed", "what the load derives from").value_parser(value_parser!(u64)))
-        .arg(path("program", "PATH", "the node's program [default: this workspace's]"))
+        .arg(number("seed", "random seed for the workload").value_parser(value_parser!(u64)))
+        .arg(path(
+            "program",
+            "PATH",
+            "path of the gridkv binary [default: built from this workspace]",
+        ))
         .arg(path("data", "DIR", "a new or empty directory [default: a temporary one]"))
 }
 
@@ -74,12 +78,12 @@ fn text(summary: &Summary) -> String {
     let Summary { round_count, kill_count, acknowledged_count, verified, recovery_max } = summary;
     format!(
         "{round_count} rounds, {kill_count} kills: {acknowledged_count} writes acknowledged, none \
-         lost; {} not ({} kept), none by halves; {} keys verified; longest start {recovery_max:.1?}",
+         lost; {} unacknowledged ({} kept), none torn; {} keys verified; longest start {recovery_max:.1?}",
         verified.unanswered_count, verified.kept_count, verified.key_count,
     )
 }
 
 fn tell(line: &str) {
-    // Without standard output there is no place to report it.
+    // There is nowhere to report a failure to write to standard output.
     let _ = writeln!(std::io::stdout(), "{line}");
 }

@@ -1,4 +1,4 @@
-//! The program `networks`: prints what each consistency level costs when packets are late or lost.
+//! The `networks` binary: measures the cost of each consistency level under packet delay and loss.
 
 #![forbid(unsafe_code)]
 
@@ -33,12 +33,12 @@ fn command() -> Command {
     let option = |name: &'static str, value: &'static str, help: &'static str| {
         Arg::new(name).long(name).value_name(value).help(help)
     };
-    let seconds = option("seconds", "N", "time for each network").default_value("30");
-    let seed = option("seed", "N", "decides which packets are hit").default_value("1");
+    let seconds = option("seconds", "N", "duration per network profile").default_value("30");
+    let seed = option("seed", "N", "random seed for packet delay and loss").default_value("1");
     Command::new("networks")
         .about("Measures GET, SET and INCR at each level on bad networks. Needs root and iproute2.")
         .arg(seconds.value_parser(value_parser!(u64).range(1..)))
         .arg(seed.value_parser(value_parser!(u64)))
         .arg(option("transport", "NAME", "tcp or quic").default_value("tcp"))
-        .arg(option("only", "TEXT", "measures only the networks with this in their names"))
+        .arg(option("only", "TEXT", "measure only the network profiles whose names contain TEXT"))
 }

@@ -1,4 +1,5 @@
-//! The program `soak`: three nodes under load and faults for hours, checked against a model and watched for leaks.
+//! The `soak` binary: runs three nodes under load and faults for hours, checks them against a
+//! model, and watches for leaks.
 
 #![forbid(unsafe_code)]
 
@@ -23,7 +24,7 @@ fn main() -> ExitCode {
         say(&format!("FAILED: {failure}\nseed {seed}; logs and samples in {out}"));
         return ExitCode::FAILURE;
     }
-    // It is absent if `--out` was given.
+    // The directory does not exist if `--out` was given.
     let _ = std::fs::remove_dir_all(own);
     ExitCode::SUCCESS
 }
@@ -36,14 +37,15 @@ fn command() -> Command {
         option(name, "TIME", help).default_value(default).value_parser(humantime::parse_duration)
     };
     let hours = option("hours", "H", "length of the run, such as 0.5").default_value("2");
-    let minutes = option("minutes", "M", "the same in minutes").conflicts_with("hours");
-    let seed = option("seed", "N", "decides faults and requests [default: by chance]");
-    let faults = option("faults", "NAME,...", "makes only these").value_delimiter(',');
-    let node = option("node", "OPTIONS", "for the nodes, such as '--transport quic --storage lsm'");
-    let out = option("out", "DIR", "keeps logs and samples there, also of a run that passes");
+    let minutes = option("minutes", "M", "length of the run in minutes").conflicts_with("hours");
+    let seed = option("seed", "N", "random seed for faults and requests [default: random]");
+    let faults = option("faults", "NAME,...", "inject only these faults").value_delimiter(',');
+    let node =
+        option("node", "OPTIONS", "extra node options, such as '--transport quic --storage lsm'");
+    let out = option("out", "DIR", "keep logs and samples in DIR, even if the run passes");
     Command::new("soak")
-        .about("Runs three nodes under load and faults; checks all replies, and looks for leaks.")
-        .after_help("Some faults need root, iproute2, e2fsprogs or libfaketime. Without, they are named as skipped.")
+        .about("Runs three nodes under load and faults, checks all replies, and watches for leaks.")
+        .after_help("Some faults need root, iproute2, e2fsprogs or libfaketime. Unavailable faults are reported as skipped.")
         .arg(hours.value_parser(positive))
         .arg(minutes.value_parser(positive))
         .arg(time("fault-every", "time between faults", "1min"))
@@ -56,7 +58,7 @@ fn command() -> Command {
 }
 
 fn positive(text: &str) -> Result<f64, &'static str> {
-    text.parse().ok().filter(|it| *it > 0.0 && *it < 1e6).ok_or("a number above 0 is needed")
+    text.parse().ok().filter(|it| *it > 0.0 && *it < 1e6).ok_or("expected a positive number")
 }
 
 fn pairs(text: &str) -> Result<Vec<(String, String)>, &'static str> {

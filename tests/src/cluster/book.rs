@@ -1,46 +1,46 @@
-//! The values that the keys of one client may have, in a cluster whose nodes fail.
+//! A model of the values that one client's keys may have in a cluster with failing nodes.
 //!
-//! A client has one outstanding request at a time. The answer decides about the write:
+//! A client has one outstanding request at a time. The reply determines the outcome of a write:
 //!
-//! | answer | the write |
+//! | reply | the write |
 //! |---|---|
-//! | OK | has happened: the key holds it, or a later one |
-//! | `NOQUORUM`, `LOADING` | has not happened, and never will |
-//! | anything else, or none | may have happened, or happen yet |
+//! | OK | was applied: the key holds it or a later write |
+//! | `NOQUORUM`, `LOADING` | was not applied and never will be |
+//! | anything else, or none | may have been applied, or may be applied later |
 //!
-//! A write with an unknown outcome is settled by a later one that has happened: that is newer,
-//! whichever node accepted it. It is also settled by a linearizable read that finds it or a later one,
-//! since such reads do not go back in time. Reads at quorum may: a later one may ask a replica that an
-//! earlier one did not ask.
+//! A write with an unknown outcome is settled by a later applied write, which is newer regardless
+//! of which node accepted it. It is also settled by a linearizable read that finds it or a later
+//! write, because such reads never go back in time. Quorum reads can go back in time, because a
+//! later read may query a replica that an earlier one did not.
 
 use crate::durability::mark::Mark;
 
 /// The outcome of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It has happened.
+    /// The write was applied.
     Done,
-    /// It has not, and will not.
+    /// The write was not applied and never will be.
     Refused,
-    /// It is unknown whether it has happened.
+    /// The write may or may not have been applied.
     Unknown,
 }
 
-/// A write of a key.
+/// A write to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Write {
-    /// Its number among the client's.
+    /// The write's sequence number within its client.
     pub sequence: u64,
-    /// Whether it deletes the key.
+    /// Set if the write deletes the key.
     pub is_deletion: bool,
 }
 
 /// The possible values of one key.
 #[derive(Clone, Debug)]
 struct Page {
-    /// The newest write that is known to have happened.
+    /// The newest write that is known to have been applied.
     settled: Write,
-    /// Later writes with an unknown outcome, the oldest first.
+    /// Later writes with an unknown outcome, oldest first.
     open: Vec<Write>,
 }
 
@@ -50,16 +50,16 @@ pub struct Book {
     client: u16,
     sequence: u64,
     pages: Vec<Page>,
-    /// Number of writes that have happened.
+    /// Number of applied writes.
     pub done_count: u64,
     /// Number of writes with an unknown outcome.
     pub unknown_count: u64,
-    /// Number of writes that were refused.
+    /// Number of rejected writes.
     pub refused_count: u64,
 }
 
 impl Book {
-    /// The book of a client that has written nothing.
+    /// Creates the model of a client that has written nothing yet.
     #[must_use]
     pub fn new(client: u16, key_count: usize) -> Self {
         let nothing = Write { sequence: 0, is_deletion: true };
@@ -67,19 +67,19 @@ impl Book {
         Self { client, sequence: 0, pages, done_count: 0, unknown_count: 0, refused_count: 0 }
     }
 
-    /// The number of its keys.
+    /// Returns the number of keys.
     #[must_use]
     pub fn key_count(&self) -> usize {
         self.pages.len()
     }
 
-    /// The name of a key.
+    /// Returns the name of a key.
     #[must_use]
     pub fn key_name(&self, key: usize) -> String {
         format!("book:{}:{key}", self.client)
     }
 
-    /// A new write, and its value; `None` for a deletion.
+    /// Starts a write. Returns the write and its value, which is `None` for a deletion.
     pub fn begin(&mut self, is_deletion: bool, filler_len: usize) -> (Write, Option<Vec<u8>>) {
         self.sequence += 1;
         let mark = Mark { client: self.client, sequence: self.sequence, filler_len };
@@ -87,7 +87,7 @@ impl Book {
         (Write { sequence: self.sequence, is_deletion }, value)
     }
 
-    /// Notes the outcome of a write.
+    /// Records the outcome of a write.
     pub fn end(&mut self, key: usize, write: Write, fate: Fate) {
         let page = &mut self.pages[key];
         match fate {
@@ -103,19 +103,19 @@ impl Book {
         }
     }
 
-    /// Whether the key may have a value, or may have none, as `is_there` says.
+    /// Returns `true` if the key may exist (with `is_there`) or may be absent (without it).
     #[must_use]
     pub fn allows(&self, key: usize, is_there: bool) -> bool {
         let page = &self.pages[key];
         page.open.iter().chain([&page.settled]).any(|write| write.is_deletion != is_there)
     }
 
-    /// Checks that a value that was read is possible for the key. With `settles`, the write that
-    /// was found is settled.
+    /// Checks that a read returned a possible value for the key. With `settles`, also settles the
+    /// write that was found.
     ///
     /// # Errors
     ///
-    /// When the key may not have this value.
+    /// Returns a description of the mismatch if the key cannot have this value.
     pub fn check(&mut self, key: usize, value: Option<&[u8]>, settles: bool) -> Result<(), String> {
         let name = self.key_name(key);
         let mark = value.map(Mark::read).transpose();
@@ -150,7 +150,7 @@ mod tests {
         Mark { client: 7, sequence, filler_len: 3 }.value()
     }
 
-    /// What was done must be there and what is unknown may be.
+    /// An applied write must be visible, and a write with an unknown outcome may be.
     #[test]
     fn book_requires_done_and_allows_unknown_writes() {
         let mut book = Book::new(7, 1);

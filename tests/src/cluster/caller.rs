@@ -1,6 +1,6 @@
-//! A client that outlives its connections: after a failure it goes to the next of its nodes.
+//! A client with failover: after a failure, it connects to the next of its nodes.
 //!
-//! It repeats nothing. The caller is told whether a write that has failed may have taken effect.
+//! It never retries a request. Instead it reports whether a failed write may have taken effect.
 
 use std::io::Write as _;
 use std::time::Duration;
@@ -10,56 +10,59 @@ use gridkv_core::resp::Value;
 use super::member::Endpoint;
 use crate::client::{Client, encode, ok, value};
 
-/// Time after which a client without an answer gives its connection up. It is longer than a node
-/// needs to report that the others do not answer.
+/// Time after which a client abandons a connection that has not replied. This is longer than a node
+/// needs to report that its peers are unreachable.
 pub const PATIENCE: Duration = Duration::from_secs(4);
 
-/// Codes of the errors which promise that nothing was written.
+/// Error codes which guarantee that nothing was written.
 const REFUSALS: [&str; 4] = ["NOQUORUM", "LOADING", "DISKFULL", "TRYAGAIN"];
-/// Ends of the errors for transactions and scripts that a slow machine has not run in time.
-const TOO_SLOW: [&str; 2] =
-    ["took longer, and changed nothing", "too long: nothing of it was done"];
+/// Fragments of the errors for transactions and scripts that timed out on a slow machine.
+const TOO_SLOW: [&str; 2] = [
+    "for a single-key transaction in a cluster and changed nothing",
+    "exceeded its time limit and was rolled back",
+];
 
-/// The reason when no connection could be made.
+/// The failure reason if no connection could be established.
 pub const NO_CONNECTION: &str = "no connection";
-/// The reason when the connection has ended, or stayed silent.
+/// The failure reason if the connection closed or the reply timed out.
 pub const NO_REPLY: &str = "no reply";
 
 /// The outcome of a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Told {
-    /// A reply that is no error.
+    /// A reply other than an error.
     Value(Value),
-    /// It has had no effect, for this reason.
+    /// The request had no effect, for the given reason.
     Refused(String),
-    /// It may have had an effect, or have it yet.
+    /// The request may have taken effect, or may still do so.
     Unknown(String),
 }
 
-/// A client of several nodes, with at most one connection.
+/// A client that fails over between several nodes and has at most one open connection.
 #[derive(Debug)]
 pub struct Caller {
     endpoints: Vec<Endpoint>,
     level: Option<&'static str>,
-    /// Number of times that it has gone to the next node.
+    /// Number of failovers so far.
     move_count: usize,
     connection: Option<Client>,
 }
 
 impl Caller {
-    /// A client that begins with the first node, at a consistency level or the default one.
+    /// Creates a client that starts with the first node and uses the given consistency level, or
+    /// the default.
     #[must_use]
     pub fn new(endpoints: Vec<Endpoint>, level: Option<&'static str>) -> Self {
         Self { endpoints, level, move_count: 0, connection: None }
     }
 
-    /// A number that differs for each of its connections.
+    /// Returns a number that identifies the current connection.
     #[must_use]
     pub fn connection_number(&self) -> usize {
         self.move_count
     }
 
-    /// Closes its connection. The next request goes to the next node.
+    /// Closes the connection. The next request goes to the next node.
     pub fn move_on(&mut self) {
         self.move_count += 1;
         self.connection = None;
@@ -70,7 +73,8 @@ impl Caller {
         self.ask_all(&encode(words), 1)
     }
 
-    /// Sends `count` requests at once, such as those from `MULTI` to `EXEC`. Returns the last reply, or the first error.
+    /// Sends `count` pipelined requests, such as a `MULTI`/`EXEC` transaction. Returns the last
+    /// reply or the first error.
     pub fn ask_all(&mut self, requests: &[u8], count: usize) -> Told {
         let told = match self.connection() {
             None => Told::Refused(NO_CONNECTION.to_owned()),
@@ -97,7 +101,7 @@ impl Caller {
     }
 }
 
-/// A connection that waits for [`PATIENCE`] at most; `None` if the node is down.
+/// Opens a connection whose reads time out after [`PATIENCE`]. Returns `None` if the node is down.
 #[must_use]
 pub fn connect(endpoint: &Endpoint) -> Option<Client> {
     let connection = Client::try_connect(endpoint.address()?).ok()?;

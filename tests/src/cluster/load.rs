@@ -1,7 +1,7 @@
-//! Clients that write and read while nodes fail, and note the answers.
+//! A background load: clients that write and read while nodes fail, and record the replies.
 //!
-//! Each client has its own keys and its own counter, and one outstanding request. A client whose
-//! node does not answer, or refuses, goes to the next of its nodes.
+//! Each client has its own keys, its own counter, and one outstanding request. If its node does not
+//! reply or rejects a request, the client fails over to its next node.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,38 +16,38 @@ use super::caller::{Caller, Told};
 use super::member::Endpoint;
 use crate::client::{Client, ok};
 
-/// Pause of a client after a refusal.
+/// Pause after a failed request.
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// The options of a load.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// The nodes of each client, starting with the first that it uses.
+    /// The nodes of each client, in the order in which it uses them.
     pub endpoints: Vec<Vec<Endpoint>>,
-    /// Number of keys of each client.
+    /// Number of keys per client.
     pub key_count: usize,
     /// The seed of all random choices.
     pub seed: u64,
 }
 
-/// The state that a client reports while it runs.
+/// The progress that a client publishes while it runs.
 #[derive(Debug, Default)]
 struct Pulse {
-    /// Number of successful requests in a row.
+    /// Number of consecutive successful requests.
     row: AtomicU64,
     done: AtomicU64,
-    /// The text of the latest refusal.
+    /// The text of the latest error.
     refusal: Mutex<String>,
 }
 
 /// One client's keys, counter and outages.
 #[derive(Debug)]
 pub struct Account {
-    /// Its keys.
+    /// The model of its keys.
     pub book: Book,
     /// Its counter.
     pub counter: Counter,
-    /// Times from the first request that failed to the next good answer.
+    /// Outages, each from the first failed request to the next successful reply.
     pub outages: Vec<(Instant, Instant)>,
 }
 
@@ -61,16 +61,16 @@ pub struct Counter {
 }
 
 impl Counter {
-    /// Notes an increment with an unknown outcome.
+    /// Records an increment with an unknown outcome.
     pub fn doubt(&mut self) {
         self.unknown += 1;
     }
 
-    /// Checks a value; `is_own` if it is the reply to an increment.
+    /// Checks an observed value. `is_own` is set if the value is the reply to an increment.
     ///
     /// # Errors
     ///
-    /// When the counter may not have this value.
+    /// Returns a description of the mismatch if the counter cannot have this value.
     pub fn see(&mut self, number: i64, is_own: bool) -> Result<(), String> {
         let found = u64::try_from(number).map_err(|_| format!("a counter is {number}"))?;
         if is_own {
@@ -86,7 +86,7 @@ impl Counter {
     }
 }
 
-/// A running load. It ends when this is dropped.
+/// A running load. Dropping it stops the clients.
 #[derive(Debug)]
 pub struct Load {
     pulses: Vec<Arc<Pulse>>,
@@ -107,7 +107,7 @@ impl Load {
         Self::go_on((0..options.endpoints.len()).map(account).collect(), options)
     }
 
-    /// Starts clients that continue with earlier accounts.
+    /// Starts clients that continue from the state of an earlier load.
     #[must_use]
     pub fn go_on(accounts: Vec<Account>, options: &Options) -> Self {
         let mut rng = Rng::with_seed(options.seed);
@@ -135,30 +135,35 @@ impl Load {
         Self { pulses, is_over, threads }
     }
 
-    /// Waits until every client has had `count` successful requests in a row, from now on.
+    /// Waits until every client has made `count` consecutive successful requests, counting from
+    /// now.
     ///
     /// # Panics
     ///
-    /// When that does not happen in time.
+    /// Panics on a timeout, or if a client detects a wrong reply.
     pub fn wait_for_row(&self, what: &str, count: u64) {
         for pulse in &self.pulses {
             pulse.row.store(0, Ordering::Release);
         }
         let deadline = Instant::now() + crate::DEADLINE;
         while !self.pulses.iter().all(|pulse| pulse.row.load(Ordering::Acquire) >= count) {
-            assert!(!self.has_failed(), "a client has found something wrong");
-            assert!(Instant::now() < deadline, "waited in vain for: {what}: {}", self.refusals());
+            assert!(!self.has_failed(), "a client received a wrong reply");
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for: {what}: {}",
+                self.refusals()
+            );
             std::thread::sleep(PAUSE);
         }
     }
 
-    /// Whether a client has found a wrong answer.
+    /// Returns `true` if a client has detected a wrong reply.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         self.threads.iter().any(JoinHandle::is_finished)
     }
 
-    /// Number of writes that were acknowledged so far.
+    /// Returns the number of writes acknowledged so far.
     #[must_use]
     pub fn done_count(&self) -> u64 {
         self.pulses.iter().map(|pulse| pulse.done.load(Ordering::Acquire)).sum()
@@ -171,15 +176,15 @@ impl Load {
         self.pulses.iter().map(text).collect::<Vec<_>>().join("; ")
     }
 
-    /// Ends the load.
+    /// Stops the load and returns the state of each client.
     ///
     /// # Errors
     ///
-    /// The first wrong answer.
+    /// Returns the first wrong reply.
     pub fn stop(mut self) -> Result<Vec<Account>, String> {
         self.is_over.store(true, Ordering::Release);
         let threads = std::mem::take(&mut self.threads);
-        let panicked = |_| Err("a client has panicked, as said above".to_owned());
+        let panicked = |_| Err("a client panicked; see the output above".to_owned());
         threads.into_iter().map(|it| it.join().unwrap_or_else(panicked)).collect()
     }
 }
@@ -283,23 +288,23 @@ impl LoadClient {
 }
 
 impl Account {
-    /// Number of writes that have happened.
+    /// Returns the number of applied writes.
     #[must_use]
     pub fn done_count(&self) -> u64 {
         self.book.done_count + self.counter.done
     }
 
-    /// The name of its counter.
+    /// Returns the key name of the counter.
     #[must_use]
     pub fn counter_name(&self) -> String {
         format!("{}:count", self.book.key_name(0))
     }
 
-    /// Reads all its keys, and checks their values.
+    /// Reads all of the client's keys and checks their values.
     ///
     /// # Errors
     ///
-    /// The first key with an impossible value.
+    /// Returns a description of the first key with an impossible value.
     pub fn verify(&mut self, connection: &mut Client, settles: bool) -> Result<(), String> {
         let reads =
             (0..self.book.key_count()).map(|key| format!("GET {}", self.book.key_name(key)));
@@ -324,7 +329,7 @@ impl Account {
         Ok(())
     }
 
-    /// The longest time without a good answer.
+    /// Returns the longest period without a successful reply.
     #[must_use]
     pub fn longest_outage(&self) -> Duration {
         self.outages.iter().map(|(from, to)| *to - *from).max().unwrap_or_default()

@@ -1,4 +1,4 @@
-//! One node of a cluster, which may not be running.
+//! One node of a test cluster, which may or may not be running.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -13,12 +13,12 @@ use crate::client::Client;
 use crate::program::{self, Program};
 use crate::{holds_in_time, until};
 
-/// The address at which clients reach a node; `None` while it is down.
+/// The client address of a node, or `None` while the node is down.
 #[derive(Clone, Debug, Default)]
 pub struct Endpoint(Arc<Mutex<Option<SocketAddr>>>);
 
 impl Endpoint {
-    /// The address.
+    /// Returns the current address.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
@@ -32,32 +32,32 @@ impl Endpoint {
 /// A node.
 #[derive(Debug)]
 pub struct Member {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// The address at which other nodes reach it.
+    /// The address at which other nodes reach this one.
     pub address: SocketAddr,
-    /// Its data directory.
+    /// The node's data directory.
     pub data: PathBuf,
-    /// All its arguments, except the address for clients.
+    /// All command-line arguments except the client address.
     pub arguments: Vec<String>,
-    /// The address for clients and for requests of its status.
+    /// The IP address of the client and admin ports.
     pub host: IpAddr,
-    /// The words of a command that wraps the program; empty for none.
+    /// A command that wraps the `gridkv` binary, as a list of arguments. Empty for none.
     pub wrapper: Vec<String>,
     endpoint: Endpoint,
     program: Option<Program>,
-    /// Number of lines of the log that were already searched.
+    /// Number of log lines that have already been searched.
     seen_lines: usize,
 }
 
 impl Member {
-    /// A node that is not started.
+    /// Configures a node without starting it.
     #[must_use]
     pub fn planned(name: &str, seed: Option<SocketAddr>, data: PathBuf, spec: &Spec) -> Self {
         let address = free_address();
         let mut arguments = spec.arguments.clone();
         if !arguments.iter().any(|it| it == "--request-timeout") {
-            // A busy machine stalls for longer than the default.
+            // A busy machine can stall for longer than the default timeout.
             arguments.extend(["--request-timeout", "3s"].map(str::to_owned));
         }
         arguments.extend(["--cores", "1", "--node-id", name].map(str::to_owned));
@@ -65,7 +65,8 @@ impl Member {
         arguments.extend(["--data".to_owned(), data.display().to_string()]);
         match seed {
             Some(seed) => arguments.extend(["--join".to_owned(), seed.to_string()]),
-            // Otherwise it first listens for other nodes, and every test would wait for that.
+            // Without this, the node first listens for other nodes, which would slow down every
+            // test.
             None => arguments.extend(["--bootstrap", "true"].map(str::to_owned)),
         }
         let (endpoint, program, wrapper) = (Endpoint::default(), None, Vec::new());
@@ -74,7 +75,7 @@ impl Member {
         Self { name, address, data, arguments, host, wrapper, endpoint, program, seen_lines: 0 }
     }
 
-    /// Gives an option, such as `--cores`, another value from its next start on.
+    /// Sets an option, such as `--cores`. It takes effect at the next start.
     pub fn set(&mut self, option: &str, value: &str) {
         match self.arguments.iter().position(|it| it == option) {
             Some(at) => value.clone_into(&mut self.arguments[at + 1]),
@@ -82,17 +83,17 @@ impl Member {
         }
     }
 
-    /// Gives it another address for other nodes from its next start on.
+    /// Changes the cluster address. It takes effect at the next start.
     pub fn move_to(&mut self, address: SocketAddr) {
         self.address = address;
         self.set("--cluster", &address.to_string());
     }
 
-    /// Starts it, without waiting.
+    /// Starts the node without waiting for it.
     ///
     /// # Panics
     ///
-    /// When it is running.
+    /// Panics if the node is already running.
     pub fn launch(&mut self) {
         assert!(self.program.is_none(), "{} runs", self.name);
         let command = match self.wrapper.split_first() {
@@ -108,11 +109,11 @@ impl Member {
         self.seen_lines = 0;
     }
 
-    /// Waits until it accepts clients. It may not be a member yet.
+    /// Waits until the node accepts clients. It may not be a member yet.
     ///
     /// # Panics
     ///
-    /// When it ends instead.
+    /// Panics if the node exits instead.
     pub fn wait_until_ready(&mut self) {
         let (name, program) = (&self.name, self.program.as_mut().expect("it was started"));
         if program.address.port() == 0 {
@@ -121,40 +122,40 @@ impl Member {
         self.endpoint.set(Some(program.address));
     }
 
-    /// Starts it, and waits until it accepts clients.
+    /// Starts the node and waits until it accepts clients.
     pub fn start(&mut self) {
         self.launch();
         self.wait_until_ready();
     }
 
-    /// Whether it is running.
+    /// Returns `true` if the node is running.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.program.is_some()
     }
 
-    /// The process.
+    /// Returns the node's process.
     ///
     /// # Panics
     ///
-    /// When it is down.
+    /// Panics if the node is down.
     pub fn program(&mut self) -> &mut Program {
         self.program.as_mut().unwrap_or_else(|| panic!("{} is down", self.name))
     }
 
-    /// Kills it in the middle of its work.
+    /// Kills the node with `SIGKILL` and waits for it to exit.
     pub fn kill(&mut self) {
         self.program().signal(Signal::KILL);
         self.wait();
     }
 
-    /// Tells it to end, and waits until it has.
+    /// Sends `SIGTERM` and waits for the node to exit.
     pub fn terminate(&mut self) -> ExitStatus {
         self.program().signal(Signal::TERM);
         self.wait()
     }
 
-    /// Waits until it has ended.
+    /// Waits for the node to exit.
     pub fn wait(&mut self) -> ExitStatus {
         let status = self.program().wait();
         self.endpoint.set(None);
@@ -162,7 +163,7 @@ impl Member {
         status
     }
 
-    /// Waits until it has ended by itself. Returns its exit status, and its whole log.
+    /// Waits for the node to exit on its own. Returns its exit status and complete log.
     pub fn wait_for_end(&mut self) -> (ExitStatus, String) {
         let status = self.program().wait();
         let said = self.program().lines.join("\n");
@@ -171,58 +172,58 @@ impl Member {
         (status, said)
     }
 
-    /// Suspends it until [`Member::resume`].
+    /// Suspends the node until [`Member::resume`] is called.
     pub fn pause(&mut self) {
         self.program().signal(Signal::STOP);
     }
 
-    /// Lets it go on.
+    /// Resumes a suspended node.
     pub fn resume(&mut self) {
         self.program().signal(Signal::CONT);
     }
 
-    /// The address for clients.
+    /// Returns the node's client endpoint.
     #[must_use]
     pub fn endpoint(&self) -> Endpoint {
         self.endpoint.clone()
     }
 
-    /// A new connection.
+    /// Opens a new connection.
     ///
     /// # Panics
     ///
-    /// When it is down.
+    /// Panics if the node is down.
     pub fn connect(&mut self) -> Client {
         self.program().connect()
     }
 
-    /// A new connection with a consistency level.
+    /// Opens a new connection with the given consistency level.
     ///
     /// # Panics
     ///
-    /// When it is down.
+    /// Panics if the node is down.
     pub fn connect_at(&mut self, level: &str) -> Client {
         let mut client = self.program().connect();
         assert_eq!(client.ask(&format!("GRIDKV CONSISTENCY {level}")), crate::client::ok());
         client
     }
 
-    /// Its status of the cluster.
+    /// Returns the node's cluster status.
     ///
     /// # Panics
     ///
-    /// When the status page is not served.
+    /// Panics if the status page is unavailable.
     pub fn status(&mut self) -> Json {
         let (code, body) = self.program().page("/status");
         assert_eq!(code, 200, "{body}");
         serde_json::from_str(&body).expect("the status is JSON")
     }
 
-    /// Waits until its status fulfils a condition, and returns it.
+    /// Waits until the node's status satisfies a condition, and returns that status.
     ///
     /// # Panics
     ///
-    /// When that does not happen in time; the message has the last status and the log.
+    /// Panics on a timeout. The message includes the last status and the log.
     pub fn wait_for_status(&mut self, what: &str, mut is_so: impl FnMut(&Json) -> bool) -> Json {
         let mut status = Json::Null;
         let has_happened = holds_in_time(|| {
@@ -233,16 +234,16 @@ impl Member {
             let program = self.program();
             program.read_log();
             let log = program.lines.join("\n");
-            panic!("{} waited in vain for {what}: {status:#}\n{log}", self.name);
+            panic!("{} timed out waiting for {what}: {status:#}\n{log}", self.name);
         }
         status
     }
 
-    /// A figure of its metrics page, by its full name.
+    /// Returns the value of a metric, given its full name.
     ///
     /// # Panics
     ///
-    /// When there is no such figure.
+    /// Panics if the metric does not exist.
     pub fn metric(&mut self, name: &str) -> u64 {
         let (_, page) = self.program().page("/metrics");
         let prefix = format!("{name} ");
@@ -254,7 +255,7 @@ impl Member {
         count
     }
 
-    /// Waits for a new line of its log that contains all `texts`.
+    /// Waits for a new log line that contains all `texts`, and returns it.
     pub fn wait_for_log(&mut self, texts: &[&str]) -> String {
         let mut found = None;
         until(&format!("{texts:?} in the log of {}", self.name), || {
@@ -276,25 +277,25 @@ impl Member {
         Some(line)
     }
 
-    /// The number of lines of its log that contain all `texts`.
+    /// Returns the number of log lines that contain all `texts`.
     pub fn count_in_log(&mut self, texts: &[&str]) -> usize {
         let program = self.program();
         program.read_log();
         program.lines.iter().filter(|line| texts.iter().all(|text| line.contains(text))).count()
     }
 
-    /// Creates its identity, and returns the public key.
+    /// Creates the node's identity and returns its public key.
     #[must_use]
     pub fn keygen(&self) -> String {
         keygen(&self.data)
     }
 }
 
-/// Creates the identity of a data directory, and returns the public key.
+/// Creates an identity in a data directory and returns its public key.
 ///
 /// # Panics
 ///
-/// When that fails.
+/// Panics if the `keygen` command fails.
 #[must_use]
 pub fn keygen(data: &Path) -> String {
     let data = data.to_str().expect("a path that is a text");

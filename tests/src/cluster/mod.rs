@@ -1,13 +1,14 @@
-//! Clusters of real processes, for tests that break them.
+//! Clusters of real processes for fault injection tests.
 //!
-//! | to | use |
+//! | task | use |
 //! |---|---|
-//! | start nodes, kill them, pause them | [`Cluster`], [`Member`] |
-//! | write and read while that happens | [`load`] |
+//! | start, kill and pause nodes | [`Cluster`], [`Member`] |
+//! | write and read during faults | [`load`] |
 //! | check the value of a key | [`book`] |
-//! | ask whichever node answers | [`caller`] |
+//! | send requests to any reachable node | [`caller`] |
 //!
-//! Each node has its own address on the loopback network, not only its own port, like nodes on several machines.
+//! Each node has its own loopback IP address and not just its own port, as if the nodes ran on
+//! separate machines.
 
 pub mod book;
 pub mod caller;
@@ -22,33 +23,35 @@ use serde_json::Value as Json;
 pub use self::member::{Endpoint, Member};
 use crate::until;
 
-/// The options of all nodes of a cluster.
+/// The options shared by all nodes of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Spec {
-    /// Further arguments.
+    /// Additional command-line arguments.
     pub arguments: Vec<String>,
 }
 
 impl Spec {
-    /// Nodes that keep their keys in memory.
+    /// Returns the options for nodes with the memory backend.
     #[must_use]
     pub fn memory() -> Self {
         Self::default().with("--storage memory")
     }
 
-    /// Nodes that keep their keys in files, and answer writes when they are durable.
+    /// Returns the options for nodes with the file backend that acknowledge writes once they are
+    /// durable.
     #[must_use]
     pub fn file() -> Self {
         Self::default().with("--storage file --durability commit --segment 1MiB --cache 1MiB")
     }
 
-    /// Nodes that keep their keys in trees on disk, and answer writes when they are durable.
+    /// Returns the options for nodes with the LSM backend that acknowledge writes once they are
+    /// durable.
     #[must_use]
     pub fn lsm() -> Self {
         Self::default().with("--storage lsm --durability commit --cache 4MiB")
     }
 
-    /// Adds further arguments, separated by blanks.
+    /// Appends whitespace-separated arguments.
     #[must_use]
     pub fn with(mut self, arguments: &str) -> Self {
         self.arguments.extend(arguments.split_whitespace().map(str::to_owned));
@@ -56,10 +59,10 @@ impl Spec {
     }
 }
 
-/// Nodes and their directories, which are removed when this is dropped.
+/// A set of nodes and their data directories. Dropping it removes the directories.
 #[derive(Debug)]
 pub struct Cluster {
-    /// The nodes: the first forms the cluster, the others join through it.
+    /// The nodes. The first one bootstraps the cluster, and the others join through it.
     pub members: Vec<Member>,
     place: tempfile::TempDir,
     spec: Spec,
@@ -67,11 +70,11 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Nodes that are not started yet.
+    /// Configures `count` nodes without starting them.
     ///
     /// # Panics
     ///
-    /// When their directories cannot be created.
+    /// Panics if their directories cannot be created.
     #[must_use]
     pub fn planned(count: usize, spec: &Spec) -> Self {
         let place = tempfile::tempdir().expect("a directory for files");
@@ -83,7 +86,7 @@ impl Cluster {
         cluster
     }
 
-    /// Nodes that have formed a cluster.
+    /// Starts `count` nodes and waits until they have formed a cluster.
     #[must_use]
     pub fn start(count: usize, spec: &Spec) -> Self {
         let mut cluster = Self::planned(count, spec);
@@ -91,7 +94,7 @@ impl Cluster {
         cluster
     }
 
-    /// Plans a further node that joins through `seed`. Returns its index.
+    /// Configures an additional node that joins through `seed`. Returns its index.
     pub fn plan(&mut self, seed: Option<SocketAddr>) -> usize {
         let index = self.members.len();
         self.planned_count += 1;
@@ -112,8 +115,8 @@ impl Cluster {
         self.wait_until_whole();
     }
 
-    /// Waits until every node serves, sees all members alive in one topology, and all copies are in their
-    /// places.
+    /// Waits until every node is serving, sees all members alive in the same topology, and has no
+    /// slots migrating.
     pub fn wait_until_whole(&mut self) {
         let count = self.members.len();
         for index in 0..count {
@@ -123,20 +126,21 @@ impl Cluster {
                     && alive_count(status) == count
             });
         }
-        // The epoch keeps rising while tombstones are collected.
+        // The epoch keeps increasing during tombstone garbage collection.
         let epoch = |member: &mut Member| member.status()["epoch"].as_u64();
         let newest = self.members.iter_mut().map(epoch).max().flatten();
         until("all know that topology", || self.members.iter_mut().all(|it| epoch(it) >= newest));
     }
 
-    /// Waits until every node would serve a request at `quorum`: after a restart its links come up last.
+    /// Waits until every node can serve a request at `quorum`. After a restart, a node's peer links
+    /// come up last.
     pub fn wait_until_ready(&mut self) {
         for member in &mut self.members {
             until("it is ready", || member.program().page("/readyz").0 == 200);
         }
     }
 
-    /// Waits until node `at` sees `other` in a state.
+    /// Waits until node `at` sees node `other` in the given state.
     pub fn wait_for_state(&mut self, at: usize, other: usize, state: &str) {
         let name = self.members[other].name.clone();
         self.members[at].wait_for_status(&format!("{name} is {state}"), |status| {
@@ -144,7 +148,7 @@ impl Cluster {
         });
     }
 
-    /// Waits until no node knows of writes that another one has missed.
+    /// Waits until no node reports a lagging peer.
     pub fn wait_until_caught_up(&mut self) {
         for member in &mut self.members {
             member.wait_for_status("no lag", |status| {
@@ -154,39 +158,39 @@ impl Cluster {
         }
     }
 
-    /// The addresses for clients, by node.
+    /// Returns the client endpoint of each node.
     #[must_use]
     pub fn endpoints(&self) -> Vec<Endpoint> {
         self.members.iter().map(Member::endpoint).collect()
     }
 }
 
-/// The state in which a status has a member, by its name.
+/// Returns the state of the named member in a status document.
 #[must_use]
 pub fn state_of<'a>(status: &'a Json, name: &str) -> Option<&'a str> {
     let mut members = status["members"].as_array()?.iter();
     members.find(|member| member["id"] == name)?["state"].as_str()
 }
 
-/// The number of members of the topology that are alive in a status.
+/// Returns the number of topology members that a status document reports as alive.
 #[must_use]
 pub fn alive_count(status: &Json) -> usize {
     let is_alive = |member: &&Json| member["state"] == "alive" && member["node"] != 0;
     status["members"].as_array().map_or(0, |members| members.iter().filter(is_alive).count())
 }
 
-/// An address for a node without a listener, over TCP and UDP.
+/// Returns a node address that is free for both TCP and UDP.
 ///
 /// # Panics
 ///
-/// When there is none.
+/// Panics if no port is free.
 #[must_use]
 pub fn free_address() -> SocketAddr {
     static NEXT: AtomicU32 = AtomicU32::new(1);
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
     let process = std::process::id();
     let byte = |value: u32| u8::try_from(value & 0xff).expect("it was cut");
-    // 127.64.0.1 and up: the process, then the node.
+    // Addresses start at 127.64.0.1 and encode the process ID, followed by the node number.
     let ip = Ipv4Addr::new(127, 64 | byte(process >> 8 & 63), byte(process), byte(number));
     gridkv_net::free_address(ip.into()).expect("the loopback network has free ports")
 }

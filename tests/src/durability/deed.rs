@@ -4,23 +4,23 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-/// The keys of a client, by index: first those with texts, then those with numbers.
+/// The keys of a client, by index. Text keys come first, followed by counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Keys {
-    /// Number of keys with texts.
+    /// Number of text keys.
     pub text_count: usize,
-    /// Number of keys with numbers.
+    /// Number of counter keys.
     pub number_count: usize,
 }
 
 impl Keys {
-    /// The number of all keys.
+    /// Returns the total number of keys.
     #[must_use]
     pub fn count(&self) -> usize {
         self.text_count + self.number_count
     }
 
-    /// Whether a key holds a number.
+    /// Returns `true` if the key is a counter.
     #[must_use]
     pub fn is_number(&self, key: usize) -> bool {
         assert!(key < self.count());
@@ -28,7 +28,7 @@ impl Keys {
     }
 }
 
-/// The name of a client's key.
+/// Returns the name of a client's key.
 #[must_use]
 pub fn key_name(client: u16, key: usize) -> Vec<u8> {
     format!("client:{client}:{key}").into_bytes()
@@ -37,20 +37,20 @@ pub fn key_name(client: u16, key: usize) -> Vec<u8> {
 /// A write to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deed {
-    /// Sets a text.
+    /// Sets a text value.
     Set {
-        /// Length of the value after its head, in bytes.
+        /// Length of the value after its header, in bytes.
         filler_len: usize,
-        /// Lifetime of the value; `None` for no expiry.
+        /// Time to live, or `None` for no expiry.
         life: Option<Duration>,
     },
     /// Deletes the key.
     Delete,
-    /// Increments the number. Only for keys with numbers.
+    /// Increments a counter. Only valid for counter keys.
     Increment,
 }
 
-/// A random key with a write.
+/// Returns a random key and a random write to it.
 pub fn draw(rng: &mut Rng, keys: Keys) -> (usize, Deed) {
     let key = rng.usize(..keys.count());
     let deed = match rng.u8(..100) {
@@ -61,8 +61,8 @@ pub fn draw(rng: &mut Rng, keys: Keys) -> (usize, Deed) {
     (key, deed)
 }
 
-/// A random lifetime: some values expire before they are read, some while they are, and some never
-/// within a run.
+/// Returns a random time to live. Some values expire before they are read, some while they are
+/// being read, and some outlast the run.
 fn life(rng: &mut Rng, kind: u8) -> Option<Duration> {
     let millis = match kind {
         15..20 => rng.u64(1..100),
@@ -86,7 +86,7 @@ fn filler_len(rng: &mut Rng) -> usize {
 mod tests {
     use super::*;
 
-    /// Every kind of write is drawn and only numbers are counted.
+    /// Every kind of write is generated, and only counters are incremented.
     #[test]
     fn deeds_cover_every_kind_of_write() {
         let keys = Keys { text_count: 20, number_count: 5 };

@@ -1,11 +1,11 @@
-//! The possible values of each key of one client.
+//! Tracks the possible values of each key of one client.
 //!
-//! Only this client writes its keys, and it gets its answers in the order of its requests. So a key
-//! has the value of its last *acknowledged* write, or that of a later write that was sent but not
-//! answered before the node was killed. Once the key was read after a restart, its value is known
-//! again.
+//! Only this client writes its keys, and its replies arrive in request order. A key therefore holds
+//! the value of its last *acknowledged* write, or of a later write that was sent but not
+//! acknowledged before the node was killed. Once the key has been read after a restart, its value
+//! is known again.
 //!
-//! This module does no I/O and reads no clock: `now` is an argument, the time since the start of
+//! This module does no I/O and reads no clock. The `now` argument is the time since the start of
 //! the run.
 
 use std::collections::VecDeque;
@@ -18,10 +18,10 @@ use super::deed::{Deed, Keys, key_name};
 use super::mark::Mark;
 use crate::client::{encode, ok};
 
-/// Largest difference between the node's clock and ours, including its rounding.
+/// Maximum difference between the node's clock and the test's, including rounding.
 const CLOCK_SLACK: Duration = Duration::from_millis(200);
 
-/// The time within which something happened.
+/// The interval within which an event occurred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
     /// The earliest possible time.
@@ -34,10 +34,10 @@ pub struct Span {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Absent,
-    /// Expired, but perhaps not collected yet.
+    /// Expired, but possibly not yet collected.
     Expired,
     Number(i64),
-    /// A text, and when it expires.
+    /// A text value and its expiry interval.
     Text(Mark, Option<Span>),
 }
 
@@ -64,7 +64,7 @@ pub struct Ledger {
     keys: Keys,
     sequence: u64,
     settled: Vec<State>,
-    /// Writes without an answer, the oldest first.
+    /// Writes without a reply, oldest first.
     unanswered: VecDeque<Sent>,
 }
 
@@ -73,13 +73,13 @@ pub struct Ledger {
 pub struct Verified {
     /// Number of keys that were read.
     pub key_count: usize,
-    /// Number of writes without an answer.
+    /// Number of writes without a reply.
     pub unanswered_count: usize,
-    /// Number of those writes that have happened.
+    /// Number of those writes that were applied.
     pub kept_count: usize,
     /// Number of keys that exist and do not expire.
     pub lasting_count: usize,
-    /// Largest number of keys that the node may count, as it includes expired ones that were not
+    /// Upper bound on the node's key count, which includes expired keys that were not yet
     /// collected.
     pub counted_max: usize,
 }
@@ -96,26 +96,26 @@ impl Verified {
 }
 
 impl Ledger {
-    /// The ledger of a client that has written nothing.
+    /// Creates the ledger of a client that has written nothing yet.
     #[must_use]
     pub fn new(client: u16, keys: Keys) -> Self {
         let settled = vec![State::Absent; keys.count()];
         Self { client, keys, sequence: 0, settled, unanswered: VecDeque::new() }
     }
 
-    /// The client's number.
+    /// Returns the client's ID.
     #[must_use]
     pub fn client(&self) -> u16 {
         self.client
     }
 
-    /// Its keys.
+    /// Returns the client's keys.
     #[must_use]
     pub fn keys(&self) -> Keys {
         self.keys
     }
 
-    /// Notes a write, and returns the request to send.
+    /// Records a write and returns the request to send.
     pub fn send(&mut self, key: usize, deed: Deed, now: Duration) -> Vec<u8> {
         match deed {
             Deed::Increment => assert!(self.keys.is_number(key)),
@@ -138,15 +138,15 @@ impl Ledger {
         }
     }
 
-    /// Handles the reply to the oldest unanswered write: it has happened.
+    /// Handles the reply to the oldest outstanding write, which marks that write as applied.
     ///
     /// # Errors
     ///
-    /// When the reply is wrong.
+    /// Returns a description of the mismatch if the reply is wrong.
     ///
     /// # Panics
     ///
-    /// When no write is unanswered.
+    /// Panics if no write is outstanding.
     pub fn answer(&mut self, reply: &Value, now: Duration) -> Result<(), String> {
         let sent = self.unanswered.pop_front().expect("an answer belongs to a write");
         let before = self.settled[sent.key];
@@ -171,8 +171,8 @@ impl Ledger {
         ))
     }
 
-    /// Notes that another client has read this write of a key: it has happened, and so have those
-    /// before it.
+    /// Records that another client has read this write, which proves that it and all earlier writes
+    /// to the key were applied.
     pub fn see(&mut self, key: usize, sequence: u64, now: Duration) {
         let is_unanswered =
             self.unanswered.iter().any(|it| it.key == key && it.sequence == sequence);
@@ -189,12 +189,12 @@ impl Ledger {
         }
     }
 
-    /// Checks that the `values` of all keys, by index, are possible; `asked` is when they were
-    /// read. After that the outcome of every write is known.
+    /// Checks that `values`, indexed by key, are all possible. `asked` is the interval in which
+    /// they were read. Afterwards, the outcome of every write is known.
     ///
     /// # Errors
     ///
-    /// The first key with an impossible value.
+    /// Returns a description of the first key with an impossible value.
     pub fn verify(&mut self, values: &[Option<Vec<u8>>], asked: Span) -> Result<Verified, String> {
         assert_eq!(values.len(), self.keys.count());
         let mut unanswered = vec![Vec::new(); values.len()];
@@ -213,7 +213,7 @@ impl Ledger {
                 let done = Span { from: sent.at, to: asked.from };
                 states.push(self.state_after(states[states.len() - 1], sent, done));
             }
-            // The latest, if several are the same.
+            // If several states match, choose the latest.
             let Some(outcome) = states.iter().rposition(|it| it.allows(found, asked)) else {
                 return Err(self.contradiction(key, &states, found));
             };
@@ -231,7 +231,7 @@ impl Ledger {
 
     fn state_after(&self, before: State, sent: &Sent, done: Span) -> State {
         match (sent.deed, before) {
-            // An expired value need not be deleted, and is collected later.
+            // Deleting an expired value may be a no-op that leaves it to be collected later.
             (Deed::Delete, State::Expired) => State::Expired,
             (Deed::Delete, State::Text(..)) if before.may_be_gone(done) => State::Expired,
             (Deed::Delete, _) => State::Absent,
@@ -281,7 +281,7 @@ impl State {
         }
     }
 
-    /// Whether a read within a span may find it.
+    /// Returns `true` if a read within the interval may find the value.
     fn may_be_there(self, asked: Span) -> bool {
         match self {
             Self::Absent | Self::Expired => false,
@@ -290,7 +290,7 @@ impl State {
         }
     }
 
-    /// Whether a read within a span may find nothing.
+    /// Returns `true` if a read within the interval may find nothing.
     fn may_be_gone(self, asked: Span) -> bool {
         match self {
             Self::Absent | Self::Expired => true,

@@ -1,28 +1,28 @@
-//! Values that identify their write, and show whether they are complete.
+//! Self-describing values that identify their write and reveal whether they are intact.
 //!
 //! ```text
 //! 3:812:4000:................
-//! |  |    |   `- bytes that follow from what is before them, 4000 of them
-//! |  |    `- how many
-//! |  `- the write's number among its client's
+//! |  |    |   `- 4000 filler bytes, derived from the header
+//! |  |    `- number of filler bytes
+//! |  `- the write's sequence number within its client
 //! `- the client
 //! ```
 
 use fastrand::Rng;
 
-/// The identity of a write, which its value contains.
+/// The identity of a write, which is embedded in its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
-    /// The client.
+    /// The client's ID.
     pub client: u16,
-    /// The number of the write among those of its client.
+    /// The write's sequence number within its client.
     pub sequence: u64,
-    /// Number of bytes after the head.
+    /// Number of bytes after the header.
     pub filler_len: usize,
 }
 
 impl Mark {
-    /// The value.
+    /// Returns the value for this write.
     #[must_use]
     pub fn value(&self) -> Vec<u8> {
         let head = format!("{}:{}:{}:", self.client, self.sequence, self.filler_len);
@@ -33,11 +33,11 @@ impl Mark {
         value
     }
 
-    /// Finds the write that a value belongs to.
+    /// Identifies the write that produced a value.
     ///
     /// # Errors
     ///
-    /// A description of the problem, if the value is incomplete or invalid.
+    /// Returns a description of the problem if the value is incomplete or invalid.
     pub fn read(value: &[u8]) -> Result<Self, String> {
         let start = value[..value.len().min(40)].escape_ascii();
         let mut parts = value.splitn(4, |&byte| byte == b':');

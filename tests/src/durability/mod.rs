@@ -2,21 +2,21 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`mark`] | values that identify their write, and show whether they are complete |
-//! | [`ledger`] | the possible values of each key of one client: that of the newest acknowledged write, or of a later one |
+//! | [`mark`] | values that identify their write and reveal whether they are intact |
+//! | [`ledger`] | the possible values of each key of one client: the newest acknowledged write or a later one |
 //! | [`deed`] | random writes |
 //! | [`writer`] | a client that writes until it is disconnected |
-//! | [`rounds`] | load, kill, start again, compare; repeatedly on one directory |
+//! | [`rounds`] | repeated cycles of load, kill, restart and verification on one directory |
 //!
-//! # Proven properties
+//! # Checked properties
 //!
-//! - Every acknowledged write is there, with its newest value, or has expired at its time.
-//! - A write without an answer has happened as a whole or not at all, and not before an earlier one
-//!   of its key.
-//! - A value that a client has *read* is there, too, whether its write was acknowledged or not.
+//! - Every acknowledged write is present with its newest value, or has expired on time.
+//! - A write without a reply was applied completely or not at all, and never before an earlier
+//!   write to the same key.
+//! - A value that a client has *read* is also present, whether or not its write was acknowledged.
 //!
-//! `kill -9` leaves the kernel and its page cache alive, so this does not show that a write was
-//! synced before it was acknowledged: the simulated disk of `storage` does.
+//! `kill -9` leaves the kernel and its page cache intact, so these tests do not show that a write
+//! was synced before it was acknowledged. The simulated disk in `storage` covers that.
 
 pub mod deed;
 pub mod ledger;

@@ -1,4 +1,5 @@
-//! Repeated rounds on one directory: load, kill, start again, compare.
+//! Repeated rounds on one data directory: apply load, kill the node, restart it, and verify its
+//! data.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -20,36 +21,36 @@ use crate::program::{Program, command};
 const KEYS: Keys = Keys { text_count: 400, number_count: 40 };
 /// Time from the start of a load until the node is killed, in milliseconds.
 const LOAD_MILLIS: std::ops::Range<u64> = 20..800;
-/// Number of keys that are read at once.
+/// Number of keys read per `MGET`.
 const BATCH_LEN: usize = 64;
-/// Number of lines of the node's log that a failure shows.
+/// Number of node log lines included in a failure report.
 const LOG_LINES_SHOWN: usize = 10;
 
 /// The options of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Number of times that the node is ended.
+    /// Number of times to stop the node.
     pub round_count: u32,
-    /// The seed of all random choices. The timing of processes does not depend on it, so a seed
-    /// gives the same load, but not the same outcome.
+    /// The seed of all random choices. It does not control process timing, so the same seed
+    /// produces the same load but not the same outcome.
     pub seed: u64,
-    /// The program; by default that of this workspace.
+    /// Path of the `gridkv` binary. Defaults to the one built from this workspace.
     pub program: Option<PathBuf>,
-    /// Its arguments, without the directory and the ports.
+    /// The node's arguments, excluding the data directory and the ports.
     pub arguments: Vec<String>,
-    /// The data directory: new or empty.
+    /// The data directory, which must be new or empty.
     pub data: PathBuf,
-    /// Number of clients that write.
+    /// Number of writing clients.
     pub client_count: u16,
 }
 
-/// How a round ends the node.
+/// How a round stops the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ending {
     Kill,
-    /// `SIGKILL`, and another during the next start.
+    /// `SIGKILL`, followed by a second one during recovery.
     KillTwice,
-    /// `SIGTERM`: an orderly end.
+    /// `SIGTERM`, for a graceful shutdown.
     Terminate,
 }
 
@@ -60,25 +61,25 @@ pub struct Summary {
     pub round_count: u32,
     /// Number of processes that were killed.
     pub kill_count: u32,
-    /// Number of writes that were answered.
+    /// Number of acknowledged writes.
     pub acknowledged_count: usize,
     /// The results of checking all keys.
     pub verified: Verified,
-    /// The longest time from a start to the first answer.
+    /// The longest time from a start to the first reply.
     pub recovery_max: Duration,
 }
 
-/// Runs all rounds, and reports each with a line.
+/// Runs all rounds and reports one line per round through `say`.
 ///
 /// # Errors
 ///
-/// The first write that was lost or is incomplete, or any other error of the node. The directory
-/// stays as it is.
+/// Returns the first lost or torn write, or any other failure of the node. The data directory is
+/// left unchanged for inspection.
 pub fn run(options: &Options, say: &mut dyn FnMut(&str)) -> Result<Summary, String> {
     assert!(options.client_count > 0, "somebody writes");
     if std::fs::read_dir(&options.data).is_ok_and(|mut it| it.next().is_some()) {
         let data = options.data.display();
-        return Err(format!("{data} is not empty: what it holds cannot be known"));
+        return Err(format!("{data} is not empty; use a new or empty directory"));
     }
     let mut run = Run {
         options,
@@ -97,7 +98,10 @@ pub fn run(options: &Options, say: &mut dyn FnMut(&str)) -> Result<Summary, Stri
     program.signal(Signal::TERM);
     let status = program.wait();
     if !status.success() {
-        return Err(with_log(&mut program, &format!("at the end: ended in order with {status}")));
+        return Err(with_log(
+            &mut program,
+            &format!("the final graceful shutdown exited with {status}"),
+        ));
     }
     Ok(run.summary)
 }
@@ -107,13 +111,13 @@ struct Run<'a> {
     rng: Rng,
     began: Instant,
     ledgers: Vec<Ledger>,
-    /// The duration of the last start.
+    /// The duration of the last recovery.
     recovery: Duration,
     summary: Summary,
 }
 
 impl Run<'_> {
-    /// Starts the node and waits until it answers. Returns it with its number of keys.
+    /// Starts the node and waits until it replies. Returns the process and its key count.
     fn start(&mut self) -> Result<(Program, u64), String> {
         let started = Instant::now();
         let mut program = self.launch();
@@ -149,7 +153,8 @@ impl Run<'_> {
         }
     }
 
-    /// One round: load, end, start, and a check of all keys. The node is running afterwards.
+    /// Runs one round: load, stop, restart, and verification of all keys. The node is running
+    /// afterwards.
     fn round(&mut self, program: &mut Program) -> Result<String, String> {
         let ending = match self.rng.u8(..10) {
             0 => Ending::Terminate,
@@ -160,7 +165,7 @@ impl Run<'_> {
         let acknowledged_count = self.load(program, ending, loaded)?;
         let status = program.wait();
         if ending == Ending::Terminate && !status.success() {
-            return Err(format!("ended in order with {status}"));
+            return Err(format!("graceful shutdown exited with {status}"));
         }
         if ending == Ending::KillTwice {
             let mut second = self.launch();
@@ -188,7 +193,8 @@ impl Run<'_> {
         ))
     }
 
-    /// Lets all clients write for some time, ends the node, and waits until all are disconnected.
+    /// Runs the writers for `loaded`, stops the node, and waits until all writers are disconnected.
+    /// Returns the number of acknowledged writes.
     fn load(
         &mut self,
         program: &Program,
@@ -215,7 +221,7 @@ impl Run<'_> {
             load.is_ending.store(true, Ordering::Release);
             let is_in_order = ending == Ending::Terminate;
             program.signal(if is_in_order { Signal::TERM } else { Signal::KILL });
-            let broken = || Err("a writer has panicked, as said above".to_owned());
+            let broken = || Err("a writer panicked; see the output above".to_owned());
             threads.into_iter().map(|it| it.join().unwrap_or_else(|_| broken())).collect()
         });
         let now = self.began.elapsed();
@@ -230,7 +236,7 @@ impl Run<'_> {
         Ok(acknowledged_count)
     }
 
-    /// Compares every key of every client.
+    /// Verifies every key of every client.
     fn verify(&mut self, program: &Program) -> Result<Verified, String> {
         let mut verified = Verified::default();
         let connection = Client::try_connect(program.address);
@@ -248,8 +254,8 @@ impl std::fmt::Display for Ending {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Kill => "killed",
-            Self::KillTwice => "killed, and again at its start,",
-            Self::Terminate => "ended in order",
+            Self::KillTwice => "killed, and again during recovery,",
+            Self::Terminate => "shut down gracefully",
         })
     }
 }
@@ -287,8 +293,8 @@ fn ask(connection: &mut Client, words: &[Vec<u8>]) -> Result<Value, String> {
     reply.map(|it| client::value(&it)).map_err(|end| format!("{}: {end:?}", name()))
 }
 
-/// Checks the node's number of keys. It was counted before we read, so keys may have expired in
-/// between; expired keys count until they are collected.
+/// Checks the node's key count. The count was taken before the keys were read, so keys may have
+/// expired in between. Expired keys are counted until they are collected.
 fn check_count(counted: u64, verified: &Verified) -> Result<(), String> {
     let range = verified.lasting_count as u64..=verified.counted_max as u64;
     if range.contains(&counted) {
@@ -297,24 +303,24 @@ fn check_count(counted: u64, verified: &Verified) -> Result<(), String> {
     Err(format!("DBSIZE is {counted}, but there are {} to {} keys", range.start(), range.end()))
 }
 
-/// An error with the end of the node's log.
+/// Appends the tail of the node's log to an error message.
 fn with_log(program: &mut Program, text: &str) -> String {
-    let ended = program.ended().map_or_else(String::new, |status| format!(" (it ended: {status})"));
+    let ended = program.ended().map_or_else(String::new, |status| format!(" (exited: {status})"));
     program.read_log();
     let shown = program.lines.len().saturating_sub(LOG_LINES_SHOWN);
     let lines = program.lines[shown..].join("\n    ");
-    format!("{text}\n  the node's last words{ended}:\n    {lines}")
+    format!("{text}\n  end of the node's log{ended}:\n    {lines}")
 }
 
-/// The program's arguments except the directory: a store on disk whose writes are durable when they
-/// are answered, with files so small that many are filled.
+/// Returns the node's arguments except the data directory. They select a disk-backed store with
+/// durable commits, and segments small enough that many of them fill up.
 #[must_use]
 pub fn arguments(storage: &str, cores: usize) -> Vec<String> {
     let fixed = ["--durability", "commit", "--segment", "1MiB", "--storage", storage, "--cores"];
     fixed.map(str::to_owned).into_iter().chain([cores.to_string()]).collect()
 }
 
-/// A new path among the temporary directories.
+/// Returns a new path in the temporary directory.
 #[must_use]
 pub fn directory() -> PathBuf {
     std::env::temp_dir().join(format!("gridkv-kill-rounds-{}", std::process::id()))

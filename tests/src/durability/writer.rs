@@ -1,4 +1,4 @@
-//! A client that writes in pipelines until it is disconnected, and notes the answers.
+//! A client that sends pipelined writes until it is disconnected, and records the replies.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use super::ledger::Ledger;
 use super::mark::Mark;
 use crate::client::{Client, encode};
 
-/// Largest number of requests in a pipeline.
+/// Maximum number of requests in a pipeline.
 const PIPELINE_LEN_MAX: usize = 32;
 
 /// State shared by all writers of a round.
@@ -25,25 +25,25 @@ pub struct Load {
     pub client_count: u16,
     /// Start of the run.
     pub began: Instant,
-    /// Set before the node is told to end: after that a disconnection is no failure.
+    /// Set before the node is stopped. From then on, a disconnection is not a failure.
     pub is_ending: AtomicBool,
 }
 
-/// A write of another client that was read.
+/// A write of another client that this client observed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seen {
     /// The key.
     pub key: usize,
-    /// The write that it contained.
+    /// The write that the key held.
     pub mark: Mark,
 }
 
 /// The results of a writer.
 #[derive(Debug, Default)]
 pub struct Written {
-    /// Number of writes that were answered.
+    /// Number of acknowledged writes.
     pub acknowledged_count: usize,
-    /// Writes of other clients that were read.
+    /// Observed writes of other clients.
     pub seen: Vec<Seen>,
 }
 
@@ -57,11 +57,11 @@ enum Asked {
     },
 }
 
-/// Writes until the node ends.
+/// Writes until the node stops.
 ///
 /// # Errors
 ///
-/// When an answer is wrong, or the node ends without being told to.
+/// Returns an error if a reply is wrong or the node stops unexpectedly.
 pub fn write_until_cut(load: &Load, ledger: &mut Ledger, mut rng: Rng) -> Result<Written, String> {
     let mut written = Written::default();
     let mut connection = match Client::try_connect(load.address) {
@@ -72,16 +72,20 @@ pub fn write_until_cut(load: &Load, ledger: &mut Ledger, mut rng: Rng) -> Result
     loop {
         let (requests, asked) = pipeline(load, ledger, &mut rng);
         if connection.stream().write_all(&requests).is_err() {
-            return cut_off(load, written, "does not read");
+            return cut_off(load, written, "stopped reading");
         }
         for asked in asked {
             let Ok(bytes) = connection.try_reply_bytes() else {
-                return cut_off(load, written, "does not answer");
+                return cut_off(load, written, "stopped replying");
             };
             let reply = crate::client::value(&bytes);
             if let Value::Error(text) = &reply {
-                // It is unknown whether this write has happened, and those after it.
-                return cut_off(load, written, &format!("refuses: {}", text.escape_ascii()));
+                // The outcome of this write and of all later ones is unknown.
+                return cut_off(
+                    load,
+                    written,
+                    &format!("replied with an error: {}", text.escape_ascii()),
+                );
             }
             match asked {
                 Asked::Write => {
@@ -112,7 +116,7 @@ fn pipeline(load: &Load, ledger: &mut Ledger, rng: &mut Rng) -> (Vec<u8>, Vec<As
     (requests, asked)
 }
 
-/// Checks a reply to GET for another client's key, and returns the write that it contains.
+/// Checks the reply to a `GET` of another client's key, and returns the write that it contains.
 fn look(client: u16, key: usize, reply: &Value) -> Result<Option<Seen>, String> {
     let name = || String::from_utf8_lossy(&key_name(client, key)).into_owned();
     match reply {
@@ -130,5 +134,5 @@ fn cut_off(load: &Load, written: Written, how: &str) -> Result<Written, String> 
     if load.is_ending.load(Ordering::Acquire) {
         return Ok(written);
     }
-    Err(format!("the node was not told to end, and {how}"))
+    Err(format!("the node unexpectedly {how}"))
 }

@@ -1,8 +1,10 @@
-//! What each consistency level costs on bad networks: the table of `engine/docs/consistency.md`.
+//! Measures the cost of each consistency level on degraded networks, for the table in
+//! `engine/docs/consistency.md`.
 //!
-//! Three nodes `a`, `b` and `c` keep their keys in memory, so no disk counts. Clients of all levels ask one of them at the
-//! same time, each with one request at a time. Every `SET` has a key of its own. After each network the links are healed, and
-//! all that was acknowledged must be there.
+//! Three nodes, `a`, `b` and `c`, use the memory backend so that disks do not affect the results.
+//! Clients at all levels query one of them concurrently, each with one request in flight. Every
+//! `SET` uses a new key. After each network profile, the links are healed and every acknowledged
+//! write must be present.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -20,12 +22,12 @@ use crate::cluster::{Cluster, Endpoint, Spec};
 const LEVELS: [&str; 4] = ["one", "quorum", "all", "linearizable"];
 const COMMANDS: [&str; 3] = ["GET", "SET", "INCR"];
 const CLIENTS_PER_LEVEL: usize = 4;
-/// Shortest time between the beginnings of two requests of a client.
+/// Minimum time between the starts of two requests of one client.
 const PACE: Duration = Duration::from_millis(50);
-/// Counters of a client: so many that each node leads some of them.
+/// Number of counters per client. It is large enough that every node leads some of them.
 const COUNTER_COUNT: usize = 16;
 const VALUE_LEN: usize = 1_000;
-/// Time for which a healed cluster may refuse a read.
+/// Time for which reads may still fail after the network has healed.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 const A: usize = 0;
@@ -34,17 +36,18 @@ const C: usize = 2;
 /// The options of a measurement.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Time for each network.
+    /// Duration per network profile.
     pub duration: Duration,
-    /// The seed of the links and the clients.
+    /// The random seed for the links and the clients.
     pub seed: u64,
     /// The transport between the nodes.
     pub transport: String,
-    /// Only networks with this text in their names are measured.
+    /// Only profiles whose names contain this text are measured.
     pub only: String,
 }
 
-/// A network's name, the node that is asked, and the conditions by sender and receiver.
+/// A network profile: its name, the node that clients query, and the link conditions by sender and
+/// receiver.
 type Case = (&'static str, usize, fn(usize, usize) -> Conditions);
 
 const CASES: [Case; 11] = [
@@ -75,15 +78,16 @@ fn cut_if(is_cut: bool) -> Conditions {
     if is_cut { Conditions::cut() } else { Conditions::default() }
 }
 
-/// Measures all networks, and tells the table line by line, in Markdown.
+/// Measures all network profiles and prints a Markdown table line by line.
 ///
 /// # Errors
 ///
-/// When there can be no network, a reply is wrong, an acknowledged write is lost, or `interrupted` is set.
+/// Returns an error if the network cannot be created, a reply is wrong, an acknowledged write is
+/// lost, or `interrupted` is set.
 pub fn run(options: &Options, interrupted: &AtomicBool, tell: fn(&str)) -> Result<(), String> {
     let mut rng = Rng::with_seed(options.seed);
     let mut network = Network::build(3, rng.u64(..))?;
-    // The timeout is the program's default, for which the table is meant.
+    // Use the server's default timeout, which the table assumes.
     let spec = Spec::memory().with("--request-timeout 1s --pinned false --transport");
     let mut cluster = Cluster::planned(3, &spec.with(&options.transport));
     for (place, member) in cluster.members.iter_mut().enumerate() {
@@ -132,7 +136,7 @@ pub fn run(options: &Options, interrupted: &AtomicBool, tell: fn(&str)) -> Resul
     Ok(())
 }
 
-/// Does something for all clients at the same time.
+/// Runs `work` for all clients concurrently.
 fn each(
     askers: &mut [Asker],
     work: impl Fn(&mut Asker) -> Result<(), String> + Sync,
@@ -143,10 +147,10 @@ fn each(
     })
 }
 
-/// The requests of one command at one level.
+/// The results of one command at one level.
 #[derive(Clone, Debug, Default)]
 struct Cell {
-    /// The latencies of the requests that succeeded; failed ones are only counted.
+    /// Latencies of the successful requests. Failed requests are only counted.
     times: Vec<Duration>,
     failed_count: usize,
 }
@@ -178,13 +182,13 @@ impl Cell {
     }
 }
 
-/// A client, with what it has written and measured.
+/// A client, with its writes and measurements.
 struct Asker {
     caller: Caller,
     level: &'static str,
     rng: Rng,
     book: Book,
-    /// Number of the keys of its book that it has tried to write.
+    /// Number of keys that it has tried to write.
     key_count: usize,
     counters: [Counter; COUNTER_COUNT],
     cells: [Cell; 3],
@@ -214,7 +218,7 @@ impl Asker {
 
     fn work(&mut self, is_over: &(impl Fn() -> bool + Sync)) -> Result<(), String> {
         for step in [Self::set, Self::get, Self::increment].iter().cycle() {
-            // By chance, or all clients would ask at the same moments.
+            // Add jitter, or all clients would send their requests at the same moments.
             let next_at = Instant::now() + PACE + PACE.mul_f64(self.rng.f64() / 2.0);
             if is_over() {
                 break;
@@ -254,7 +258,7 @@ impl Asker {
     fn get(&mut self) -> Result<(), String> {
         let key = self.rng.usize(..self.key_count);
         match self.timed(&[b"GET", self.book.key_name(key).as_bytes()]) {
-            // Only `one` does not promise to see the write.
+            // Every level except `one` is guaranteed to see the write.
             Told::Value(reply) if self.level != "one" => self.check(key, &reply),
             _ => Ok(()),
         }
@@ -279,7 +283,8 @@ impl Asker {
         Ok(())
     }
 
-    /// Reads all that it has written from all replicas: a write at `one` may be on one only.
+    /// Reads all written keys at level `all`, because a write at `one` may exist on only one
+    /// replica.
     fn verify(&mut self, endpoint: &Endpoint) -> Result<(), String> {
         let mut caller = Caller::new(vec![endpoint.clone()], Some("all"));
         for key in 0..self.key_count {
@@ -295,7 +300,7 @@ impl Asker {
     }
 }
 
-/// Reads a key, as soon as the links have come back.
+/// Reads a key, retrying until the links have recovered.
 fn read(caller: &mut Caller, name: &str) -> Result<Value, String> {
     let began_at = Instant::now();
     loop {

@@ -1,57 +1,60 @@
-//! One direction between two nodes: whether a packet arrives, and when. No I/O, and no clock.
+//! Models one direction between two nodes, deciding whether and when each packet arrives. It does
+//! no I/O and reads no clock.
 //!
 //! ```text
-//!   cut? lost? --> queue before the limit of bandwidth --> delay + jitter --> held back?
+//!   cut? lost? --> queue for the bandwidth limit --> delay + jitter --> held back?
 //! ```
 //!
-//! Jitter keeps the order of packets, as the queues of routers do. Only packets that are held back are overtaken.
+//! Jitter preserves packet order, as router queues do. Only packets that are held back can be
+//! overtaken.
 
 use std::time::Duration;
 
 use fastrand::Rng;
 
-/// Packets that would wait for longer before a limit of bandwidth are dropped, as by a router with a full buffer.
+/// Packets that would queue longer than this for the bandwidth limit are dropped, as by a router
+/// with a full buffer.
 const QUEUE_MAX: Duration = Duration::from_millis(100);
-/// Time for which a packet is held back.
+/// Extra delay of a packet that is held back.
 const HELD_FOR: Duration = Duration::from_millis(5);
 
-/// What happens to packets. By default, nothing.
+/// The impairments of a link. The default has none.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Conditions {
-    /// Share of the packets that are lost; 1 is a cut.
+    /// Fraction of packets that are lost. A value of 1 is a partition.
     pub loss: f64,
-    /// Time that each packet takes.
+    /// Fixed delay of each packet.
     pub delay: Duration,
-    /// Each takes up to so much longer, evenly spread.
+    /// Maximum additional delay, uniformly distributed.
     pub jitter: Duration,
-    /// Share of the packets that are held back, so that later ones overtake them.
+    /// Fraction of packets that are held back, so that later ones overtake them.
     pub reordering: f64,
-    /// Limit of the bandwidth.
+    /// Bandwidth limit.
     pub bits_per_second: Option<u32>,
 }
 
 impl Conditions {
-    /// No packet arrives.
+    /// Returns conditions that drop every packet.
     #[must_use]
     pub fn cut() -> Self {
         Self { loss: 1.0, ..Self::default() }
     }
 
-    /// Each packet takes so many milliseconds.
+    /// Returns conditions that delay every packet by `milliseconds`.
     #[must_use]
     pub fn delayed(milliseconds: u64) -> Self {
         Self { delay: Duration::from_millis(milliseconds), ..Self::default() }
     }
 }
 
-/// The state of a direction. Times count from any one moment.
+/// The state of one direction. Times are relative to an arbitrary fixed origin.
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) conditions: Conditions,
     rng: Rng,
-    /// When the limit of bandwidth has let the last packet through.
+    /// Time at which the last packet cleared the bandwidth limit.
     free_at: Duration,
-    /// When the last packet arrives that was not held back.
+    /// Arrival time of the last packet that was not held back.
     arrives_at: Duration,
 }
 
@@ -61,7 +64,7 @@ impl Link {
         Self { conditions, rng, free_at: Duration::ZERO, arrives_at: Duration::ZERO }
     }
 
-    /// The time at which a packet arrives; `None` if it is lost.
+    /// Returns a packet's arrival time, or `None` if it is lost.
     pub(super) fn pass(&mut self, now: Duration, len: usize) -> Option<Duration> {
         let Conditions { loss, delay, jitter, reordering, bits_per_second } = self.conditions;
         if self.rng.f64() < loss {
@@ -90,7 +93,7 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// The arrivals of 10,000 packets of 1,000 bytes, of which one is sent each millisecond.
+    /// Returns the arrival times of 10,000 packets of 1,000 bytes, sent one per millisecond.
     fn arrivals(conditions: Conditions, seed: u64) -> Vec<Duration> {
         let mut link = Link { conditions, ..Link::new(Rng::with_seed(seed)) };
         (0..10_000).filter_map(|number| link.pass(MS * number, 1_000)).collect()

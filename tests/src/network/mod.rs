@@ -1,16 +1,18 @@
-//! A network between real nodes that loses, delays, reorders and limits packets. It needs iproute2, and the rights of root.
+//! A network between real nodes that drops, delays, reorders and rate-limits packets. It requires
+//! iproute2 and root privileges.
 //!
 //! ```text
 //!   clients --- veth --- [ namespace: a node ] --- TUN --- relay --- TUN --- [ namespace: a node ] --- veth --- clients
 //! ```
 //!
-//! Each node has a *place*: a network namespace with two devices. Clients reach it by one that is never disturbed. All that
-//! nodes send each other goes through the other, and through a relay in this process. [`costs`] measures requests on it.
+//! Each node runs in a *place*: a network namespace with two devices. Clients use the veth device,
+//! which is never impaired. All traffic between nodes goes through the TUN device and a relay in
+//! this process. [`costs`] measures requests on this network.
 //!
-//! # Why a relay of packets
+//! # Why a packet relay
 //!
-//! Many kernels are built without netem. A proxy of streams would not do: it acknowledges what it has not delivered, so TCP
-//! never notices a loss, and it does not carry QUIC.
+//! Many kernels are built without netem. A stream proxy would not work: it acknowledges data that
+//! it has not delivered, so TCP never sees a loss, and it cannot carry QUIC.
 
 pub mod costs;
 mod link;
@@ -26,27 +28,28 @@ use self::relay::Relay;
 use crate::cluster::Member;
 use crate::process::tool;
 
-/// Places for nodes, and the links between them. All is removed when this is dropped.
+/// The nodes' namespaces and the links between them. Dropping the value removes all of them.
 #[derive(Debug)]
 pub struct Network {
     spaces: Spaces,
     relay: Arc<Relay>,
-    /// The third byte of the addresses for clients.
+    /// The third octet of the client addresses.
     subnet: u8,
-    /// Number of addresses that nodes were given.
+    /// Number of node addresses assigned so far.
     address_count: u16,
 }
 
-/// The names of namespaces, which are also those of their TUN devices.
+/// The names of the namespaces, which are also the names of their TUN devices.
 #[derive(Debug)]
 struct Spaces(Vec<String>);
 
 impl Network {
-    /// Creates the places. The fate of each packet follows from the seed, and from its number on its link.
+    /// Creates the namespaces. The seed and a packet's sequence number on its link determine what
+    /// happens to the packet.
     ///
     /// # Errors
     ///
-    /// The reason why this machine, or this user, cannot have one.
+    /// Returns the reason if this machine or user cannot create the network.
     pub fn build(place_count: u8, seed: u64) -> Result<Self, String> {
         let (subnet, mut spaces, mut devices) = (free_subnet()?, Spaces(Vec::new()), Vec::new());
         for place in 0..place_count {
@@ -67,27 +70,28 @@ impl Network {
         Ok(Self { spaces, relay: Relay::start(devices, seed), subnet, address_count: 0 })
     }
 
-    /// Has a node run in a place from its next start on. A wrapper that it has runs there, too.
+    /// Configures a node to run in a place from its next start on. Its wrapper command, if any,
+    /// also runs there.
     ///
     /// # Errors
     ///
-    /// When `ip` fails.
+    /// Returns an error if `ip` fails.
     pub fn place(&mut self, member: &mut Member, place: usize) -> Result<(), String> {
         let words = ["ip", "netns", "exec", &self.spaces.0[place]];
         member.wrapper.splice(..0, words.map(str::to_owned));
         let last = u8::try_from(4 * place + 2).expect("there are few places");
         member.host = Ipv4Addr::new(10, 213, self.subnet, last).into();
-        // For the node, its clients are on another machine.
+        // From the node's point of view, its clients are on another machine.
         member.set("--protected-mode", "no");
         member.move_to(self.new_address(place)?);
         Ok(())
     }
 
-    /// Gives a place a new address for other nodes. Packets for the old one vanish.
+    /// Assigns a new cluster address to a place. Packets for the old address are dropped.
     ///
     /// # Errors
     ///
-    /// When `ip` fails.
+    /// Returns an error if `ip` fails.
     pub fn new_address(&mut self, place: usize) -> Result<SocketAddr, String> {
         self.address_count = self.address_count % 60_000 + 1;
         let ([high, low], name) = (self.address_count.to_be_bytes(), &self.spaces.0[place]);
@@ -98,12 +102,13 @@ impl Network {
         Ok((address, 7380).into())
     }
 
-    /// Sets what happens to the packets from one place to another, but not to those in the other direction.
+    /// Sets the conditions for packets from one place to another. The reverse direction is
+    /// unaffected.
     pub fn set(&self, from: usize, to: usize, conditions: Conditions) {
         self.relay.set(from, to, conditions);
     }
 
-    /// Sets the conditions of all links, by the places of sender and receiver.
+    /// Sets the conditions of all links, as a function of the sender's and receiver's places.
     pub fn set_all(&self, conditions: impl Fn(usize, usize) -> Conditions) {
         let places = 0..self.spaces.0.len();
         for from in places.clone() {
@@ -111,12 +116,12 @@ impl Network {
         }
     }
 
-    /// Lets all packets pass at once.
+    /// Removes all impairments.
     pub fn heal(&self) {
         self.set_all(|_, _| Conditions::default());
     }
 
-    /// Number of packets that the links have lost so far.
+    /// Returns the number of packets lost so far.
     #[must_use]
     pub fn lost_count(&self) -> u64 {
         self.relay.lost_count()
@@ -126,7 +131,8 @@ impl Network {
 impl Drop for Spaces {
     fn drop(&mut self) {
         for name in &self.0 {
-            // Sockets that linger keep a namespace, and with it its devices. Errors mean that there is nothing to remove.
+            // Lingering sockets keep a namespace and its devices alive, so delete the devices
+            // explicitly. An error means that there was nothing to remove.
             let _ = ip(&format!("-n {name} link del {name}"));
             let _ = ip(&format!("link del {name}c"));
             let _ = ip(&format!("netns del {name}"));
@@ -134,7 +140,7 @@ impl Drop for Spaces {
     }
 }
 
-/// A subnet that no other run on this machine has.
+/// Returns a subnet that no other run on this machine uses.
 fn free_subnet() -> Result<u8, String> {
     let routes = ip("route show")?;
     let first = std::process::id().to_le_bytes()[0];

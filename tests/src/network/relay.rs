@@ -1,6 +1,7 @@
-//! Carries IP packets between TUN devices, as their [`Link`]s say.
+//! Relays IP packets between TUN devices according to their [`Link`]s.
 //!
-//! A thread for each device reads its packets. One more thread keeps those that are not due yet.
+//! One thread per device reads its packets. An additional thread holds delayed packets until they
+//! are due.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -13,7 +14,7 @@ use tun_tap::Iface;
 
 use super::link::{Conditions, Link};
 
-/// The relay. Its threads end when the devices are deleted.
+/// The packet relay. Its threads exit when the devices are deleted.
 #[derive(Debug)]
 pub(super) struct Relay {
     devices: Vec<Iface>,
@@ -23,9 +24,9 @@ pub(super) struct Relay {
 
 #[derive(Debug)]
 struct State {
-    /// By the places of sender and receiver.
+    /// Indexed by the places of sender and receiver.
     links: Vec<Vec<Link>>,
-    /// By place.
+    /// Indexed by place.
     addresses: Vec<Option<Ipv4Addr>>,
     lost_count: u64,
 }
@@ -82,7 +83,7 @@ impl Relay {
     }
 
     fn keep(&self, packets: &Receiver<Packet>) {
-        // The number keeps the order of packets that are due at the same time.
+        // The sequence number preserves the order of packets that are due at the same time.
         let mut kept = BTreeMap::<(Duration, u64), Packet>::new();
         for number in 0.. {
             let now = self.began_at.elapsed();
@@ -100,13 +101,13 @@ impl Relay {
     }
 
     fn deliver(&self, to: usize, bytes: &[u8]) {
-        // A device that is down loses the packet, as a real one would.
+        // A device that is down drops the packet, as a real one would.
         let _ = self.devices[to].send(bytes);
     }
 }
 
 impl State {
-    /// The place at which a packet arrives, and the time.
+    /// Returns a packet's destination place and arrival time, or `None` if the packet is dropped.
     fn pass(&mut self, from: usize, bytes: &[u8], now: Duration) -> Option<(usize, Duration)> {
         let is_version_4 = bytes.first()? >> 4 == 4;
         let address = <[u8; 4]>::try_from(bytes.get(16..20).filter(|_| is_version_4)?).ok()?;

@@ -1,4 +1,5 @@
-//! What the threads of a soak share: the round, the first failure, counts and latencies.
+//! State shared by the threads of a soak test: the round, the first failure, counters and
+//! latencies.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +12,8 @@ use super::model::SharedCounter;
 use crate::client::encode;
 use crate::cluster::caller::{Caller, NO_CONNECTION, NO_REPLY, Told};
 
-/// Time after which something that has not happened counts as never happening. No slow machine needs so long.
+/// Time after which an expected event is considered never to happen. Even a slow machine needs far
+/// less.
 const PATIENCE: Duration = Duration::from_secs(180);
 
 #[derive(Debug)]
@@ -24,23 +26,25 @@ pub(super) struct Board {
 pub(super) struct Notes {
     /// Number of faults from which the cluster has recovered.
     pub(super) round: u64,
-    /// Whether the clients should come to an end.
+    /// Set when the clients should stop.
     pub(super) is_closing: bool,
     pub(super) failure: Option<String>,
-    /// Counts the beginnings and ends of changes of members: it is odd while a node may lack keys.
+    /// Incremented at the start and at the end of each membership change. It is odd while a node
+    /// may not replicate every key.
     pub(super) moves: u64,
     pub(super) counters: [SharedCounter; 3],
-    /// Requests that have succeeded and messages that have arrived, by family.
+    /// Numbers of successful requests and received messages, by command family.
     pub(super) done: BTreeMap<&'static str, u64>,
-    /// Requests that have failed, by the code of the error.
+    /// Numbers of failed requests, by error code.
     pub(super) failed: BTreeMap<String, u64>,
-    /// Times of the requests that have succeeded since the last sample, in microseconds.
+    /// Latencies of the successful requests since the last sample, in microseconds.
     pub(super) latencies: Histogram<u64>,
-    /// The longest time between two good answers to one client, in this round.
+    /// The longest gap between two successful replies to one client in this round.
     pub(super) outage: Duration,
-    /// When each writer has had its last good answer.
+    /// Time of each writer's last successful reply.
     pub(super) served_at: BTreeMap<u16, Instant>,
-    /// By listener: up to when it has got all that it is owed, and what it waits for.
+    /// For each listener, the time up to which it has received all expected notifications, and what
+    /// it is waiting for.
     pub(super) owed: BTreeMap<u16, (Instant, String)>,
 }
 
@@ -74,7 +78,8 @@ impl Board {
         *self.notes().done.entry(family).or_default() += 1;
     }
 
-    /// Sends commands, and counts their outcome. An error that no fault explains is a failure.
+    /// Sends commands and counts their outcome. Returns an error for any error reply that no fault
+    /// can explain.
     pub(super) fn ask<T: AsRef<[u8]>>(
         &self,
         caller: &mut Caller,
@@ -91,11 +96,12 @@ impl Board {
                 self.count(family);
                 return Ok(told);
             }
-            // Nothing was sent. Clients also try the empty place, so this tells nothing about the nodes.
+            // Nothing was sent. Clients also try the unused node position, so this says nothing
+            // about the nodes.
             Told::Refused(why) if why == NO_CONNECTION => return Ok(told),
             Told::Unknown(why) if why == NO_REPLY => why,
             Told::Unknown(why) if !why.starts_with("UNKNOWN") => {
-                return Err(format!("a request of the family {family} is answered `{why}`"));
+                return Err(format!("a {family} request failed with `{why}`"));
             }
             Told::Refused(why) | Told::Unknown(why) => why.split(' ').next().unwrap_or(why),
         };
@@ -103,7 +109,7 @@ impl Board {
         Ok(told)
     }
 
-    /// Notes that a writer has had a good answer.
+    /// Records that a writer received a successful reply.
     pub(super) fn served(&self, writer: u16) {
         let mut notes = self.notes();
         if let Some(before) = notes.served_at.insert(writer, Instant::now()) {
@@ -111,7 +117,7 @@ impl Board {
         }
     }
 
-    /// The reason to end the run, if there is one.
+    /// Returns an error if the run has failed or was interrupted.
     pub(super) fn check(&self) -> Result<(), String> {
         if self.interrupted.load(Ordering::Relaxed) {
             return Err("interrupted".to_owned());
@@ -119,7 +125,7 @@ impl Board {
         self.notes().failure.clone().map_or(Ok(()), Err)
     }
 
-    /// Lets time pass, unless the run has to end.
+    /// Sleeps for `duration`, returning early with an error if the run has to stop.
     pub(super) fn pass(&self, duration: Duration) -> Result<(), String> {
         let ends_at = Instant::now() + duration;
         while let Some(left) = ends_at.checked_duration_since(Instant::now()) {
@@ -129,7 +135,7 @@ impl Board {
         Ok(())
     }
 
-    /// Repeats an attempt until it succeeds. Its last complaint is the failure, after [`PATIENCE`].
+    /// Retries an attempt until it succeeds. Fails with the last error after [`PATIENCE`].
     pub(super) fn until<T>(
         &self,
         what: &str,
@@ -140,7 +146,9 @@ impl Board {
             match attempt() {
                 Ok(found) => return Ok(found),
                 Err(_) if began_at.elapsed() < PATIENCE => self.pass(Duration::from_millis(200))?,
-                Err(why) => return Err(format!("waited {PATIENCE:?} in vain for {what}: {why}")),
+                Err(why) => {
+                    return Err(format!("timed out after {PATIENCE:?} waiting for {what}: {why}"));
+                }
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The certificate that a node shows its clients, and the proof that it does.
+//! Renews the TLS certificate that a node presents to clients, and verifies that the node uses it.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -22,7 +22,7 @@ pub(super) fn renew(directory: &Path) -> Result<CertificateDer<'static>> {
     Ok(made.cert.der().clone())
 }
 
-/// Succeeds if a client that trusts only this certificate is served.
+/// Succeeds if a client that trusts only this certificate gets a reply.
 pub(super) fn is_shown(address: SocketAddr, certificate: &CertificateDer<'static>) -> Result<()> {
     let mut roots = RootCertStore::empty();
     roots.add(certificate.clone())?;

@@ -1,8 +1,9 @@
-//! A wall clock for one node, which can be set. It needs libfaketime: Linux has no namespaces for the wall clock.
+//! An adjustable wall clock for one node. It requires libfaketime, because Linux has no namespaces
+//! for the wall clock.
 
 use std::path::{Path, PathBuf};
 
-/// Where distributions put the library.
+/// Directories in which distributions install the library.
 const PLACES: [&str; 5] = [
     "/usr/lib/x86_64-linux-gnu/faketime",
     "/usr/lib/aarch64-linux-gnu/faketime",
@@ -11,7 +12,7 @@ const PLACES: [&str; 5] = [
     "/usr/local/lib/faketime",
 ];
 
-/// The file from which a node reads the offset of its clock, once a second.
+/// The file from which a node reads its clock offset once per second.
 #[derive(Debug)]
 pub(super) struct Clock {
     file: PathBuf,
@@ -19,7 +20,7 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    /// A clock that is right.
+    /// Creates a clock with no offset.
     pub(super) fn new(file: PathBuf) -> Result<Self, String> {
         let mut libraries = PLACES.iter().map(|it| Path::new(it).join("libfaketimeMT.so.1"));
         let library = libraries.find(|it| it.exists()).ok_or("libfaketime is not installed")?;
@@ -27,7 +28,7 @@ impl Clock {
         clock.set(0).map(|()| clock)
     }
 
-    /// The words before a program that is to have this clock.
+    /// Returns the command prefix that runs a process with this clock.
     pub(super) fn wrapper(&self) -> Vec<String> {
         vec![
             "env".to_owned(),
@@ -39,18 +40,19 @@ impl Clock {
         ]
     }
 
-    /// Sets it ahead of the true time, or behind it.
+    /// Sets the offset from true time, which may be negative.
     pub(super) fn set(&self, offset_ms: i32) -> Result<(), String> {
-        // By a rename, so that the node never reads half of it.
+        // Use a rename so that the node never reads a partially written file.
         let next = self.file.with_extension("next");
         let written = std::fs::write(&next, format!("{:+.3}\n", f64::from(offset_ms) / 1e3));
         written.and_then(|()| std::fs::rename(next, &self.file)).map_err(|it| it.to_string())
     }
 
-    /// Removes what the library leaves behind when its process is killed. It would stop a later process with the same id.
+    /// Removes the files that the library leaves behind when its process is killed. They would
+    /// block a later process with the same ID.
     pub(super) fn clean_up_after(process: u32) {
         for name in ["faketime_shm", "sem.faketime_sem"] {
-            // It is absent after an orderly end.
+            // The file does not exist after a clean exit.
             let _ = std::fs::remove_file(format!("/dev/shm/{name}_{process}"));
         }
     }

@@ -1,4 +1,5 @@
-//! A small file system for one node, which can be filled and frozen. It needs loop devices, e2fsprogs, and the rights of root.
+//! A small file system for one node that can be filled and frozen. It requires loop devices,
+//! e2fsprogs and root privileges.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -7,14 +8,16 @@ use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 use crate::process::tool;
 
-/// The image is sparse. `--storage lsm` counts a disk with some hundred MiB as full.
+/// Size of the sparse image. It is large because `--storage lsm` treats a disk with a few hundred
+/// MiB free as full.
 const IMAGE_BYTES: u64 = 4 << 30;
 
-/// A mounted image. It is unmounted when this is dropped.
+/// A mounted image. Dropping it unmounts the image.
 #[derive(Debug)]
 pub(super) struct Disk(PathBuf);
 
-/// Writes to the disk wait until this is dropped. Until then even `kill -9` does not end who waits.
+/// Blocks writes to the disk until it is dropped. Even `kill -9` cannot stop a process that is
+/// blocked in the meantime.
 #[derive(Debug)]
 pub(super) struct Frozen<'a>(&'a Disk);
 
@@ -30,7 +33,8 @@ impl Disk {
         Ok(Self(directory.to_owned()))
     }
 
-    /// Takes all free room but `spared_bytes`. Call it again for room that the node frees meanwhile.
+    /// Consumes all free space except `spared_bytes`. Call it again to consume space that the node
+    /// has freed since.
     pub(super) fn fill(&self, spared_bytes: u64) -> Result<(), String> {
         let file = File::options().create(true).append(true).open(self.0.join("filler"));
         let file = file.map_err(|error| format!("the filler: {error}"))?;
@@ -44,7 +48,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Gives the room back.
+    /// Releases the space consumed by `fill`.
     pub(super) fn empty(&self) -> Result<(), String> {
         std::fs::remove_file(self.0.join("filler")).map_err(|error| format!("the filler: {error}"))
     }
@@ -64,7 +68,7 @@ impl Drop for Frozen<'_> {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Lazily, since the ring of a killed node holds its files for a moment longer.
+        // Unmount lazily, because a killed node's io_uring keeps its files open for a moment.
         if let Err(error) = tool(&["umount", "--lazy", &self.0.to_string_lossy()]) {
             crate::process::say(&error);
         }

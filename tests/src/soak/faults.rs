@@ -1,6 +1,6 @@
-//! The faults of a soak. Each is made, held for a while, and mended.
+//! The faults of a soak test. Each one is injected, held for a while, and healed.
 //!
-//! Where a fault could pass without touching the node, it is held until the node has noticed it.
+//! If a fault could pass without affecting the node, it is held until the node has detected it.
 
 use std::time::{Duration, Instant};
 
@@ -49,7 +49,7 @@ pub(super) const FAULTS: [(Fault, &str); 12] = [
 ];
 
 impl Fault {
-    /// Why this machine cannot have it.
+    /// Returns the reason if this fault cannot be injected on this machine.
     pub(super) fn obstacle(self, stage: &Stage) -> Option<&String> {
         let mut places = stage.places.iter();
         match self {
@@ -61,17 +61,17 @@ impl Fault {
     }
 }
 
-/// One fault, while it is made.
+/// The context for injecting one fault.
 pub(super) struct Injection<'a> {
     pub(super) stage: &'a mut Stage,
     pub(super) board: &'a Board,
     pub(super) rng: &'a mut Rng,
-    /// For how long it is held.
+    /// How long the fault is held.
     pub(super) lasts: Duration,
 }
 
 impl Injection<'_> {
-    /// Makes and mends a fault. Returns what was done, in words.
+    /// Injects and heals a fault. Returns a description of what was done.
     pub(super) fn make(&mut self, fault: Fault) -> Result<String, String> {
         let ends_node = matches!(fault, Fault::Kill | Fault::Restart | Fault::NewAddress);
         let place = self.choose(|it| it != ELDER || !ends_node);
@@ -126,8 +126,8 @@ impl Injection<'_> {
             ..Conditions::delayed(40)
         };
         let (is_hit, detail): (&dyn Fn(usize, usize) -> bool, _) = match (fault, way) {
-            (Fault::CutOneWay, 0) => (&|from, _| from == place, ", is not heard".to_owned()),
-            (Fault::CutOneWay, 1) => (&|_, to| to == place, ", hears nothing".to_owned()),
+            (Fault::CutOneWay, 0) => (&|from, _| from == place, ", outbound".to_owned()),
+            (Fault::CutOneWay, 1) => (&|_, to| to == place, ", inbound".to_owned()),
             (Fault::CutOneWay, _) => {
                 (&|from, to| (from, to) == (place, other), format!(", to {other_name}"))
             }
@@ -143,7 +143,8 @@ impl Injection<'_> {
         Ok(format!("{detail}, {} packets lost", lost()))
     }
 
-    /// Steps within `--max-clock-drift` and beyond it, both ways. Setting the clock right is a second step.
+    /// Steps the clock forwards or backwards, within or beyond `--max-clock-drift`. Correcting the
+    /// clock afterwards is a second step.
     fn step_clock(&mut self, place: usize) -> Result<String, String> {
         let offset_ms: i32 = [-5_000, -300, 300, 5_000][self.rng.usize(..4)];
         for offset_ms in [offset_ms, 0] {
@@ -161,13 +162,15 @@ impl Injection<'_> {
         Ok(format!(", by {offset_ms} ms"))
     }
 
-    /// The log has room in the files that it has made before. Long values use that up.
+    /// Fills the disk. The WAL still has space in files that it created earlier, so large values
+    /// are written to use that up.
     fn fill_disk(&mut self, place: usize) -> Result<String, String> {
         let (endpoint, ballast) = (self.stage.member(place).endpoint(), "b".repeat(100_000));
         let (mut caller, mut count) = (Caller::new(vec![endpoint], None), 0);
         let site = &mut self.stage.places[place];
         let disk = site.disk.as_ref()?;
-        // `lsm` counts this as full. If it meets the very end of a disk, it needs a restart: see `backends.md`.
+        // `lsm` treats this much free space as full. If it really runs out of space, it needs a
+        // restart: see `backends.md`.
         let is_lsm = site.member.arguments.iter().any(|it| it == "lsm");
         let spared_bytes = if is_lsm { 256 << 20 } else { 0 };
         self.board.until("a full disk", || {
@@ -187,7 +190,8 @@ impl Injection<'_> {
     fn slow_disk(&mut self, place: usize) -> Result<String, String> {
         let disk = self.stage.places[place].disk.as_ref()?;
         let (began_at, mut count) = (Instant::now(), 0);
-        // Its own numbers: how many stalls there are depends on the machine, and the later faults must not.
+        // Use a separate generator: the number of stalls depends on the machine, and must not
+        // affect later faults.
         let mut rng = self.rng.fork();
         while began_at.elapsed() < self.lasts {
             let frozen = disk.freeze()?;
@@ -211,7 +215,8 @@ impl Injection<'_> {
         Ok(format!(", now at {address}"))
     }
 
-    /// Replaces the certificates for clients, and the secret by which nodes certify their keys, as the chapters tell.
+    /// Rotates the client certificates and the cluster secret with which nodes certify their keys,
+    /// following the documented procedure.
     fn renew_certificates(&mut self) -> Result<String, String> {
         let [old, new] = [0, 1].map(|step| format!("secret-{}", self.stage.secret + step));
         for secrets in [format!("{old} {new}"), format!("{new} {old}"), new] {
@@ -235,7 +240,8 @@ impl Injection<'_> {
         Ok("of all nodes, and the cluster's secret".to_owned())
     }
 
-    /// Waits until slots have moved to so many members. That may take any time, as long as it advances.
+    /// Waits until slots have been rebalanced across `member_count` members. There is no overall
+    /// time limit as long as migration makes progress.
     fn follow_move(&mut self, member_count: usize) -> Result<(), String> {
         let (elder, mut left) = (self.stage.member(ELDER), u64::MAX);
         while left > 0 {

@@ -1,25 +1,28 @@
-//! Tells a leak from noise, from a buffer that fills, and from data that grows. No I/O.
+//! Leak detection. Distinguishes a leak from noise, from a buffer that is filling, and from growing
+//! data. It does no I/O.
 //!
-//! 1. The first third of a run is left out: caches and logs fill then.
-//! 2. Of each sample, what the data explains is taken off.
-//! 3. The rest is cut into stretches, and each counts with its lowest sample. Faults and compaction make peaks; a leak raises
-//!    the floor.
-//! 4. A line is fitted to the floors by the median of the slopes between all pairs (Theil and Sen), which one odd stretch does
-//!    not move. So is one to each half of them.
+//! 1. The first third of the run is ignored, because caches and logs are still filling.
+//! 2. The growth explained by the data size is subtracted from each sample.
+//! 3. The remainder is divided into windows, each represented by its lowest sample. Faults and
+//!    compaction cause peaks, whereas a leak raises the floor.
+//! 4. A line is fitted to these floors using the median of all pairwise slopes (Theil and Sen),
+//!    which is robust against a single outlier. A line is also fitted to each half.
 //!
-//! A figure leaks if the line rises by more than a tolerance, and both halves share in that. If only one half does, the
-//! run cannot tell a leak from one step, and says so.
+//! A metric leaks if the line rises by more than a tolerance and both halves contribute to the
+//! rise. If only one half does, a leak cannot be distinguished from a single step, and the verdict
+//! is "unclear".
 
 use std::time::Duration;
 
-/// Shorter runs are not judged: a stretch must be long enough for garbage to be collected in it.
+/// Minimum run length for leak detection. Each window must be long enough for garbage to be
+/// collected within it.
 pub(super) const DURATION_MIN: Duration = Duration::from_secs(15 * 60);
 const STRETCH_COUNT: usize = 10;
 const STRETCH_SAMPLES_MIN: usize = 3;
-/// Growth by this share of a figure is tolerated, besides [`Rule::noise`].
+/// Growth by this fraction of a metric is tolerated, in addition to [`Rule::noise`].
 const TOLERATED_SHARE: f64 = 0.03;
 
-/// One sample of a figure.
+/// One sample of a metric.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Point {
     pub(super) seconds: f64,
@@ -28,22 +31,22 @@ pub(super) struct Point {
     pub(super) data_bytes: f64,
 }
 
-/// What a figure may do.
+/// The growth allowed for a metric.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rule {
-    /// Growth that means nothing, in the figure's unit.
+    /// Growth that is treated as noise, in the metric's unit.
     pub(super) noise: f64,
-    /// Growth that a byte of data explains.
+    /// Growth expected per byte of data.
     pub(super) per_data_byte: f64,
 }
 
-/// The line through a figure.
+/// The line fitted to a metric.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Fit {
-    /// Its rise over the part of the run that is judged.
+    /// The rise over the evaluated part of the run.
     pub(super) growth: f64,
     pub(super) per_hour: f64,
-    /// The largest growth that passes.
+    /// The maximum growth that passes.
     pub(super) tolerance: f64,
     pub(super) verdict: Verdict,
 }
@@ -51,12 +54,13 @@ pub(super) struct Fit {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Steady,
-    /// It has grown, but not all the time. A longer run tells.
+    /// The metric grew, but not throughout the run. A longer run is needed to decide.
     Unclear,
     Leak,
 }
 
-/// Fits samples, which are in the order of their times. `None` if they are too few, or span too little time.
+/// Fits a line to chronologically ordered samples. Returns `None` if there are too few or they span
+/// too little time.
 pub(super) fn fit(points: &[Point], rule: Rule) -> Option<Fit> {
     let (first, last) = (points.first()?.seconds, points.last()?.seconds);
     let judged = &points[points.partition_point(|it| it.seconds < first + (last - first) / 3.0)..];
@@ -99,7 +103,8 @@ mod tests {
     const MB: f64 = 1e6;
     const RULE: Rule = Rule { noise: 2.0 * MB, per_data_byte: 3.0 };
 
-    /// Two hours of 100 MB with a saw tooth of 30 MB and noise, and what `more` adds to it and to the data, by hours.
+    /// Returns two hours of samples: 100 MB plus a 30 MB sawtooth and noise. `more` maps the time
+    /// in hours to an additional value and the data size.
     fn samples(more: impl Fn(f64) -> (f64, f64)) -> Vec<Point> {
         let mut rng = fastrand::Rng::with_seed(1);
         let point = |number: u32| {

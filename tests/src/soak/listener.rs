@@ -1,11 +1,13 @@
-//! A client of the soak that has a near cache, follows the stream of changes, and hears the writers' messages.
+//! A soak client that uses client-side caching, follows keyspace events, and receives the writers'
+//! messages.
 //!
-//! It reads a key through the connection on which it listens, and changes the key through another one. Once the change is
-//! acknowledged, its node *owes* it an invalidation and a keyspace event. The end of the connection pays all debts, since a client
-//! knows then that it has missed something. So does the invalidation of all keys that follows most faults. That
-//! would hide a lost one, so no fault begins before the earlier debts are paid.
+//! It reads a key on its listening connection and modifies the key on another. Once the write is
+//! acknowledged, its node *owes* it an invalidation and a keyspace event. A closed connection
+//! cancels all debts, because the client then knows that it has missed something. The invalidation
+//! of all keys that follows most faults also settles owed invalidations. That would hide a lost
+//! one, so no fault starts until all earlier debts are settled.
 //!
-//! Messages may be lost, but those of one publisher must not come twice or out of order.
+//! Messages may be lost, but those of one publisher must not be duplicated or reordered.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -19,7 +21,7 @@ use crate::client::{Client, encode, ok, sentence, value};
 use crate::cluster::Endpoint;
 use crate::cluster::caller::{Caller, Told, connect};
 
-/// So many that a key is written again only after any difference of clocks has passed.
+/// Large enough that a key is only rewritten after any clock difference has elapsed.
 const KEY_COUNT: u64 = 200;
 
 #[derive(Debug)]
@@ -32,13 +34,13 @@ pub(super) struct Listener {
     serial: u64,
 }
 
-/// A connection that listens.
+/// The listening connection.
 #[derive(Debug)]
 struct Ear {
     listener: u16,
     connection: Client,
     debts: BTreeMap<(Owed, String), Debt>,
-    /// The latest message by publisher and connection.
+    /// The latest message's serial number, by publisher and connection.
     latest: BTreeMap<(u64, u64), u64>,
     wrong: Option<String>,
 }
@@ -61,7 +63,7 @@ impl Listener {
         Self { number, rng, endpoints, caller, ear: None, serial: 0 }
     }
 
-    /// Reads a key and changes it.
+    /// Reads a key and then modifies it.
     pub(super) fn step(&mut self, board: &Board) -> Result<(), String> {
         let Some(mut ear) = self.ear.take().or_else(|| self.open(board)) else { return Ok(()) };
         self.serial += 1;
@@ -72,7 +74,7 @@ impl Listener {
             self.caller.move_on();
             return Ok(());
         }
-        // Another change would pay the debt of the one before.
+        // A second write would settle the debt of the first one.
         let is_owed = ear.debts.keys().any(|(_, key)| *key == name);
         if !is_owed && !matches!(found, Some(Value::Error(_))) {
             let (moves, serial) = (board.notes().moves, self.serial.to_string());
@@ -88,7 +90,7 @@ impl Listener {
         Ok(())
     }
 
-    /// Waits until all debts are paid, and until a message gets through.
+    /// Waits until all debts are settled and a published message is received.
     pub(super) fn settle(&mut self, board: &Board) -> Result<(), String> {
         let verdict = board.until("what a listener is owed", || {
             let mut ear = self.ear.take().or_else(|| self.open(board)).ok_or("no connection")?;
@@ -117,14 +119,15 @@ impl Listener {
             latest: BTreeMap::new(),
             wrong: None,
         };
-        // A channel that is never used again: nodes have to forget it.
+        // Subscribe to a channel that is never used again, which nodes must eventually forget.
         let own = format!("once:{}:{}", self.number, self.serial);
         let changes = format!("__keyspace@0__:told:{}:*", self.number);
         ear.ask(board, &["HELLO", "3"])?;
         ear.ask(board, &["CLIENT", "TRACKING", "ON"]).filter(|reply| *reply == ok())?;
         ear.send(&["SUBSCRIBE", "news", &own])?;
         ear.send(&["PSUBSCRIBE", &changes])?;
-        // Subscriptions are confirmed by pushes, so the first reply is that to `PING`, unless one was refused.
+        // Subscriptions are confirmed by push messages, so the first reply belongs to `PING` unless
+        // a subscription was rejected.
         ear.ask(board, &["PING"]).filter(|reply| !matches!(reply, Value::Error(_)))?;
         Some(ear)
     }
@@ -135,13 +138,14 @@ impl Ear {
         self.connection.stream().write_all(&encode(words)).ok()
     }
 
-    /// Sends a request, and hears all that comes before its reply. `None` if the connection has ended or is silent.
+    /// Sends a request and handles all push messages that precede its reply. Returns `None` if the
+    /// connection closes or times out.
     fn ask(&mut self, board: &Board, words: &[&str]) -> Option<Value> {
         self.send(words)?;
         loop {
             match value(&self.connection.try_reply_bytes().ok()?) {
                 push @ Value::Push(_) => self.hear(board, &sentence(&push)),
-                // Not a reply: the node says why it closes the connection.
+                // This is not a reply: the node is explaining why it closes the connection.
                 Value::Error(text) if String::from_utf8_lossy(&text).contains("were missed") => {
                     return None;
                 }
@@ -174,12 +178,13 @@ impl Ear {
                 }
             }
             ["subscribe" | "psubscribe", ..] => {}
-            _ => self.wrong = Some(format!("a listener hears `{push}`")),
+            _ => self.wrong = Some(format!("a listener received the unexpected message `{push}`")),
         }
     }
 
     fn check(&mut self, board: &Board) -> Result<(), String> {
-        // A node reports changes of its own copies only, and with four members it lacks some.
+        // A node only reports changes to keys that it replicates, and with four members it does not
+        // replicate all of them.
         let moves = board.notes().moves;
         let had_copy = |debt: &Debt| debt.moves == moves && moves.is_multiple_of(2);
         self.debts.retain(|(owed, _), debt| *owed == Owed::Invalidation || had_copy(debt));

@@ -1,20 +1,22 @@
-//! The soak: three real nodes serve all families of commands for hours, through one fault after the other.
+//! The soak test: three real nodes serve all command families for hours while faults are injected
+//! one after another.
 //!
 //! ```text
-//!   a round:    samples ... a fault, held, mended ... the cluster is whole, all writers are served
+//!   a round:    samples ... a fault is held and healed ... the cluster recovers, all writers are served
 //!   a period:   rounds, with clients ... the clients stop ... every key is read from every node
-//!   a run:      periods ... kill -9 of all nodes ... every key again ... the samples are fitted
+//!   a run:      periods ... kill -9 of all nodes ... every key is read again ... leak detection
 //! ```
 //!
-//! | file | |
+//! | file | content |
 //! |---|---|
-//! | `writer`, `listener` | the clients, which check each reply, by `model` and [`book`](crate::cluster::book) |
-//! | `faults` | the faults, on the `stage` with its `disk`, `clock`, `certificate` and [`network`](crate::network) |
-//! | `samples`, `growth` | what is measured, and what counts as a leak |
-//! | `board` | what the threads share |
+//! | `writer`, `listener` | the clients, which check each reply against `model` and [`book`](crate::cluster::book) |
+//! | `faults` | the faults, injected into the `stage` through its `disk`, `clock`, `certificate` and [`network`](crate::network) |
+//! | `samples`, `growth` | the sampled metrics, and leak detection |
+//! | `board` | state shared between threads |
 //!
-//! A run fails by a wrong reply, a node that ends, a leak, or something that has not happened after three minutes. It does not
-//! fail by being slow. A fault that the machine cannot make is named as skipped.
+//! A run fails on a wrong reply, an unexpected node exit, a leak, or an expected event that has not
+//! happened after three minutes. Slowness alone does not fail it. Faults that the machine cannot
+//! inject are reported as skipped.
 
 mod board;
 mod certificate;
@@ -56,35 +58,35 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// The options of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// No fault begins after this time.
+    /// No fault starts after this time.
     pub duration: Duration,
-    /// Time between the beginnings of two faults, unless one takes longer.
+    /// Time between the starts of two faults, unless a fault takes longer.
     pub fault_interval: Duration,
     /// Time between two full checks.
     pub check_interval: Duration,
     /// Pause of each writer between its requests.
     pub pause: Duration,
-    /// The seed of faults and requests. The timing of processes does not depend on it.
+    /// The random seed for faults and requests. It does not control process timing.
     pub seed: u64,
-    /// The faults to make, from [`fault_names`].
+    /// The faults to inject, from [`fault_names`].
     pub faults: Vec<String>,
-    /// Options of the nodes with their values, in place of the soak's own.
+    /// Node options and their values, which override the soak test's defaults.
     pub node_options: Vec<(String, String)>,
-    /// A directory for the logs of the nodes and for the samples.
+    /// The directory for node logs and samples.
     pub out: PathBuf,
 }
 
-/// The names of all faults.
+/// Returns the names of all faults.
 #[must_use]
 pub fn fault_names() -> Vec<&'static str> {
     FAULTS.iter().map(|(_, name)| *name).collect()
 }
 
-/// Runs a soak, and tells of it line by line.
+/// Runs the soak test and reports its progress line by line.
 ///
 /// # Errors
 ///
-/// The first thing that was wrong, or that `interrupted` was set.
+/// Returns the first failure, or an error if `interrupted` is set.
 pub fn run(options: &Options, interrupted: Arc<AtomicBool>, tell: fn(&str)) -> Result<(), String> {
     let (board, mut rng) = (Board::new(interrupted), Rng::with_seed(options.seed));
     let samples = Samples::new(&options.out.join("samples.tsv")).map_err(|it| it.to_string())?;
@@ -101,7 +103,7 @@ pub fn run(options: &Options, interrupted: Arc<AtomicBool>, tell: fn(&str)) -> R
         }
     }
     if possible.is_empty() {
-        return Err("none of the faults can be made here".to_owned());
+        return Err("none of the selected faults can be injected on this machine".to_owned());
     }
     for _ in 0..3 {
         stage.add(&board)?;
@@ -143,9 +145,10 @@ struct Soak<'a> {
     samples: Samples,
     began_at: Instant,
     possible: Vec<(Fault, &'static str)>,
-    /// The faults that come before any is repeated.
+    /// The faults still to be injected before any is repeated.
     deck: Vec<(Fault, &'static str)>,
-    /// For each time that a fault was made, the longest that a writer has gone without a good answer.
+    /// For each injection of each fault, the longest time that a writer went without a successful
+    /// reply.
     outages: BTreeMap<&'static str, Vec<Duration>>,
 }
 
@@ -220,7 +223,8 @@ impl Soak<'_> {
             self.rng.shuffle(&mut self.deck);
         }
         let (fault, name) = self.deck.pop().expect("a fault is possible");
-        // Some end before the others notice, most after they have given the node up.
+        // Some faults end before the other nodes notice. Most last until the node has been declared
+        // dead.
         let longest = (self.options.fault_interval / 3).max(Duration::from_secs(6));
         let lasts = longest.mul_f64(0.05 + 0.95 * self.rng.f64());
         let (board, failed) = (self.board, |why| format!("{name}: {why}"));
@@ -244,11 +248,11 @@ impl Soak<'_> {
         board.notes().round += 1;
         let (outage, took) = (board.notes().outage, whole_at - mended_at);
         self.outages.entry(name).or_default().push(outage);
-        self.say(&format!("{name} {made}; whole after {took:.1?}; longest wait {outage:.1?}"));
+        self.say(&format!("{name} {made}; healthy after {took:.1?}; longest wait {outage:.1?}"));
         Ok(())
     }
 
-    /// Compares every key at every node with what the clients know.
+    /// Verifies every key on every node against the clients' models.
     fn check_all(&mut self, writers: &mut [Writer]) -> Result<(), String> {
         let (board, mut key_count) = (self.board, 0);
         for place in self.stage.running() {
@@ -262,11 +266,14 @@ impl Soak<'_> {
             let checked = counts.and_then(|count| check_rest(board, node, writers).map(|()| count));
             key_count = checked.map_err(|wrong| format!("full check of {name}: {wrong}"))?;
         }
-        self.say(&format!("full check: {key_count} keys are right at each node, at three levels"));
+        self.say(&format!(
+            "full check: {key_count} keys verified on each node at three consistency levels"
+        ));
         Ok(())
     }
 
-    /// What the checks have read may have come from memory. This shows what the disks have.
+    /// Kills and restarts all nodes. Earlier checks may have read from memory, so this reveals what
+    /// is on disk.
     fn kill_all(&mut self) -> Result<(), String> {
         self.stage.look_after()?;
         let running = self.stage.running();
@@ -274,7 +281,7 @@ impl Soak<'_> {
         running.iter().try_for_each(|it| self.stage.end(self.board, *it, Some(Signal::KILL)))?;
         running.iter().try_for_each(|it| self.stage.start(self.board, *it))?;
         self.stage.recover(self.board)?;
-        self.say("all nodes were killed at once, and are whole again");
+        self.say("all nodes were killed simultaneously and have recovered");
         Ok(())
     }
 
@@ -304,7 +311,7 @@ impl Soak<'_> {
     }
 }
 
-/// Checks the shared counters, and that a walk shows the keys that exist and no others.
+/// Checks the shared counters, and that a scan returns exactly the keys that exist.
 fn check_rest(board: &Board, node: &Endpoint, writers: &[Writer]) -> Result<(), String> {
     let (counters, mut reader) =
         (board.notes().counters.clone(), Reader::new(board, node, "linearizable"));
@@ -313,7 +320,7 @@ fn check_rest(board: &Board, node: &Endpoint, writers: &[Writer]) -> Result<(), 
         reader.check(&["GET", &name], |it| counter.check(text(it).parse().unwrap_or(0)))?;
     }
     let mut caller = Caller::new(vec![node.clone()], None);
-    // Repeated until the brief keys have expired.
+    // Retry until the short-lived keys have expired.
     board.until("a walk with the right keys", || {
         let mut shown = walk("*", |words| Ok(caller.ask(words)))?.ok_or("SCAN fails")?;
         writers.iter().try_for_each(|writer| writer.check_shown(&mut shown))?;
@@ -322,9 +329,9 @@ fn check_rest(board: &Board, node: &Endpoint, writers: &[Writer]) -> Result<(), 
     })
 }
 
-/// Runs the work of a thread. Its failure or its panic ends all others.
+/// Runs a thread's work. An error or a panic stops all other threads.
 fn guarded(board: &Board, work: impl FnOnce() -> Result<(), String>) {
-    let panicked = |_| Err("a thread has panicked, as said above".to_owned());
+    let panicked = |_| Err("a thread panicked; see the output above".to_owned());
     if let Err(failure) = catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(panicked) {
         board.notes().failure.get_or_insert(failure);
     }

@@ -1,10 +1,14 @@
-//! What the keys of the soak may hold, given the replies that clients have got. No I/O.
+//! A model of the values that the soak test's keys may hold, given the replies that clients have
+//! received. It does no I/O.
 //!
-//! A [`Key`] has one client, which uses it at `linearizable`. A [`SharedCounter`] is incremented by all clients.
+//! A [`Key`] has one client, which uses it at `linearizable`. A [`SharedCounter`] is incremented by
+//! all clients.
 //!
-//! A write with an unknown outcome adds a possible content, and leaves the others. It may surface after a read has missed it,
-//! so a read only rules out what came *before* the content that it finds. A write that is acknowledged and changes the key
-//! rules out all else. For that its client must not begin it while the unknown one may still be waiting in a stopped node.
+//! A write with an unknown outcome adds a possible content without removing any. It may become
+//! visible after a read has missed it, so a read only rules out the contents that *precede* the one
+//! it finds. An acknowledged write that modifies the key rules out all others. For that to hold,
+//! the client must not start such a write while the unknown one may still be waiting in a paused
+//! node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,10 +16,11 @@ use gridkv_core::resp::Value;
 
 use crate::client::{bulk, ok};
 
-/// An expiry that no run reaches, in seconds.
+/// An expiry time that no run reaches, in seconds.
 const FAR: &str = "100000000";
 
-/// Runs the commands in its arguments, each behind the number of its words.
+/// A script that runs the commands in its arguments. Each command is preceded by its argument
+/// count.
 const SCRIPT: &str = "local replies, at = {}, 1
 while at <= #ARGV do
     local count = tonumber(ARGV[at])
@@ -45,7 +50,7 @@ pub(super) enum Step {
     Persist,
 }
 
-/// Commands that take effect as one.
+/// Commands that take effect atomically.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Request {
     Single(Step),
@@ -78,7 +83,7 @@ impl Step {
 }
 
 impl Request {
-    /// The commands to send. The reply to the last one is that of the request.
+    /// Returns the commands to send. The reply to the last one is the reply to the request.
     pub(super) fn commands(&self, key: &str) -> Vec<Vec<String>> {
         match self {
             Self::Single(step) => vec![step.words(key)],
@@ -99,7 +104,7 @@ impl Request {
     }
 }
 
-/// The content of a key. It has a text or fields, never both.
+/// The content of a key: a string or hash fields, never both.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Content {
     text: Option<Vec<u8>>,
@@ -112,7 +117,7 @@ impl Content {
         self.text.is_some() || !self.fields.is_empty()
     }
 
-    /// The content after a request, and the reply.
+    /// Returns the content after a request, and the expected reply.
     fn after(&self, request: &Request) -> (Self, Value) {
         let mut next = self.clone();
         let reply = match request {
@@ -145,7 +150,7 @@ impl Content {
         reply
     }
 
-    /// Applies a step that keeps most of the content, and whose reply is a number.
+    /// Applies a step that modifies only part of the content and has an integer reply.
     fn edit(&mut self, step: &Step) -> i64 {
         let number = |text: &[u8]| String::from_utf8_lossy(text).parse::<i64>().unwrap_or(0);
         match step {
@@ -192,7 +197,7 @@ impl Content {
     }
 }
 
-/// The possible contents of a key, each after those that it was made from.
+/// The possible contents of a key. Each one comes after those that it was derived from.
 #[derive(Clone, Debug)]
 pub(super) struct Key(Vec<Content>);
 
@@ -203,14 +208,14 @@ impl Default for Key {
 }
 
 impl Key {
-    /// Notes a request with an unknown outcome.
+    /// Records a request with an unknown outcome.
     pub(super) fn doubt(&mut self, request: &Request) {
         let changed = |old: &Content| Some(old.after(request).0).filter(|new| new != old);
         let more: Vec<Content> = self.0.iter().filter_map(changed).collect();
         self.0.extend(more);
     }
 
-    /// Checks the reply to a request at `linearizable`, and learns from it.
+    /// Checks the reply to a linearizable request, and narrows the possible contents accordingly.
     pub(super) fn answered(&mut self, request: &Request, reply: &Value) -> Result<(), String> {
         let outcomes: Vec<_> = self.0.iter().map(|old| (old, old.after(request))).collect();
         let fitting = || outcomes.iter().filter(|(_, (_, expected))| expected == reply);
@@ -229,13 +234,13 @@ impl Key {
         Ok(())
     }
 
-    /// Whether the key may exist, or may be absent, as `is_there` says.
+    /// Returns `true` if the key may exist (with `is_there`) or may be absent (without it).
     pub(super) fn allows(&self, is_there: bool) -> bool {
         self.0.iter().any(|content| content.is_there() == is_there)
     }
 }
 
-/// A reply, short enough for a message.
+/// Abbreviates a reply for an error message.
 fn shown(reply: &Value) -> String {
     match reply {
         Value::Bulk(bytes) => {
@@ -246,18 +251,18 @@ fn shown(reply: &Value) -> String {
     }
 }
 
-/// A counter that several clients increment at the same time.
+/// A counter that several clients increment concurrently.
 #[derive(Clone, Debug, Default)]
 pub(super) struct SharedCounter {
-    /// Number of increments that were begun and not refused.
+    /// Number of increments that were started and not rejected.
     begun: i64,
     done: i64,
-    /// The highest replies.
+    /// The highest replies received.
     given: BTreeSet<i64>,
 }
 
 impl SharedCounter {
-    /// Notes an increment before it is sent. Returns the number that its reply must exceed.
+    /// Records an increment before it is sent. Returns the value that its reply must exceed.
     pub(super) fn begin(&mut self) -> i64 {
         self.begun += 1;
         self.floor()
@@ -267,7 +272,7 @@ impl SharedCounter {
         self.begun -= 1;
     }
 
-    /// Checks the reply to an increment, with the number from [`SharedCounter::begin`].
+    /// Checks the reply to an increment. `floor` is the value returned by [`SharedCounter::begin`].
     pub(super) fn answered(&mut self, floor: i64, reply: i64) -> Result<(), String> {
         if reply <= floor || reply > self.begun || !self.given.insert(reply) {
             let most = self.begun;
@@ -282,7 +287,7 @@ impl SharedCounter {
         Ok(())
     }
 
-    /// Checks its value while no client increments it.
+    /// Checks the counter's value while no client is incrementing it.
     pub(super) fn check(&self, value: i64) -> Result<(), String> {
         let range = self.floor()..=self.begun;
         range.contains(&value).then_some(()).ok_or_else(|| format!("{value} is not in {range:?}"))
@@ -323,7 +328,7 @@ mod tests {
         key.answered(&GET, &Value::Null).unwrap_err();
     }
 
-    /// A deletion of nothing writes nothing, so it does not settle.
+    /// Deleting a missing key writes nothing, so it does not settle an unknown write.
     #[test]
     fn only_a_change_settles_an_unknown_write() {
         let mut key = Key::default();

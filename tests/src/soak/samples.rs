@@ -1,7 +1,9 @@
-//! The figures that a soak samples between its faults, and the table of their growth.
+//! The metrics that the soak test samples between faults, and the report of their growth.
 //!
-//! Figures of a process are the elder's. What outlives a process is also sampled for the other nodes, where crashes may leave
-//! garbage. Times are fitted and reported, but never fail a run: they tell as much about the machine as about the program.
+//! Per-process metrics come from the `ELDER` node, which is never restarted by a fault. State that
+//! outlives a process is also sampled on the other nodes, where crashes may leave garbage.
+//! Latencies are fitted and reported but never fail a run, because they depend as much on the
+//! machine as on the server.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -17,14 +19,15 @@ use crate::cluster::Member;
 const MIB: f64 = 1_048_576.0;
 const MEMORY: Rule = Rule { noise: 2.0, per_data_byte: 3.0 / MIB };
 const DISK: Rule = Rule { noise: 4.0, per_data_byte: 3.0 / MIB };
-/// Their number follows the rate of requests, which rises when a shared machine gets quiet. Leaked ones pass this in minutes.
+/// The tombstone count follows throughput, which rises when a shared machine becomes idle. A real
+/// leak exceeds this limit within minutes.
 const TOMBSTONES: Option<Rule> = count(2_000.0);
 
 const fn count(noise: f64) -> Option<Rule> {
     Some(Rule { noise, per_data_byte: 0.0 })
 }
 
-/// The columns of a sample; those without a rule are not judged.
+/// The columns of a sample. Those without a rule are not checked for leaks.
 const FIGURES: [(&str, Option<Rule>); 13] = [
     ("data, MiB", None),
     ("resident memory, MiB", Some(MEMORY)),
@@ -41,7 +44,7 @@ const FIGURES: [(&str, Option<Rule>); 13] = [
     ("longest turn, ms", None),
 ];
 
-/// All samples so far. They are also lines of a file.
+/// All samples so far. Each is also written to a file as one line.
 #[derive(Debug)]
 pub(super) struct Samples {
     rows: Vec<(f64, [f64; FIGURES.len()])>,
@@ -95,9 +98,9 @@ impl Samples {
         writeln!(self.file, "{}\t{line}", at.as_secs()).map_err(|error| error.to_string())
     }
 
-    /// Tells the table. Returns the verdict in a few words; fails if a figure leaks.
+    /// Prints the table of metrics and returns a short verdict. Fails if a metric leaks.
     pub(super) fn judge(&self, tell: fn(&str)) -> Result<String, String> {
-        tell(&format!("{:<26}{:>10}{:>10}{:>10}{:>10}", "", "least", "median", "most", "an hour"));
+        tell(&format!("{:<26}{:>10}{:>10}{:>10}{:>10}", "", "min", "median", "max", "per hour"));
         let mut verdicts = Vec::new();
         for (column, (name, rule)) in FIGURES.into_iter().enumerate() {
             let point = |(seconds, row): &(f64, [f64; FIGURES.len()])| Point {
@@ -121,9 +124,9 @@ impl Samples {
         if verdicts.is_empty() {
             let (count, minutes) = (self.rows.len(), DURATION_MIN.as_secs() / 60);
             tell(&format!(
-                "GROWTH IS NOT JUDGED: {count} samples are too few, or span less than {minutes} minutes"
+                "GROWTH NOT EVALUATED: {count} samples are too few, or span less than {minutes} minutes"
             ));
-            return Ok("growth not judged".to_owned());
+            return Ok("growth not evaluated".to_owned());
         }
         let [leaks, unclear] = [Verdict::Leak, Verdict::Unclear].map(|verdict| {
             let names = verdicts.iter().filter(|it| it.0 == verdict).map(|it| it.1);
@@ -131,13 +134,13 @@ impl Samples {
         });
         match (leaks.is_empty(), unclear.is_empty()) {
             (false, _) => Err(format!("growth that the data does not explain: {leaks}")),
-            (true, false) => Ok(format!("UNCLEAR growth, for a longer run to judge ({unclear})")),
+            (true, false) => Ok(format!("UNCLEAR growth, a longer run is needed ({unclear})")),
             (true, true) => Ok("no leak".to_owned()),
         }
     }
 }
 
-/// The largest value of the metrics that begin so.
+/// Returns the largest value among the metrics that start with `prefix`.
 fn largest(page: &str, prefix: &str) -> Result<f64, String> {
     let lines = page.lines().filter(|line| line.starts_with(prefix));
     let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse().ok());
@@ -149,7 +152,8 @@ fn entry_count(member: &mut Member, directory: &str) -> Result<f64, String> {
     entries.map(|it| it.count() as f64).map_err(|error| format!("{}: {error}", member.name))
 }
 
-/// The blocks of all files below a directory. Files that vanish meanwhile do not count.
+/// Returns the disk space allocated to all files under a directory, in bytes. Files deleted during
+/// the scan are ignored.
 fn disk_bytes(directory: &Path) -> u64 {
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
     let bytes = entries.map(|entry| match entry.metadata() {

@@ -1,7 +1,8 @@
-//! The nodes of a soak, with their network, disks and clocks, as far as this machine has them.
+//! The nodes of a soak test, with their network, disks and clocks where this machine supports them.
 //!
-//! There are four places. One is empty, except while a member is replaced. The node in the first place, the *elder*, runs from
-//! the beginning to the end: a restart would hide its leaks.
+//! There are four node positions (*places*). One is empty except while a member is being replaced.
+//! The node in the first place, the *elder*, runs for the whole test, because a restart would hide
+//! its leaks.
 
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -21,16 +22,18 @@ use crate::network::Network;
 pub(super) const ELDER: usize = 0;
 const PLACE_COUNT: u8 = 4;
 
-/// Buffers are small and repairs frequent, so that all is full, and deletions are forgotten, within minutes.
+/// Small buffers and frequent repair ensure that all buffers fill up and tombstones are collected
+/// within minutes.
 const ARGUMENTS: &str = "--sync-log 1MiB --change-log 2MiB --repair-interval 10s --pinned false";
 
-/// Fields are dropped in their order: nodes, then what they run on.
+/// The test environment. Field order matters: nodes must be dropped before the resources that they
+/// run on.
 #[derive(Debug)]
 pub(super) struct Stage {
     pub(super) places: Vec<Place>,
-    /// Or why there is none.
+    /// The simulated network, or the reason why it is unavailable.
     pub(super) network: Result<Network, String>,
-    /// The number of the cluster's secret.
+    /// The serial number of the current cluster secret.
     pub(super) secret: u32,
     name_count: u32,
     logs: PathBuf,
@@ -42,13 +45,13 @@ pub(super) struct Place {
     pub(super) member: Member,
     pub(super) disk: Result<Disk, String>,
     pub(super) clock: Result<Clock, String>,
-    /// Has the files of its certificate.
+    /// The directory that contains the node's certificate files.
     pub(super) directory: PathBuf,
     pub(super) tls_address: SocketAddr,
 }
 
 impl Stage {
-    /// Prepares the places. No node runs yet.
+    /// Prepares the places without starting any node.
     pub(super) fn build(options: &Options) -> Result<Self, String> {
         let root = tempfile::tempdir().map_err(|error| error.to_string())?;
         let (mut network, mut places) = (Network::build(PLACE_COUNT, options.seed), Vec::new());
@@ -81,33 +84,34 @@ impl Stage {
         &mut self.places[place].member
     }
 
-    /// The places with a node.
+    /// Returns the places that have a running node.
     pub(super) fn running(&self) -> Vec<usize> {
         (0..self.places.len()).filter(|it| self.places[*it].member.is_running()).collect()
     }
 
-    /// The addresses of all places, beginning with one of them.
+    /// Returns the endpoints of all places, rotated to start at `first`.
     pub(super) fn endpoints(&self, first: usize) -> Vec<Endpoint> {
         let mut all: Vec<_> = self.places.iter().map(|it| it.member.endpoint()).collect();
         all.rotate_left(first % self.places.len());
         all
     }
 
-    /// Starts a new node in an empty place. The first one forms the cluster.
+    /// Starts a new node in an empty place. The first node bootstraps the cluster.
     pub(super) fn add(&mut self, board: &Board) -> Result<usize, String> {
         let empty = self.places.iter().position(|it| !it.member.is_running());
         let place = empty.expect("a place is empty");
         self.name_count += 1;
         let name = format!("n{}", self.name_count);
         let member = self.member(place);
-        // It is absent in a place that never had a node.
+        // The directory does not exist if the place has never had a node.
         let _ = std::fs::remove_dir_all(&member.data);
         member.set("--node-id", &name);
         member.name = name;
         self.start(board, place).map(|()| place)
     }
 
-    /// Starts the node of a place, with the present secret and the present addresses of the others.
+    /// Starts the node in a place, with the current secret and the current addresses of the other
+    /// nodes.
     pub(super) fn start(&mut self, board: &Board, place: usize) -> Result<(), String> {
         let address = |other: usize| self.places[other].member.address.to_string();
         let others: Vec<String> = self.running().into_iter().map(address).collect();
@@ -128,7 +132,8 @@ impl Stage {
         Ok(())
     }
 
-    /// Ends a node by a signal, or waits for its end. Unless it is killed, it has to end well.
+    /// Stops a node with a signal, or waits for it to exit. Unless it is killed, it must exit
+    /// successfully.
     pub(super) fn end(
         &mut self,
         board: &Board,
@@ -140,7 +145,7 @@ impl Stage {
         board.until(&format!("the end of {name}"), || program.ended().ok_or_else(String::new))?;
         let status = self.bury(place);
         let is_good = status.success() || by == Some(Signal::KILL);
-        is_good.then_some(()).ok_or_else(|| format!("{name} has ended with {status}"))
+        is_good.then_some(()).ok_or_else(|| format!("{name} exited with {status}"))
     }
 
     fn bury(&mut self, place: usize) -> ExitStatus {
@@ -151,22 +156,23 @@ impl Stage {
         member.wait()
     }
 
-    /// Saves the logs so far. Fails if a node has ended by itself.
+    /// Saves the logs so far. Fails if a node has exited unexpectedly.
     pub(super) fn look_after(&mut self) -> Result<(), String> {
         for place in self.running() {
             let member = &mut self.places[place].member;
             save_log(member, &self.logs);
             if member.program().ended().is_some() {
                 let name = member.name.clone();
-                return Err(format!("{name} has ended by itself, with {}", self.bury(place)));
+                return Err(format!("{name} exited unexpectedly with {}", self.bury(place)));
             }
         }
         Ok(())
     }
 
-    /// Waits until all nodes that run are the members of one cluster, have all their copies, and serve.
+    /// Waits until all running nodes are members of one cluster, hold all their replicas, and are
+    /// serving.
     pub(super) fn recover(&mut self, board: &Board) -> Result<(), String> {
-        board.until("a whole cluster", || match self.look_after() {
+        board.until("a healthy cluster", || match self.look_after() {
             Ok(()) => self.is_whole().map(Ok),
             failure => Ok(failure),
         })?
@@ -182,7 +188,7 @@ impl Stage {
                 && status["moving"] == 0
                 && status["lacking"] == 0
                 && alive_count(&status) == running.len()
-                // The epoch keeps rising while tombstones are collected.
+                // The epoch keeps increasing during tombstone garbage collection.
                 && *first_epoch.get_or_insert_with(|| status["epoch"].as_u64())
                     <= status["epoch"].as_u64();
             if !is_whole {

@@ -1,11 +1,11 @@
-//! A client of the soak that sends all families of commands, and checks each reply.
+//! A soak client that sends all command families and checks every reply.
 //!
 //! | keys | level | checked by |
 //! |---|---|---|
-//! | `book:*`: strings that are set and deleted, and some that stay for the whole run | `quorum` | a [`Book`] |
-//! | `model:*`: strings, counters, bits, hashes; alone, in `MULTI`, in scripts | `linearizable` | a [`Key`] each |
-//! | `shared:*`: counters of all clients | `quorum` | the board |
-//! | `brief:*`: each is new, and expires or is deleted, which makes tombstones | `linearizable` | the clock |
+//! | `book:*`: strings that are set and deleted, and some that persist for the whole run | `quorum` | a [`Book`] |
+//! | `model:*`: strings, counters, bits and hashes, used directly, in `MULTI` and in scripts | `linearizable` | one [`Key`] each |
+//! | `shared:*`: counters shared by all clients | `quorum` | the board |
+//! | `brief:*`: unique keys that expire or are deleted, which creates tombstones | `linearizable` | the clock |
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -21,18 +21,18 @@ use crate::cluster::book::{Book, Fate};
 use crate::cluster::caller::{Caller, Told, connect};
 
 const BOOK_KEY_COUNT: usize = 150;
-/// The first keys of the book are written once.
+/// The first `book:*` keys are written only once.
 const LASTING_KEY_COUNT: usize = 20;
 const MODEL_KEY_COUNT: usize = 80;
-/// The families of the model's keys, which take turns.
+/// The command families of the `model:*` keys, assigned round-robin.
 const FAMILIES: [&str; 4] = ["strings", "counters", "bits", "hashes"];
 
-/// Time by which the clocks of nodes that serve may differ, with room to spare. At `quorum` a write may lose against one that
-/// is less than this older, and a key may end early or late by this.
+/// A generous bound on the clock difference between serving nodes. At `quorum`, a write may lose to
+/// an earlier write within this margin, and a key may expire this much early or late.
 const CLOCK_MARGIN: Duration = Duration::from_millis(1_500);
 const BRIEF_LIFE: Duration = Duration::from_secs(4);
 
-/// A client, with all that it knows of its keys.
+/// A client and its models of its keys.
 #[derive(Debug)]
 pub(super) struct Writer {
     number: u16,
@@ -43,14 +43,14 @@ pub(super) struct Writer {
     book: Book,
     book_rests: Vec<Rest>,
     keys: Vec<(Key, Rest)>,
-    /// The lasting keys that were written, with the round of that.
+    /// The write-once keys written so far, each with the round of its write.
     lasting: Vec<(usize, u64)>,
     briefs: VecDeque<Brief>,
-    /// Makes values, names and messages unique.
+    /// A counter that makes values, names and messages unique.
     serial: u64,
 }
 
-/// The time and the round before which a key is not written.
+/// The time and round before which a key must not be written.
 #[derive(Clone, Copy, Debug, Default)]
 struct Rest {
     until: Option<Instant>,
@@ -58,8 +58,8 @@ struct Rest {
 }
 
 impl Rest {
-    /// After a write with an unknown outcome. A stopped node may still run it, until the cluster has recovered; after one more
-    /// round none does.
+    /// Returns the cooldown after a write with an unknown outcome. A paused node may still execute
+    /// that write until the cluster has recovered, but not after one more round.
     fn after_doubt(board: &Board) -> Self {
         Self { until: None, round: board.round() + 2 }
     }
@@ -69,7 +69,7 @@ impl Rest {
     }
 }
 
-/// A key that expires soon.
+/// A short-lived key.
 #[derive(Debug)]
 struct Brief {
     name: String,
@@ -94,7 +94,7 @@ impl Writer {
         }
     }
 
-    /// Sends a request or a few.
+    /// Sends one or a few requests.
     pub(super) fn step(&mut self, board: &Board) -> Result<(), String> {
         self.serial += 1;
         match self.rng.u16(..400) {
@@ -116,7 +116,7 @@ impl Writer {
         }
     }
 
-    /// Reads a key, so that a lost write is not painted over, and writes it.
+    /// Reads a key and then writes it. The read ensures that the write cannot mask a lost one.
     fn use_book(&mut self, board: &Board) -> Result<(), String> {
         let key = self.rng.usize(..BOOK_KEY_COUNT);
         let name = self.book.key_name(key);
@@ -137,7 +137,7 @@ impl Writer {
             None => vec![b"DEL", name.as_bytes()],
         };
         let fate = match board.ask(&mut self.plain, "strings", &[words])? {
-            // A deletion that finds nothing is only a read.
+            // A delete that finds nothing is treated as a read.
             Told::Value(Value::Integer(0)) => return self.book.check(key, None, false),
             Told::Value(reply) if reply == ok() || reply == Value::Integer(1) => Fate::Done,
             Told::Value(other) => return Err(format!("{name}: a write is answered {other:?}")),
@@ -186,7 +186,7 @@ impl Writer {
     }
 
     fn draw(&mut self, family: &str) -> Step {
-        // Some hashes pass 4 KiB, from where on only differences travel between nodes.
+        // Some hashes exceed 4 KiB, above which they are replicated as deltas.
         let value = format!("{}{}", self.serial, ".".repeat(self.rng.usize(..1_000)));
         let (field, number) = (self.rng.u8(..16), self.rng.i64(1..100));
         match (family, self.rng.u8(..40)) {
@@ -222,7 +222,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Reads a key that should have expired, or one that should not; or deletes one; or makes one. Most are never asked for again.
+    /// Reads, deletes or creates a short-lived key. Reads cover both expired and live keys. Most
+    /// keys are never accessed again.
     fn use_brief(&mut self, board: &Board) -> Result<(), String> {
         let (asked_at, kind) = (Instant::now(), self.rng.u8(..6));
         let brief = match kind {
@@ -238,10 +239,10 @@ impl Writer {
         let words = vec![if kind == 0 { "GETDEL" } else { "GET" }, &name];
         match board.ask(&mut self.agreed, "expiry", &[words])? {
             Told::Value(Value::Null) if Instant::now() < lives_until => {
-                Err(format!("{name} is gone before its time"))
+                Err(format!("{name} expired too early"))
             }
             Told::Value(found) if found != Value::Null && gone_at < asked_at => {
-                Err(format!("{name} is there {:?} after its time", asked_at - gone_at))
+                Err(format!("{name} still exists {:?} after its expiry", asked_at - gone_at))
             }
             Told::Value(found) if found != Value::Null && found != bulk(&name) => {
                 Err(format!("{name} holds {found:?}"))
@@ -265,13 +266,14 @@ impl Writer {
         Ok(())
     }
 
-    /// Messages keep their order for one connection, so each names it.
+    /// Publishes a message. Order is only guaranteed per connection, so each message identifies its
+    /// connection.
     fn publish(&mut self, board: &Board) -> Result<(), String> {
         let message = format!("{} {} {}", self.number, self.plain.connection_number(), self.serial);
         board.ask(&mut self.plain, "pub/sub", &[vec!["PUBLISH", "news", &message]]).map(drop)
     }
 
-    /// A walk that comes to its end shows each key that was there all the time.
+    /// Checks that a completed scan returns every key that existed throughout it.
     fn scan(&mut self, board: &Board) -> Result<(), String> {
         let (pattern, round) = (format!("book:{}:*", self.number), board.round());
         let ask = |words: &[&str]| board.ask(&mut self.plain, "scans", &[words.to_vec()]);
@@ -281,7 +283,8 @@ impl Writer {
         names.find(|it| !shown.contains(it)).map_or(Ok(()), |it| Err(format!("SCAN misses {it}")))
     }
 
-    /// Leaves a connection in the middle of things. The node has to free what it has kept for it.
+    /// Abandons a connection in the middle of a request or transaction. The node must free the
+    /// connection's state.
     fn walk_away(&mut self) {
         let endpoint = &self.endpoints[self.rng.usize(..self.endpoints.len())];
         let Some(connection) = connect(endpoint) else { return };
@@ -295,7 +298,8 @@ impl Writer {
         let _ = std::io::Write::write_all(&mut connection.stream(), &bytes);
     }
 
-    /// Reads all its keys from one node, at three levels. Returns their number.
+    /// Reads all of the client's keys from one node at three consistency levels. Returns the number
+    /// of keys.
     pub(super) fn check_all(&mut self, board: &Board, node: &Endpoint) -> Result<usize, String> {
         for level in ["linearizable", "quorum", "one"] {
             let mut reader = Reader::new(board, node, level);
@@ -314,7 +318,7 @@ impl Writer {
         Ok(BOOK_KEY_COUNT + MODEL_KEY_COUNT)
     }
 
-    /// Checks which of its keys a walk has shown, and takes them out of `shown`.
+    /// Checks which of the client's keys a scan returned, and removes them from `shown`.
     pub(super) fn check_shown(&self, shown: &mut BTreeSet<String>) -> Result<(), String> {
         let mut check = |name: String, allows: &dyn Fn(bool) -> bool| {
             let is_shown = shown.remove(&name);
@@ -329,7 +333,7 @@ impl Writer {
     }
 }
 
-/// Reads from one node of a cluster without faults.
+/// Reads from one node of a fault-free cluster.
 #[derive(Debug)]
 pub(super) struct Reader<'a> {
     board: &'a Board,
@@ -342,7 +346,8 @@ impl<'a> Reader<'a> {
         Self { board, caller: Caller::new(vec![node.clone()], Some(level)), level }
     }
 
-    /// Asks until there is a reply, and judges it. At `one` it is the node's own copy, which has time to catch up.
+    /// Retries a read until it gets a reply, and checks that reply. Level `one` reads the node's
+    /// own replica, which is given time to catch up.
     pub(super) fn check<T: AsRef<str> + AsRef<[u8]>>(
         &mut self,
         words: &[T],
@@ -358,7 +363,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The keys that a `SCAN` shows; `None` if one of its requests fails.
+/// Returns the keys from a complete `SCAN`, or `None` if one of its requests fails.
 pub(super) fn walk(
     pattern: &str,
     mut ask: impl FnMut(&[&str]) -> Result<Told, String>,

@@ -1,9 +1,9 @@
-//! Announced addresses and host names, at which nodes and clients connect.
+//! Announced addresses and host names for nodes and clients.
 
 use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::program::{command, run};
 
-/// The value of an option among a node's arguments.
+/// Returns the value of an option in a node's arguments.
 fn value<'a>(member: &'a mut Member, option: &str) -> Option<&'a mut String> {
     let at = member.arguments.iter().position(|it| it == option)?;
     member.arguments.get_mut(at + 1)
@@ -23,7 +23,7 @@ fn members_are_found_by_host_names() {
     }
     for joiner in [2, 1] {
         cluster.members[joiner].start();
-        let unknown = ["a host name cannot be resolved", "nobody.invalid"];
+        let unknown = ["cannot resolve seed host name", "nobody.invalid"];
         cluster.members[joiner].wait_for_log(&unknown);
     }
     cluster.start_all();
@@ -36,8 +36,8 @@ fn members_are_found_by_host_names() {
         addresses.sort_by_key(|it| expected.iter().position(|other| other == it));
         assert_eq!(addresses, expected);
     }
-    // Once, however often it is tried.
-    assert_eq!(cluster.members[1].count_in_log(&["a host name cannot be resolved"]), 1);
+    // The warning is logged once, regardless of the number of attempts.
+    assert_eq!(cluster.members[1].count_in_log(&["cannot resolve seed host name"]), 1);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Snapshots of whole clusters, and data directories that are made from them.
+//! Cluster-wide snapshots, and restoring data directories from them.
 
 use gridkv::storage::directory::Directory;
 use gridkv_core::resp::Value;
@@ -12,15 +12,16 @@ pub(crate) fn snapshot(cluster: &mut Cluster, name: &str) -> Ended {
     run(command(&["snapshot", name, "--cluster", "--admin", &admin]))
 }
 
-/// A snapshot without records would be found out on the day that it is needed.
+/// An empty snapshot would only be discovered on the day it is needed.
 #[test]
 fn members_without_files_refuse_snapshots() {
     let mut cluster = Cluster::start(1, &Spec::memory());
     let refused = text(&cluster.members[0].connect().ask("GRIDKV SNAPSHOT"));
-    assert!(refused.starts_with("ERR snapshots need a store on disk"), "{refused}");
+    assert!(refused.starts_with("ERR snapshots require on-disk storage"), "{refused}");
 }
 
-/// No member has all changes: one was away while keys were written, another while keys were deleted.
+/// No single member has all changes: one was down while keys were written, and another while keys
+/// were deleted.
 #[test]
 fn cluster_snapshot_restores_into_one_node() {
     let mut cluster = Cluster::start(3, &Spec::file().with("--shards 3 --sync-log 64KiB"));
@@ -35,7 +36,7 @@ fn cluster_snapshot_restores_into_one_node() {
         assert_eq!(client.ask(&format!("SET key:{} new", key + 100)), ok());
     }
     let refused = snapshot(&mut cluster, "early");
-    assert!(!refused.status.success() && refused.err.contains("n3 does not answer"), "{refused:?}");
+    assert!(!refused.status.success() && refused.err.contains("n3 is unreachable"), "{refused:?}");
     cluster.members[2].start();
     cluster.wait_until_whole();
     cluster.wait_until_ready();
@@ -80,7 +81,7 @@ pub(crate) fn paths_of(taken: &Ended) -> Vec<String> {
     lines.map(|line| line.split_once(' ').expect("a name and a path").1.to_owned()).collect()
 }
 
-/// The members were not restarted since they joined, so their first segment is from before.
+/// The members have not restarted since they joined, so their first segment predates the join.
 #[test]
 fn members_snapshot_has_all_its_copies() {
     let place = tempfile::tempdir().unwrap();
@@ -116,14 +117,14 @@ fn members_snapshot_has_all_its_copies() {
                 assert!(alone.out.contains("restored 300 keys"), "{alone:?}");
                 assert!(alone.out.contains("without the snapshots of"), "{alone:?}");
             } else {
-                assert!(alone.err.contains("no snapshot has the keys of"), "{alone:?}");
+                assert!(alone.err.contains("slots are in no snapshot"), "{alone:?}");
                 assert!(restore(&[path], &["--partial"]).status.success());
             }
         }
     }
 }
 
-/// A member that has not heard of the flush would bring its keys back.
+/// A member that has not learned of the flush would otherwise resurrect the flushed keys.
 #[test]
 fn members_snapshot_names_the_last_flush() {
     let mut cluster = Cluster::start(2, &Spec::file());
@@ -139,13 +140,13 @@ fn members_snapshot_names_the_last_flush() {
     assert!(cleared(&mut cluster, "after") > before);
 }
 
-/// A member of a new cluster reads only some logs, so the note has to name a flush that came while the snapshot waited
-/// for its cut.
+/// A member of a new cluster reads only some of the logs, so the snapshot's metadata must record a
+/// flush that occurred while the snapshot waited for its cut.
 #[test]
 fn members_snapshot_names_a_flush_meanwhile() {
     let mut cluster = Cluster::start(2, &Spec::file());
     let mut client = cluster.members[1].connect();
-    // A flush of no keys is left out.
+    // A flush of an empty cluster is skipped, so write a key first.
     assert_eq!(client.ask("SET key value"), ok());
     let (taken, flushed_at) = std::thread::scope(|scope| {
         let taker = scope.spawn(|| snapshot(&mut cluster, "all"));
@@ -157,13 +158,13 @@ fn members_snapshot_names_a_flush_meanwhile() {
         (taker.join().unwrap(), flushed_at)
     });
     let (_, note) = Directory::open_snapshot(paths_of(&taken)[1].as_ref()).unwrap();
-    // On a busy machine the flush may come too late to be in it.
+    // On a busy machine, the flush may occur after the cut.
     if flushed_at.as_millis() < note.cut.wall().as_millis().into() {
         assert!(note.part.expect("it is of a member").cleared > gridkv::Version::ZERO);
     }
 }
 
-/// Removing everything is a record without a key, and so is a promise.
+/// Flushes and promises are both stored as records without a key.
 #[test]
 fn flush_is_no_damage() {
     let place = tempfile::tempdir().unwrap();
@@ -180,15 +181,16 @@ fn flush_is_no_damage() {
     assert_eq!(client.ask("SET last value"), ok());
     let path = text(&client.ask("GRIDKV SNAPSHOT flushed"));
     let checked = run(command(&["check", "--data", &path]));
-    assert!(checked.status.success() && checked.out.contains("sound: 1 keys"), "{checked:?}");
+    assert!(checked.status.success() && checked.out.contains("intact: 1 keys"), "{checked:?}");
 }
 
-/// The part fails because its name is taken. It does while slots move, too, which may last for many intervals.
+/// Here a member's part fails because its name is already taken. It also fails during slot
+/// migration, which may last for many snapshot intervals.
 #[test]
 fn failed_scheduled_part_is_taken_alone() {
     let mut cluster = Cluster::start(2, &Spec::file().with("--snapshot-every 1h"));
     assert!(snapshot(&mut cluster, "auto-twice").status.success());
     assert!(!snapshot(&mut cluster, "auto-twice").status.success());
-    cluster.members[0].wait_for_log(&["a snapshot has failed"]);
+    cluster.members[0].wait_for_log(&["snapshot failed"]);
     cluster.members[0].wait_for_log(&["snapshot taken"]);
 }

@@ -1,4 +1,4 @@
-//! Invalid data from strangers on the port of a cluster, and the node's reaction.
+//! Invalid data from unauthenticated peers on the cluster port.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -15,18 +15,18 @@ use gridkv_tests::{DEADLINE, until};
 const REFUSED: &str = "gridkv_cluster_links_refused_total";
 const DATAGRAMS_REFUSED: &str = "gridkv_cluster_datagrams_refused_total";
 
-/// Random bytes, always the same.
+/// Returns deterministic pseudo-random bytes.
 fn noise(len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     fastrand::Rng::with_seed(7).fill(&mut bytes);
     bytes
 }
 
-/// Sends bytes on a new connection, and waits until the node has closed it.
+/// Sends bytes on a new connection and waits until the node closes it.
 fn is_closed_on(address: SocketAddr, bytes: &[u8]) {
     let mut stream = TcpStream::connect(address).expect("the port is open");
     stream.set_read_timeout(Some(DEADLINE)).expect("a time");
-    // The connection may be closed before all is written.
+    // The node may close the connection before everything is written.
     let _ = stream.write_all(bytes);
     let mut rest = Vec::new();
     match stream.read_to_end(&mut rest) {
@@ -44,7 +44,7 @@ fn garbage_on_port_of_cluster_harms_nobody() {
     let refused = cluster.members[0].metric(REFUSED);
     let preamble = Preamble::new(CONTROL, false).encode();
     let with_preamble = |bytes: &[u8]| [&preamble[..], bytes].concat();
-    // A frame like a peer's, which announces a body of four gigabytes.
+    // A well-formed frame header that announces a 4 GB body.
     let mut giant = vec![0; 48];
     gridkv_cluster::wire::frame::FrameWriter::default().write(
         gridkv_cluster::wire::frame::Kind::Handshake,
@@ -72,7 +72,7 @@ fn garbage_on_port_of_cluster_harms_nobody() {
     until("each was counted", || {
         cluster.members[0].metric(REFUSED) >= refused + inputs.len() as u64
     });
-    // After half a preamble the node waits for the rest, but not for long.
+    // After a partial preamble, the node waits only briefly for the rest.
     is_closed_on(address, &preamble[..7]);
     assert_eq!(client.ask("GET key"), Value::Bulk(b"value".to_vec()));
     cluster.wait_until_whole();
@@ -91,7 +91,7 @@ fn thousands_who_say_nothing_are_bounded() {
     let refused = |cluster: &mut Cluster| cluster.members[0].metric(REFUSED);
     until("most were turned away", || refused(&mut cluster) >= 1_500);
     let grown = cluster.members[0].program().resident_bytes().saturating_sub(before);
-    assert!(grown < 32 << 20, "{grown} bytes for strangers");
+    assert!(grown < 32 << 20, "{grown} bytes for unauthenticated connections");
     drop(silent);
     cluster.wait_until_whole();
 }
@@ -114,7 +114,8 @@ fn datagrams_that_are_none_are_counted_and_dropped() {
     assert_eq!(cluster.members[1].connect().ask("SET key value"), ok());
 }
 
-/// A datagram of a trusted sender is accepted once; a changed one or one from a stranger never is.
+/// A datagram from a trusted sender is accepted once. Modified datagrams and those from untrusted
+/// senders are never accepted.
 #[test]
 fn replayed_or_altered_datagrams_are_dropped() {
     let sender = |number: u8| Local {

@@ -1,4 +1,5 @@
-//! Three nodes as processes: they find each other in any order, and each serves the writes of all.
+//! Three node processes discover each other in any start order, and each serves the writes made
+//! through the others.
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, ok, text};
@@ -7,7 +8,7 @@ use gridkv_tests::process::say;
 use gridkv_tests::program::{command, run};
 use gridkv_tests::until;
 
-/// The output of `gridkv status --json`.
+/// Returns the output of `gridkv status --json`.
 fn status_of(cluster: &mut Cluster, index: usize) -> serde_json::Value {
     let admin = cluster.members[index].program().admin.to_string();
     let ended = run(command(&["status", "--json", "--admin", &admin]));
@@ -41,7 +42,8 @@ fn nodes_wait_for_a_late_seed() {
     assert_eq!(cluster.members[1].connect().ask("SET key value"), Value::Simple(b"OK".to_vec()));
 }
 
-/// Requests with their replies, each sent to another node than the one before.
+/// Requests and their expected replies. Each request goes to a different node than the previous
+/// one.
 const STORY: [(&str, &str); 62] = [
     ("SET a 1", "OK"),
     ("GET a", "1"),
@@ -107,7 +109,7 @@ const STORY: [(&str, &str); 62] = [
     ("RANDOMKEY", "-"),
 ];
 
-/// A reply as text; for KEYS only the number of keys.
+/// Formats a reply as text. For `KEYS`, returns only the number of keys.
 fn words(request: &str, reply: &Value) -> String {
     match reply {
         Value::Array(items) if request.starts_with("KEYS") => items.len().to_string(),
@@ -131,7 +133,7 @@ fn lsm_nodes_serve_each_others_writes() {
     serve_what_others_wrote(&mut Cluster::start(3, &Spec::lsm()));
 }
 
-/// Writes and reads at all nodes, at every level.
+/// Writes and reads through all nodes at every consistency level.
 pub(crate) fn serve_what_others_wrote(cluster: &mut Cluster) {
     for level in ["quorum", "all", "linearizable", "2"] {
         let mut clients: Vec<Client> =
@@ -142,7 +144,7 @@ pub(crate) fn serve_what_others_wrote(cluster: &mut Cluster) {
             assert!(reply == *expected || is_time, "{level}: {request}: {reply}, not {expected}");
         }
     }
-    // Values that all replicas have can be read from any one of them.
+    // A value that all replicas have can be read from any one of them.
     for writer in 0..3 {
         let (mut all, key) = (cluster.members[writer].connect_at("all"), format!("by:{writer}"));
         for number in 0..20 {
@@ -155,7 +157,7 @@ pub(crate) fn serve_what_others_wrote(cluster: &mut Cluster) {
             }
         }
     }
-    // A value that one replica has is found if all are asked.
+    // A value that only one replica has is found by a read at `all`.
     let (mut one, mut all) =
         (cluster.members[1].connect_at("one"), cluster.members[2].connect_at("all"));
     for number in 0..50 {
@@ -165,7 +167,8 @@ pub(crate) fn serve_what_others_wrote(cluster: &mut Cluster) {
     walk(cluster);
 }
 
-/// Every node lists all keys once, and picks one of them.
+/// Checks that `SCAN` on every node returns each key once, and that `RANDOMKEY` returns one of
+/// them.
 fn walk(cluster: &mut Cluster) {
     for member in &mut cluster.members {
         let mut client = member.connect();
@@ -191,7 +194,7 @@ fn walk(cluster: &mut Cluster) {
     }
 }
 
-/// This holds for any delay between the requests, and for any choice of nodes.
+/// This holds regardless of the delay between requests and of the nodes used.
 #[test]
 fn writes_follow_what_the_client_has_seen() {
     for replicas in ["1", "3"] {
@@ -212,7 +215,7 @@ fn writes_follow_what_the_client_has_seen() {
             client.send_raw(&requests.map(encode).concat());
             let replies = requests.map(|_| client.reply());
             assert_eq!(replies[4], bulk(&value), "{replicas} copies: {replies:?}");
-            // Another client reads it, and writes.
+            // Another client reads the value and then overwrites it.
             let client = &mut clients[(number + 1) % 3];
             assert_eq!(client.ask(&format!("GET {key}")), bulk(format!("{value}+")));
             client.send_raw(&[encode(&["SET", &key, "last"]), encode(&["GET", &key])].concat());
@@ -233,7 +236,7 @@ fn counts_from_all_nodes_add_up() {
                 let (mut known, mut unknown) = ([0; 6], [0; 6]);
                 let mut seen = Vec::new();
                 for number in 0..COUNT {
-                    // Half of the increments are for the key that all clients share.
+                    // Half of the increments go to the key that all clients share.
                     let key =
                         if number % 2 == 0 { 0 } else { usize::try_from(number % 6).unwrap() };
                     match client.ask(&format!("INCR count:{key}")) {
@@ -275,8 +278,8 @@ fn counts_from_all_nodes_add_up() {
     }
 }
 
-/// The pipeline has more requests than a connection may have outstanding: the replies to the first
-/// ones let later ones in, while the cluster is working.
+/// The pipeline exceeds a connection's limit on outstanding requests, so later requests are
+/// admitted as earlier ones complete, while the cluster is busy.
 #[test]
 fn every_request_of_long_pipeline_is_clusters() {
     const COUNT: usize = 2_000;
@@ -295,7 +298,8 @@ fn every_request_of_long_pipeline_is_clusters() {
             assert_eq!(found, bulk("value"), "{number} at {}", member.name);
         }
     }
-    // The same for reads: if a node lacks a copy, another node must answer.
+    // Reads must also go through replication, because another node has to reply if this one has no
+    // replica.
     let mut client = cluster.members[1].connect_at("one");
     let before = cluster.members[1].metric("gridkv_cluster_begun_total");
     let all: Vec<u8> = (0..COUNT).flat_map(|it| encode(&["GET", &key(it)])).collect();
@@ -305,7 +309,7 @@ fn every_request_of_long_pipeline_is_clusters() {
     assert_eq!(begun, COUNT as u64);
 }
 
-/// A client that claims a job by deleting its key must be the only one.
+/// When clients claim a job by deleting its key, exactly one of them must succeed.
 #[test]
 fn concurrent_deletions_have_one_winner() {
     let mut cluster = Cluster::start(3, &Spec::memory());
@@ -325,7 +329,8 @@ fn concurrent_deletions_have_one_winner() {
     }
 }
 
-/// At `linearizable` a key expires once: after one client was told that it is gone, no other sees it.
+/// At `linearizable`, a key expires exactly once: after one client has seen it expire, no other
+/// client sees it.
 #[test]
 fn key_with_expiry_ends_once_for_all_nodes() {
     let mut cluster = Cluster::start(3, &Spec::memory());
@@ -333,9 +338,9 @@ fn key_with_expiry_ends_once_for_all_nodes() {
         cluster.members.iter_mut().map(|it| it.connect_at("linearizable")).collect();
     for round in 0..5 {
         assert_eq!(clients[0].ask("SET counter 100 PX 150"), ok());
-        // A change keeps the expiry, on whichever node it is made.
+        // A read-modify-write preserves the expiry time, whichever node executes it.
         if clients[1].ask("INCR counter") == Value::Integer(1) {
-            // On a slow machine the key had expired before.
+            // On a slow machine, the key had already expired.
             clients[1].ask("DEL counter");
         }
         let mut asked = 0;
@@ -351,7 +356,7 @@ fn key_with_expiry_ends_once_for_all_nodes() {
     }
 }
 
-/// A read counts once, however many replicas answer it.
+/// A read is counted once, regardless of how many replicas reply.
 #[test]
 fn hits_and_misses_count_in_a_cluster() {
     let mut cluster = Cluster::start(3, &Spec::memory());

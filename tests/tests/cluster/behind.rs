@@ -1,5 +1,5 @@
-//! Nodes that have lost acknowledged writes, all of them or the latest: they fetch them from the others, and
-//! only count again when nothing can be missing.
+//! Nodes that have lost some or all of their acknowledged writes. They recover the data from their
+//! peers, and only count towards quorums again once nothing can be missing.
 
 use std::path::Path;
 use std::process::Command;
@@ -29,7 +29,7 @@ fn is_ready(cluster: &mut Cluster, member: usize) -> bool {
     cluster.members[member].program().page("/readyz").0 == 200
 }
 
-/// Checks that all keys are there, on all nodes and at all levels.
+/// Checks that all keys are readable on all nodes at all consistency levels.
 fn assert_all_there(cluster: &mut Cluster) {
     for member in &mut cluster.members {
         for level in ["one", "quorum", "all", "linearizable"] {
@@ -42,8 +42,7 @@ fn assert_all_there(cluster: &mut Cluster) {
     }
 }
 
-/// Restarts one node after the other, like an orchestrator that waits for `/readyz` before it goes
-/// on.
+/// Performs a rolling restart, waiting for `/readyz` after each node as an orchestrator would.
 fn restart_one_after_another(spec: &Spec, end: impl Fn(&mut Cluster, usize)) {
     let mut cluster = Cluster::start(3, spec);
     write_keys(&mut cluster);
@@ -74,7 +73,8 @@ fn rolling_kill_before_lsm_sync_loses_nothing() {
     restart_one_after_another(&spec, |cluster, member| cluster.members[member].kill());
 }
 
-/// Of three copies, the two that were acknowledged may be this node's own, which is lost, and one other.
+/// Of three replicas, the two that acknowledged a write may be this node, which lost it, and just
+/// one other.
 #[test]
 fn erased_node_counts_only_after_catching_up() {
     let mut cluster = Cluster::start(3, &Spec::memory());
@@ -85,7 +85,7 @@ fn erased_node_counts_only_after_catching_up() {
     cluster.members[2].wait_for_status("behind", |status| status["standing"] == "behind");
     until("it says why it is not ready", || {
         let (code, text) = cluster.members[2].program().page("/readyz");
-        code == 503 && text.contains("may lack what it has acknowledged before")
+        code == 503 && text.contains("may have lost acknowledged writes")
     });
     for level in ["one", "quorum", "linearizable"] {
         match cluster.members[2].connect_at(level).ask("GET key:1") {
@@ -114,7 +114,8 @@ fn node_that_ends_in_order_is_not_behind() {
     assert_eq!(client.ask("GET key"), bulk("value"));
 }
 
-/// Writes that were on no disk are lost; the rest is there, and the cluster recovers by itself.
+/// Writes that reached no disk are lost. The rest survive, and the cluster recovers without
+/// intervention.
 #[test]
 fn cluster_returns_after_killing_all_nodes() {
     for spec in [file("none"), Spec::memory()] {
@@ -139,7 +140,7 @@ fn cluster_returns_after_killing_all_nodes() {
     }
 }
 
-/// No other node has its data, so there is nothing to wait for.
+/// No other node has this node's data, so it has nothing to wait for.
 #[test]
 fn killed_sole_replica_serves_its_copies() {
     let mut cluster = Cluster::start(1, &file("none").with("--replicas 1"));
@@ -162,8 +163,8 @@ fn copy(from: &Path, to: &Path) {
     assert!(status.success());
 }
 
-/// Like a machine that is set back to a snapshot. This node is one of the two that had the newer values, so its
-/// copies must not count, not even at first.
+/// Simulates a machine that is restored from a snapshot. The node is one of the two that had the
+/// newer values, so its replicas must not count towards a quorum even briefly.
 #[test]
 fn rolled_back_directory_is_noticed_before_counting() {
     let mut cluster = Cluster::start(3, &file("commit").with("--log info,gridkv=debug"));
@@ -176,14 +177,14 @@ fn rolled_back_directory_is_noticed_before_counting() {
     cluster.wait_until_whole();
     cluster.members[2].terminate();
     let mut client = cluster.members[0].connect_at("quorum");
-    // The other nodes may be alive before links to them are open again.
+    // Peers may be reported alive before the links to them have been reopened.
     until("two of three serve", || client.ask("SET key:0 newer") == ok());
     for number in 0..KEY_COUNT {
         assert_eq!(client.ask(&format!("SET key:{number} newer")), ok());
     }
-    // The first time it sends the version that it was opened with.
+    // The first report only contains the version that the store was opened with.
     for _ in 0..2 {
-        cluster.members[1].wait_for_log(&["peers are told what is on disk"]);
+        cluster.members[1].wait_for_log(&["sending the durable watermark to peers"]);
     }
     cluster.members[1].terminate();
     copy(&older, &data);
@@ -196,7 +197,7 @@ fn rolled_back_directory_is_noticed_before_counting() {
             found => assert_eq!(found, bulk("newer")),
         }
     }
-    cluster.members[1].wait_for_log(&["this node's data lacks what it has acknowledged"]);
+    cluster.members[1].wait_for_log(&["this node is missing acknowledged writes"]);
     for member in 0..3 {
         until("it has what it had", || is_ready(&mut cluster, member));
     }
@@ -205,10 +206,14 @@ fn rolled_back_directory_is_noticed_before_counting() {
     cluster.members[1].terminate();
     cluster.members[1].start();
     cluster.wait_until_whole();
-    assert_eq!(cluster.members[1].count_in_log(&["lacks what it has"]), 0, "it has found out once");
+    assert_eq!(
+        cluster.members[1].count_in_log(&["is missing acknowledged writes"]),
+        0,
+        "it has found out once"
+    );
 }
 
-/// Flips a bit in the last record of a key, in each log file that has one.
+/// Flips a bit in the last record of a key, in every WAL file that contains one.
 fn damage(data: &Path, key: &str) {
     let mut count = 0;
     for path in log_files(data) {
@@ -222,8 +227,8 @@ fn damage(data: &Path, key: &str) {
     assert!(count > 0, "there is a record");
 }
 
-/// This node is one of the two with the newer value, and the other one is down: the remaining copies are no
-/// majority, whatever the third node has.
+/// The damaged node is one of the two with the newer value, and the other one is down. The
+/// remaining replicas do not form a majority, whatever the third node holds.
 #[test]
 fn damaged_node_counts_only_after_repair() {
     let mut cluster = Cluster::start(3, &file("commit"));
@@ -234,13 +239,13 @@ fn damaged_node_counts_only_after_repair() {
         assert_eq!(client.ask(&format!("SET key:{number} newer")), ok());
     }
     cluster.members[0].terminate();
-    // A node that stops in order leaves an index of its files, and does not read them at the next
-    // start.
+    // Kill the node: after a clean shutdown it would leave an index and not read its files at the
+    // next start.
     cluster.members[1].kill();
     damage(&cluster.members[1].data, "key:7");
     cluster.members[2].start();
     cluster.members[1].start();
-    cluster.members[1].wait_for_log(&["this node's data lacks what it has acknowledged"]);
+    cluster.members[1].wait_for_log(&["this node is missing acknowledged writes"]);
     let answer = cluster.members[2].connect_at("quorum").ask("GET key:7");
     assert!(matches!(answer, Value::Error(_)), "{answer:?}");
     cluster.members[0].start();
@@ -249,7 +254,7 @@ fn damaged_node_counts_only_after_repair() {
     assert_eq!(cluster.members[1].connect_at("one").ask("GET key:7"), bulk("newer"));
 }
 
-/// Its snapshot would look like a whole one of a store without keys.
+/// Otherwise its snapshot would look like a complete snapshot of an empty store.
 #[test]
 fn snapshot_of_a_lacking_node_claims_no_slots() {
     let mut cluster = Cluster::start(3, &file("none"));
@@ -262,10 +267,11 @@ fn snapshot_of_a_lacking_node_claims_no_slots() {
     let place = tempfile::tempdir().unwrap();
     let data = place.path().join("restored").display().to_string();
     let refused = run(command(&["restore", "--from", &path, "--data", &data]));
-    assert!(refused.err.contains("no snapshot has the keys of 16384"), "{refused:?}");
+    assert!(refused.err.contains("16384 of 16384 slots are in no snapshot"), "{refused:?}");
 }
 
-/// The flush finds no keys, and is left out: the deletions that it relies on must be on disk by then.
+/// A flush that finds no keys is skipped, so the deletions that it relies on must be durable by
+/// then.
 #[test]
 fn flush_of_no_keys_outlives_a_crash() {
     let mut cluster = Cluster::start(1, &file("interval:1h").with("--replicas 1"));

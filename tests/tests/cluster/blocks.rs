@@ -1,5 +1,5 @@
-//! Blocks and scripts with keys that have copies on several nodes. A transaction changes a single key in one step, and
-//! several keys in several steps; the replies never claim otherwise.
+//! Transactions and scripts on replicated keys. A transaction modifies a single key atomically, but
+//! multiple keys in separate steps, and its replies never claim otherwise.
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, ok, text};
@@ -7,7 +7,7 @@ use gridkv_tests::cluster::{Cluster, Spec};
 
 const COUNT: i64 = 60;
 
-/// The number of successful operations, and of those with an unknown outcome.
+/// The numbers of successful operations and of operations with an unknown outcome.
 #[derive(Clone, Copy, Default)]
 struct Tally {
     done: i64,
@@ -15,12 +15,12 @@ struct Tally {
 }
 
 impl Tally {
-    /// Repeats an operation. `None` means that nothing was done; a reply that is not an error must
-    /// fulfil `is_done`.
+    /// Repeats an operation and tallies the outcomes. `ask` returns `None` if the operation had no
+    /// effect. Every reply other than an error must satisfy `is_done`.
     fn of(mut ask: impl FnMut() -> Option<Value>, is_done: impl Fn(&Value) -> bool) -> Self {
         let mut tally = Self::default();
         for attempt in 0..100 * COUNT {
-            // Nothing makes races fair, so a client that has lost them all goes on.
+            // Races are not fair, so a client that has lost all of them keeps trying.
             if attempt >= COUNT && tally.done > 0 {
                 break;
             }
@@ -37,7 +37,7 @@ impl Tally {
     }
 }
 
-/// Runs the same work on two clients of each node at once.
+/// Runs the same work concurrently on two clients per node.
 fn all_at_once(cluster: &mut Cluster, work: impl Fn(&mut Client) -> Tally + Sync) -> Tally {
     let clients: Vec<Client> = (0..6).map(|number| cluster.members[number % 3].connect()).collect();
     std::thread::scope(|scope| {
@@ -52,8 +52,8 @@ fn all_at_once(cluster: &mut Cluster, work: impl Fn(&mut Client) -> Tally + Sync
     })
 }
 
-/// Checks on every node that `key` has the successful changes, and at most those with an unknown
-/// outcome in addition.
+/// Checks on every node that `key` reflects all successful changes, plus at most those with an
+/// unknown outcome.
 fn check(cluster: &mut Cluster, key: &str, each: i64, tally: Tally) {
     assert!(tally.done > 0);
     for member in &mut cluster.members {
@@ -65,14 +65,15 @@ fn check(cluster: &mut Cluster, key: &str, each: i64, tally: Tally) {
     }
 }
 
-/// Whether an error says that the operation may have been done. All others say that it was not.
+/// Returns `true` if an error means that the operation may have been applied. All other errors mean
+/// that it was not.
 fn is_unknown(error: &[u8]) -> bool {
     let text = String::from_utf8_lossy(error);
     assert!(text.contains("UNKNOWN") || text.contains("NOQUORUM"), "{text}");
     text.contains("UNKNOWN")
 }
 
-/// What is done to one key is done as one from all nodes.
+/// Transactions and scripts on a single key are atomic, whichever node runs them.
 #[test]
 fn single_key_transactions_are_atomic_across_nodes() {
     let mut cluster = Cluster::start(3, &Spec::memory());
@@ -139,7 +140,7 @@ fn multi_key_changes_are_stepwise_or_refused() {
     assert_eq!(client.exec(&[&["PING"]]), Some(vec![Value::Simple(b"PONG".to_vec())]));
     let script = "return redis.call('GET', KEYS[1])";
     let Value::Error(error) = client.call(&["EVAL", script, "2", "a", "b"]) else { panic!() };
-    assert_eq!(String::from_utf8_lossy(&error), "ERR in a cluster a script may use one key");
+    assert_eq!(String::from_utf8_lossy(&error), "ERR in a cluster a script may use only one key");
     assert_eq!(client.ask("WATCH a"), ok());
     let Value::Error(error) = client.try_exec(&block) else { panic!("it is refused") };
     assert!(error.starts_with(b"EXECABORT "), "{error:?}");
@@ -162,7 +163,7 @@ fn strict_node_runs_no_block_in_steps() {
     assert_eq!(client.exec(&[&["SET", "a", "1"], &["INCR", "a"]]).map(|it| it.len()), Some(2));
 }
 
-/// Users are known to one node, and the changes of most keys are proposed by others.
+/// Users exist on only one node, while other nodes propose the changes to most keys.
 #[test]
 fn script_rights_hold_on_other_nodes() {
     let mut cluster = Cluster::start(3, &Spec::memory());
@@ -180,7 +181,7 @@ fn script_rights_hold_on_other_nodes() {
         assert_eq!(run("EVAL", "APPEND"), Value::Integer(1));
         let Value::Error(error) = run("EVAL_RO", "APPEND") else { panic!("{key} was changed") };
         assert!(error.starts_with(b"ERR Write commands are not allowed"));
-        // What nodes ask of each other is no way round.
+        // The internal command that nodes send each other must not bypass permissions.
         let block = ["GRIDKV", "BLOCK", &key, "any", "one", "3", "SET", &key, "x"];
         for begin in [&[][..], &["GRIDKV", "WITH", "one"]] {
             let Value::Error(error) = client.call(&[begin, &block].concat()) else {

@@ -8,17 +8,17 @@ use gridkv_tests::process::say;
 use gridkv_tests::program::{Ended, Program, command, run};
 use gridkv_tests::{seed, until};
 
-/// Number of keys on the first node before there is a cluster.
+/// Number of keys written to the first node before it becomes a cluster.
 const OLD_KEY_COUNT: usize = 500;
 
-/// Clients that write and read during changes, with their earlier writes.
+/// Clients that write and read during membership changes, and the models of their earlier writes.
 struct Clients {
     accounts: Vec<Account>,
     seed: u64,
 }
 
 impl Clients {
-    /// Runs four clients on all running nodes while `change` happens; then checks all keys.
+    /// Runs four clients on all running nodes during `change`, then checks all keys.
     fn go_on(&mut self, cluster: &mut Cluster, what: &str, change: impl FnOnce(&mut Cluster)) {
         let all = cluster.endpoints();
         let from = |client: usize| {
@@ -54,7 +54,7 @@ impl Clients {
     }
 }
 
-/// Waits until all running nodes form a cluster and have their copies.
+/// Waits until all running nodes form a cluster and rebalancing has completed.
 fn wait_until_settled(cluster: &mut Cluster) {
     let count = cluster.members.len();
     for member in &mut cluster.members {
@@ -67,7 +67,7 @@ fn wait_until_settled(cluster: &mut Cluster) {
     cluster.wait_until_whole();
 }
 
-/// Runs an operator's command for a node.
+/// Runs an admin command against a node.
 fn order(cluster: &mut Cluster, at: usize, words: &[&str]) -> Ended {
     let admin = cluster.members[at].program().admin.to_string();
     run(command(&[words, &["--admin", &admin]].concat()))
@@ -82,7 +82,7 @@ fn refused(ended: &Ended, why: &str) {
     assert!(ended.err.contains(why) && ended.err.trim_end().lines().count() == 1, "{}", ended.err);
 }
 
-/// Starts a node that takes the place of one that is gone.
+/// Starts a new node that joins the cluster with the given extra arguments.
 fn join(cluster: &mut Cluster, arguments: &[&str]) {
     let seed = cluster.members[0].address;
     let newcomer = cluster.plan(Some(seed));
@@ -100,8 +100,8 @@ fn old_keys_are_there(cluster: &mut Cluster) {
     }
 }
 
-/// The life of a cluster: from one node with data to three and four nodes, and to entirely
-/// different ones.
+/// The life cycle of a cluster: one standalone node with data grows to three and then four nodes,
+/// and the original nodes are eventually replaced.
 #[test]
 fn standalone_node_grows_into_a_changing_cluster() {
     let seed = seed(0xd1);
@@ -157,23 +157,23 @@ fn impossible_change_is_refused_in_one_line() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     assert_eq!(cluster.members[0].connect().ask("SET key value"), ok());
     let epoch = cluster.members[0].status()["epoch"].clone();
-    refused(&order(&mut cluster, 0, &["remove", "n2"]), "n2 is alive: `gridkv leave` there");
-    refused(&order(&mut cluster, 0, &["remove", "n9"]), "there is no member called \"n9\"");
+    refused(&order(&mut cluster, 0, &["remove", "n2"]), "n2 is alive: run `gridkv leave` on it");
+    refused(&order(&mut cluster, 0, &["remove", "n9"]), "no member is named \"n9\"");
     refused(&order(&mut cluster, 0, &["leave"]), "add a member first, lower `gridkv replicas`");
-    refused(&order(&mut cluster, 0, &["replicas", "17"]), "there can be 1 to 16 copies");
-    refused(&order(&mut cluster, 0, &["replicas", "many"]), "count=N is needed");
+    refused(&order(&mut cluster, 0, &["replicas", "17"]), "must be between 1 and 16");
+    refused(&order(&mut cluster, 0, &["replicas", "many"]), "expected count=N");
     assert_eq!(cluster.members[0].status()["epoch"], epoch, "nothing has changed");
 
-    // Its name is in use.
+    // Join with a name that is already in use.
     let newcomer = cluster.plan(Some(cluster.members[0].address));
     let arguments = cluster.members[newcomer].arguments.iter_mut();
     arguments.filter(|it| *it == "n4").for_each(|name| *name = "n2".to_owned());
     cluster.members[newcomer].start();
-    cluster.members[newcomer].wait_for_log(&["not let into the cluster", "has this name"]);
+    cluster.members[newcomer].wait_for_log(&["not admitted to the cluster", "has this name"]);
     assert_eq!(cluster.members[0].status()["epoch"], epoch, "nor has it now");
 }
 
-/// Two members are gone, and what clients were told is written may be on them only.
+/// Two members are down, and acknowledged writes may exist only on them.
 #[test]
 fn last_copy_is_not_removed_by_mistake() {
     let mut cluster = Cluster::start(5, &Spec::file());
@@ -187,12 +187,14 @@ fn last_copy_is_not_removed_by_mistake() {
         cluster.wait_for_state(0, at, "dead");
     }
     done(&order(&mut cluster, 0, &["remove", "n2"]));
-    let why = "slots would lose most of their copies";
+    let why = "slots would lose a majority of their replicas";
     refused(&order(&mut cluster, 0, &["remove", "n3"]), why);
-    // A node that has not heard of the first removal yet leaves the refusal to the agreement, whose words differ.
+    // If a node has not learned of the first removal yet, consensus rejects the request instead,
+    // with a different message.
     refused(&order(&mut cluster, 3, &["remove", "n3", "--force"]), "copies");
     join(&mut cluster, &["--replace", "n3"]);
-    cluster.members[5].wait_for_log(&["not let into the cluster", "most copies of some keys"]);
+    cluster.members[5]
+        .wait_for_log(&["not admitted to the cluster", "a majority of the replicas of some keys"]);
     cluster.members.remove(5).kill();
 
     cluster.members[2].start();
@@ -206,7 +208,7 @@ fn last_copy_is_not_removed_by_mistake() {
     }
 }
 
-/// A member with only copies is removed when their loss is accepted.
+/// A member that holds the only replica of some keys can be removed if the loss is accepted.
 #[test]
 fn accepted_loss_removes_a_sole_replica() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 1"));
@@ -218,7 +220,7 @@ fn accepted_loss_removes_a_sole_replica() {
     wait_until_settled(&mut cluster);
 }
 
-/// More copies, fewer, and a change that is cancelled.
+/// Raises and lowers the replication factor, and cancels a departure.
 #[test]
 fn number_of_copies_changes_while_clients_write() {
     let mut clients = Clients { accounts: Vec::new(), seed: seed(0xd2) };
@@ -243,7 +245,7 @@ fn number_of_copies_changes_while_clients_write() {
     clients.go_on(&mut cluster, "a change of mind", |cluster| {
         done(&order(cluster, 1, &["leave", "--force", "--no-wait"]));
         let name = cluster.members[1].name.clone();
-        // The node may be gone by then: nothing is lost either way.
+        // The node may already have left. No data is lost either way.
         let ended = order(cluster, 0, &["cancel", &name]);
         if !ended.status.success() {
             cluster.members[1].wait_for_end();
@@ -253,14 +255,14 @@ fn number_of_copies_changes_while_clients_write() {
     });
 }
 
-/// Deletions and expired keys leave nothing behind once all members have compared their copies. A member
-/// that is away delays that, and does not bring the keys back.
+/// Tombstones and expired keys are collected once all members have completed anti-entropy. An
+/// unreachable member delays collection, and does not resurrect the keys when it returns.
 #[test]
 fn tombstones_are_collected_once_all_know_them() {
     let mut cluster = Cluster::start(3, &Spec::file().with("--repair-interval 1s"));
     let kept = |cluster: &mut Cluster, at: usize| cluster.members[at].metric("gridkv_tombstones");
     let mut client = cluster.members[0].connect();
-    // The rounds have begun by then, and another one is enough.
+    // Once this tombstone is collected, collection rounds have started and one more is enough.
     assert_eq!(client.ask("SET first value"), ok());
     assert_eq!(client.ask("DEL first"), Value::Integer(1));
     until("the first is forgotten", || kept(&mut cluster, 0) == 0);

@@ -1,5 +1,6 @@
-//! Tests with common client libraries: a program for each language in `tests/clients`, whose dependencies are
-//! installed from the registries. If a runtime or a registry is not available, the output says so.
+//! Tests with common client libraries. `tests/clients` has a test program for each language, whose
+//! dependencies are installed from the package registries. If a runtime or registry is unavailable,
+//! the test prints a note and skips that language.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
@@ -9,7 +10,7 @@ use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::node::{Node, SHAPES, builder};
 use gridkv_tests::process::say;
 
-/// The directory in which a language's program is built.
+/// Returns the build directory for a language's test program.
 fn room(language: &str) -> PathBuf {
     let target = std::env::var("CARGO_TARGET_DIR").unwrap_or_else(|_| "target".to_owned());
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
@@ -22,7 +23,7 @@ fn sources(language: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("clients").join(language)
 }
 
-/// Whether a step of an installation has succeeded; otherwise prints the reason.
+/// Runs an installation step. Returns `true` on success; otherwise prints the reason.
 fn has_worked(language: &str, command: &mut Command) -> bool {
     let why = match command.output() {
         Ok(output) if output.status.success() => return true,
@@ -43,8 +44,8 @@ fn run(command: &mut Command, node: Node) {
     node.stop();
 }
 
-/// Runs a program with a client that knows the slots of a cluster. It goes on while one of three nodes dies,
-/// and sees no error.
+/// Runs a test program that uses a cluster-aware client. The program must keep working without
+/// errors while one of three nodes is killed.
 fn run_on_cluster(command: &mut Command) {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let address = cluster.members[0].program().address;
@@ -58,7 +59,7 @@ fn run_on_cluster(command: &mut Command) {
         cluster.members[2].kill();
         cluster.wait_for_state(0, 2, "dead");
         let mut input = program.stdin.take().expect("it is piped");
-        // It may have ended; its output then has the reason.
+        // The program may have exited already, in which case its output contains the reason.
         let _ = input.write_all(b"end\n");
         output.read_to_string(&mut rest).expect("it writes text");
     }
@@ -67,7 +68,7 @@ fn run_on_cluster(command: &mut Command) {
     assert!(ready == "ready\n" && rest.ends_with("well\n"), "{ready}{rest}\n{errors}");
 }
 
-/// A node with all features that the programs use.
+/// Starts a node with all features that the test programs use.
 fn node() -> Node {
     Node::open(builder(SHAPES[1]).change_log(1 << 20))
 }
@@ -104,8 +105,9 @@ fn programs_in_javascript_work_unchanged() {
     }
 }
 
-/// Programs whose runtimes and libraries are Debian packages, which `.ci/run` installs: each with the command that
-/// tells whether they are there.
+/// Test programs whose runtimes and libraries are Debian packages installed by `.ci/run`. Each
+/// entry has the language, a command that checks whether they are installed, and the command to
+/// run.
 const OF_DEBIAN: [(&str, &[&str], &[&str]); 4] = [
     ("PHP", &["php", "-r", "exit(extension_loaded('redis') ? 0 : 1);"], &["php", "uses.php"]),
     ("Ruby", &["ruby", "-e", "require 'redis'"], &["ruby", "uses.rb"]),

@@ -1,4 +1,4 @@
-//! The embedded API of nodes of one cluster, in one process.
+//! The embedded API on a cluster whose nodes all run in this process.
 
 use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener};
@@ -15,7 +15,7 @@ use gridkv_tests::cluster::free_address;
 use gridkv_tests::node::with;
 use gridkv_tests::until;
 
-/// An engine of a cluster, which joins `seed`.
+/// Returns a builder for a cluster node that joins through `seed`.
 fn node(directory: &std::path::Path, address: SocketAddr, seed: Option<SocketAddr>) -> Builder {
     let mut builder = Engine::builder().storage("memory").cores(1).data(directory);
     builder = with(builder.change_log(1 << 20), "request_timeout", "3s");
@@ -34,7 +34,7 @@ fn linearizable(engine: &Engine) -> Handle {
     engine.handle().with_consistency(Consistency::Linearizable)
 }
 
-/// Checks that calls return the same as on a single node, on whichever node they run.
+/// Checks that calls return the same results as on a standalone node, whichever node executes them.
 fn use_both(one: &Handle, other: &Handle, key: &str) {
     let (first, second) = (one.blocking(), other.blocking());
     let hashes = [one, other].map(|it| it.hash(format!("{key}:hash")));
@@ -80,7 +80,8 @@ fn use_both(one: &Handle, other: &Handle, key: &str) {
     });
 }
 
-/// A range of keys is in order when all nodes keep it, and has the same keys when one does not.
+/// A range scan is sorted if all nodes maintain key order. If one does not, it still returns the
+/// same keys.
 #[test]
 fn range_has_the_same_keys_on_every_node() {
     for storages in [["lsm", "lsm"], ["lsm", "memory"]] {
@@ -97,7 +98,7 @@ fn range_has_the_same_keys_on_every_node() {
             stores[number as usize % 2].set(key(number), "v").unwrap();
         }
         assert_eq!(stores[0].delete(key(700)), Ok(true));
-        // Together they are too long for one answer of a node.
+        // Together, these keys are too large for a single reply from a node.
         let long = |number: u32| [&vec![b'l'; 60_000], &key(number)[..]].concat();
         (0..150).for_each(|number| stores[0].set(long(number), "").unwrap());
         let found: BTreeSet<_> =
@@ -122,11 +123,11 @@ fn two_engines_of_one_cluster_serve_same_keys() {
     let other = open(&place.path().join("n2"), free_address(), Some(seed));
     let first = linearizable(&one).blocking();
     let second = linearizable(&other).blocking();
-    // The first one listens for others before it forms a cluster.
+    // The first node listens for other nodes before it bootstraps a cluster.
     assert_eq!((first.wait_ready(), second.wait_ready()), (Ok(()), Ok(())));
     until("both serve", || first.set("key", "0") == Ok(()) && second.get("key").is_ok());
 
-    // Both have copies, and each reports the changes of its own.
+    // Both nodes hold replicas, and each reports the changes to its own.
     for engine in [&one, &other] {
         let mut changes = engine.handle().blocking().changes().unwrap().prefix("followed");
         first.set("followed", "value").unwrap();
@@ -144,7 +145,7 @@ fn two_engines_of_one_cluster_serve_same_keys() {
     assert_eq!(again, SetOutcome::ConditionFailed);
     assert_eq!(first.get("key"), Ok(Some(b"second".to_vec())));
 
-    // Each adds to the counts of the other.
+    // Both nodes increment the same counter concurrently.
     let counting: Vec<_> = [one.handle(), other.handle()]
         .into_iter()
         .map(|handle| {
@@ -170,7 +171,7 @@ fn two_engines_of_one_cluster_serve_same_keys() {
     assert!((done..=done + unknown).contains(&count), "{count}: {done} and {unknown} unknown");
     assert!(done > 0);
 
-    // The same holds for a closure, which may run several times before its change is accepted.
+    // The same holds for a closure, which may run several times before its result is accepted.
     let longer = |store: &Blocking| {
         store.update("long", |old| (Some([old.unwrap_or(b""), b"x"].concat()), ()))
     };
@@ -181,7 +182,7 @@ fn two_engines_of_one_cluster_serve_same_keys() {
         assert!(done > 0 && (done..=40).contains(&length), "{length}: {done} were told");
     });
 
-    // With this many keys, each node is the best proposer for some.
+    // With this many keys, each node is the preferred proposer for some of them.
     for key in 0..12 {
         use_both(&linearizable(&one), &linearizable(&other), &format!("both:{key}"));
     }
@@ -212,7 +213,7 @@ fn nodes_speak_through_the_transport_of_their_service() {
     until("both serve", || first.set("key", "0") == Ok(()) && second.get("key").is_ok());
     assert_eq!(opened.load(Ordering::Relaxed), 2);
 
-    // A handle that is kept does not keep the address.
+    // A handle that outlives its engine does not keep the address bound.
     one.shutdown().unwrap();
     until("its address is free", || TcpListener::bind(seed).is_ok());
     assert!(first.get("key").is_err());

@@ -1,5 +1,5 @@
-//! The cluster as clients of Redis Cluster see it: slots as they are placed, addresses that they can
-//! connect to, and each key once.
+//! The cluster as Redis Cluster clients see it: the actual slot placement, reachable addresses, and
+//! scans that return each key once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use gridkv_tests::client::{Client, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::until;
 
-/// The reply to CLUSTER SLOTS: the nodes of each slot by host and port, the master first.
+/// The parsed reply to `CLUSTER SLOTS`: the host and port of each slot's nodes, master first.
 type Slots = BTreeMap<u16, Vec<(String, u16)>>;
 
 fn items(value: &Value) -> &[Value] {
@@ -36,7 +36,7 @@ fn slots(client: &mut Client) -> Slots {
     slots
 }
 
-/// The fields of each line of CLUSTER NODES, by the node's address.
+/// Returns the fields of each line of `CLUSTER NODES`, keyed by the node's address.
 fn nodes(client: &mut Client) -> BTreeMap<(String, u16), Vec<String>> {
     let lines = text(&client.ask("CLUSTER NODES"));
     let node = |line: &str| {
@@ -48,7 +48,7 @@ fn nodes(client: &mut Client) -> BTreeMap<(String, u16), Vec<String>> {
     lines.lines().map(node).collect()
 }
 
-/// The slots in a line of CLUSTER NODES.
+/// Returns the slots listed in a line of `CLUSTER NODES`.
 fn slots_of(fields: &[String]) -> BTreeSet<u16> {
     let range = |range: &String| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
@@ -57,7 +57,7 @@ fn slots_of(fields: &[String]) -> BTreeSet<u16> {
     fields[8..].iter().flat_map(range).collect()
 }
 
-/// The masters of CLUSTER SHARDS with their slots, and the number of nodes in each shard.
+/// Returns each master in `CLUSTER SHARDS` with its slots and the number of nodes in its shard.
 fn shards(client: &mut Client) -> BTreeMap<(String, u16), (BTreeSet<u16>, usize)> {
     let reply = client.ask("CLUSTER SHARDS");
     let shard = |shard: &Value| {
@@ -84,7 +84,8 @@ fn info(client: &mut Client, line: &str) -> BTreeMap<String, String> {
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-/// Copies move between all members while they grow from three to five, and none is lost.
+/// Replicas migrate between all members as the cluster grows from three to five nodes, and no data
+/// is lost.
 #[test]
 fn even_ranges_are_shown_after_joins() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--virtual-nodes 1"));
@@ -96,7 +97,7 @@ fn even_ranges_are_shown_after_joins() {
     let reads = (0..300).map(|key| format!("GET key:{key}"));
     let mut client = cluster.members[4].connect();
     assert_eq!(client.ask_all(reads), vec![Value::Bulk(b"value".to_vec()); 300]);
-    // One slot of each master comes by itself.
+    // One slot of each master is listed as a separate range.
     assert_eq!(items(&client.ask("CLUSTER SLOTS")).len(), 2 * 5);
     for fields in nodes(&mut client).values() {
         assert_eq!((fields[8..].len(), slots_of(fields).len() / 10), (1, 327), "{fields:?}");
@@ -113,7 +114,7 @@ fn every_node_shows_slots_as_they_are_placed() {
     assert_eq!(placed.len(), 16_384);
     let masters: BTreeSet<_> = placed.values().map(|nodes| nodes[0].clone()).collect();
     assert_eq!(masters.len(), 5);
-    // One slot of each master comes without replicas, before these are named.
+    // One slot of each master is listed without replicas, before any replica is named.
     assert_eq!(placed.values().filter(|nodes| nodes.len() == 1).count(), 5);
     let mut named = BTreeSet::new();
     for run in items(&clients[1].ask("CLUSTER SLOTS")) {
@@ -123,7 +124,7 @@ fn every_node_shows_slots_as_they_are_placed() {
     }
     let mut by_port: BTreeMap<u16, Client> =
         cluster.members.iter_mut().map(|it| (it.program().address.port(), it.connect())).collect();
-    // Exactly the named nodes have the keys.
+    // Exactly the listed nodes hold the keys.
     for number in 0..300 {
         let slot = Slot::of(format!("key:{number}").as_bytes()).number();
         if placed[&slot].len() == 1 {
@@ -167,7 +168,7 @@ fn every_node_shows_slots_as_they_are_placed() {
     }
 }
 
-/// The slots of a node that is gone are led by those that have copies.
+/// The slots of a dead node are led by the nodes that hold their other replicas.
 #[test]
 fn replicas_lead_a_gone_nodes_slots() {
     let mut cluster = Cluster::start(3, &Spec::memory());
@@ -191,21 +192,22 @@ fn replicas_lead_a_gone_nodes_slots() {
     assert_eq!((&*state["cluster_state"], &*state["cluster_size"]), ("ok", "2"));
     let fields: Vec<_> = nodes(&mut client).into_iter().filter(|it| it.0.1 == gone).collect();
     assert_eq!((&*fields[0].1[2], fields[0].1.len()), ("master,fail", 8));
-    // One of three copies is no quorum, neither for requests nor for the readiness check.
+    // One of three replicas is not a quorum, either for requests or for the readiness check.
     cluster.members[1].kill();
     until("the cluster fails", || info(&mut client, "CLUSTER INFO")["cluster_state"] == "fail");
     assert_eq!(info(&mut client, "CLUSTER INFO")["cluster_slots_fail"], "16384");
     assert_eq!(cluster.members[0].program().page("/readyz").0, 503);
 }
 
-/// The hosts in CLUSTER SLOTS, SHARDS and NODES.
+/// Returns all addresses in `CLUSTER SLOTS`, `CLUSTER SHARDS` and `CLUSTER NODES`.
 fn hosts(client: &mut Client) -> BTreeSet<(String, u16)> {
     let in_slots = slots(client).into_values().flatten();
     let hosts = in_slots.chain(shards(client).into_keys()).chain(nodes(client).into_keys());
     hosts.collect()
 }
 
-/// Clients are told where they have reached a node and what the others announce.
+/// A node reports the address at which the client reached it, and the announced addresses of the
+/// other nodes.
 #[test]
 fn clients_see_reached_and_announced_addresses() {
     let mut cluster = Cluster::planned(3, &Spec::memory());
@@ -221,7 +223,7 @@ fn clients_see_reached_and_announced_addresses() {
     let set = |nodes: [(&str, u16); 3]| {
         nodes.map(|(host, port)| (host.to_owned(), port)).into_iter().collect::<BTreeSet<_>>()
     };
-    // A node that listens on all addresses is reached at its cluster address.
+    // A node that listens on all interfaces is reported with the IP of its cluster address.
     let ips: Vec<String> = cluster.members.iter().map(|it| it.address.ip().to_string()).collect();
     let announced = ("node-2.example", 1_234);
     let (first, third) = ((&*ips[0], ports[0]), (&*ips[2], ports[2]));
@@ -229,7 +231,8 @@ fn clients_see_reached_and_announced_addresses() {
         let name = std::net::Ipv4Addr::from(host).to_string();
         let own = (&*name, ports[0]);
         assert_eq!(hosts(&mut reached(host, 0)), set([own, announced, third]));
-        // A node that announces a host name is shown with it, however the client has reached it.
+        // A node that announces a host name is reported with that name, however the client reached
+        // it.
         assert_eq!(hosts(&mut reached(host, 1)), set([first, announced, third]));
     }
     let line = text(&reached([127, 0, 0, 1], 0).ask("CLUSTER NODES"));
@@ -256,7 +259,8 @@ fn scan(client: &mut Client, options: &str) -> Vec<String> {
     }
 }
 
-/// Checks that these connections to all masters return each of `count` keys once.
+/// Checks that these connections, one per master, together return each of `count` keys exactly
+/// once.
 fn assert_each_once(clients: &mut [Client], count: usize) {
     for options in ["COUNT 7", "COUNT 1000", "COUNT 100 MATCH key:*"] {
         let keys: Vec<String> = clients.iter_mut().flat_map(|it| scan(it, options)).collect();
@@ -281,7 +285,8 @@ fn assert_all(client: &mut Client, count: usize) {
     assert_eq!(client.ask("DBSIZE"), Value::Integer(count as i64));
 }
 
-/// A connection is shown a part of the keys only if it has said itself that its client asks all masters.
+/// A connection sees only its node's share of the keys if it has itself indicated that its client
+/// queries all masters.
 #[test]
 fn scan_is_divided_for_connections_that_say_so() {
     const COUNT: usize = 200;
@@ -297,14 +302,15 @@ fn scan_is_divided_for_connections_that_say_so() {
     let mut readers = connect_all(&mut cluster);
     readers.iter_mut().for_each(|client| assert_eq!(client.ask("READONLY"), ok()));
     assert_each_once(&mut readers, COUNT);
-    // Others are shown all keys, whatever library they use, and also if they have looked at the list of nodes.
+    // Other connections see all keys, regardless of their library and even after reading the node
+    // list.
     for client in &mut connect_all(&mut cluster) {
         assert_eq!(client.ask("CLIENT SETINFO LIB-NAME library"), ok());
         assert_all(client, COUNT);
         nodes(client);
         assert_all(client, COUNT);
     }
-    // An explicit scope overrides all this.
+    // An explicit scope overrides the detection.
     for client in &mut aware {
         assert_eq!(client.ask("GRIDKV SCOPE"), Value::Bulk(b"node".to_vec()));
         assert_eq!(client.ask("GRIDKV SCOPE cluster"), ok());
@@ -315,7 +321,8 @@ fn scan_is_divided_for_connections_that_say_so() {
     assert_each_once(&mut aware, COUNT);
 }
 
-/// A client that still knows the old masters asks no others, so that each of them shows all keys.
+/// A client with an outdated slot map only queries the old masters, so each of them must return all
+/// keys.
 #[test]
 fn scan_misses_no_key_after_leaders_change() {
     const COUNT: usize = 200;
@@ -333,7 +340,7 @@ fn scan_misses_no_key_after_leaders_change() {
     assert!(scan(&mut client, "COUNT 50").len() < COUNT, "it knows the new masters");
 }
 
-/// Of flushes that are sent to all masters one is carried out.
+/// When a client sends a flush to every master, only one flush is executed.
 #[test]
 fn flush_sent_to_all_masters_runs_once() {
     let mut cluster = Cluster::start(3, &Spec::memory());
@@ -353,7 +360,7 @@ fn flush_sent_to_all_masters_runs_once() {
             assert_eq!(client.ask("GET key:7"), Value::Null);
         }
     }
-    // At once, and with writes of other clients in between.
+    // Send the flushes concurrently, and then with another client's write in between.
     assert_eq!(clients[0].ask("SET key value"), ok());
     clients.iter_mut().for_each(|client| client.send(&["FLUSHALL"]));
     clients.iter_mut().for_each(|client| assert_eq!(client.reply(), ok()));
@@ -363,7 +370,7 @@ fn flush_sent_to_all_masters_runs_once() {
     assert_eq!(clients[2].ask("GET key"), Value::Null);
 }
 
-/// Each call goes to another node, on a connection that has said that it knows of the cluster.
+/// Each call goes to a different node, on a connection that is marked as cluster-aware.
 #[test]
 fn clusterscan_shows_each_key_once() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 2"));

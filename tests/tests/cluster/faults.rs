@@ -6,8 +6,8 @@ use gridkv_tests::cluster::{Cluster, Endpoint, Spec};
 use gridkv_tests::process::say;
 use gridkv_tests::seed;
 
-/// Options for four clients, two at each of these nodes, which go to the other node after a
-/// refusal.
+/// Returns the options for four clients, two on each of the given nodes. After an error, a client
+/// fails over to the other node.
 fn options(cluster: &Cluster, nodes: [usize; 2], seed: u64) -> Options {
     say(&format!("SEED={seed:#x}"));
     let all = cluster.endpoints();
@@ -81,7 +81,7 @@ fn paused_node_comes_back_and_has_lost_nothing() {
     verify(&mut cluster, &mut accounts, "linearizable", &[2, 0]);
 }
 
-/// A node that ends in order says that it leaves.
+/// A node that shuts down gracefully announces its departure.
 #[test]
 fn orderly_shutdown_announces_the_departure() {
     let mut cluster = Cluster::start(3, &Spec::file());
@@ -100,7 +100,7 @@ fn orderly_shutdown_announces_the_departure() {
     verify(&mut cluster, &mut accounts, "one", &[2]);
     verify(&mut cluster, &mut accounts, "quorum", &[0, 1, 2]);
     verify(&mut cluster, &mut accounts, "linearizable", &[2, 0]);
-    assert_eq!(cluster.members[0].count_in_log(&["does not answer: dead"]), 0);
+    assert_eq!(cluster.members[0].count_in_log(&["is unreachable: dead"]), 0);
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn minority_refuses_until_a_peer_returns() {
     assert_eq!(cluster.members[2].connect().ask("GET key"), bulk("other"));
 }
 
-/// A node that has lost its memory says so and is filled again.
+/// An in-memory node that has lost its data reports the loss and is refilled.
 #[test]
 fn erased_memory_node_is_filled_again() {
     let mut cluster = Cluster::start(3, &Spec::memory());
@@ -155,7 +155,7 @@ fn erased_memory_node_is_filled_again() {
     cluster.members[2].kill();
     load.wait_for_row("the two others serve", 30);
     cluster.members[2].start();
-    cluster.members[2].wait_for_log(&["this node has another store than the cluster knows"]);
+    cluster.members[2].wait_for_log(&["this node's store differs from the one in the topology"]);
     cluster.wait_for_state(0, 2, "alive");
     load.wait_for_row("the two others still serve", 50);
     cluster.wait_until_whole();

@@ -1,4 +1,4 @@
-//! Which nodes form a cluster, join one, or do neither, and that they report it.
+//! When a node bootstraps a cluster, joins one, or does neither, and how it reports that.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -13,13 +13,14 @@ use gridkv_tests::cluster::{Cluster, Spec, free_address};
 use gridkv_tests::process::say;
 use gridkv_tests::program::{command, run};
 
-/// The arguments without some options and their values.
+/// Returns the arguments without the given options and their values.
 fn without(arguments: &[String], options: &[&str]) -> Vec<String> {
     let pairs = arguments.chunks(2).filter(|pair| !options.contains(&pair[0].as_str()));
     pairs.flatten().cloned().collect()
 }
 
-/// It was a single node: its keys would be on one of four nodes, and reads might miss them.
+/// The node used to be standalone. If admitted, its keys would exist on only one of four nodes, and
+/// reads could miss them.
 #[test]
 fn node_with_own_keys_is_not_admitted() {
     let mut cluster = Cluster::start(3, &Spec::file());
@@ -34,12 +35,12 @@ fn node_with_own_keys_is_not_admitted() {
 
     cluster.members[newcomer].arguments = joining;
     cluster.members[newcomer].start();
-    let why = "the newcomer holds keys of its own";
-    cluster.members[newcomer].wait_for_log(&["this node is not let into the cluster", why]);
+    let why = "the joining node holds keys of its own";
+    cluster.members[newcomer].wait_for_log(&["this node was not admitted to the cluster", why]);
     cluster.members[newcomer].wait_for_status("why it is not let in", |status| {
         status["refused"].as_str().is_some_and(|text| text.contains(why))
     });
-    // It continues to ask, which does not disturb the cluster.
+    // The node keeps asking to join, which does not disturb the cluster.
     let mut client = cluster.members[1].connect();
     for number in 0..300 {
         assert_eq!(client.ask(&format!("SET key:{number} value")), ok());
@@ -60,8 +61,9 @@ fn node_with_own_keys_is_not_admitted() {
     assert_eq!(cluster.members[newcomer].connect().ask("GET own"), bulk("value"));
 }
 
-/// A node starts with the same command on a new disk. From that command alone it looks like a first
-/// start, but the other nodes, which dial and probe the address of their member, can tell.
+/// A node restarts with the same command line on an empty disk. From its command line alone this
+/// looks like a first start, but the other nodes, which keep dialling and probing their member's
+/// address, reveal that a cluster exists.
 fn loses_its_directory(spec: &Spec, is_given_up: bool) {
     let mut cluster = Cluster::planned(3, spec);
     let first = &mut cluster.members[0];
@@ -75,13 +77,14 @@ fn loses_its_directory(spec: &Spec, is_given_up: bool) {
     }
     std::fs::remove_dir_all(&cluster.members[0].data).expect("it was there");
     cluster.members[0].start();
-    cluster.members[0].wait_for_log(&["not let into the cluster", "no second one is formed"]);
+    cluster.members[0]
+        .wait_for_log(&["not admitted to the cluster", "it will not create a second one"]);
     cluster.members[0].wait_for_status("why it is in no cluster", |status| {
         let why = status["refused"].as_str().unwrap_or_default();
-        why.contains("a member of another identity has this address")
+        why.contains("another member already has this address")
     });
     let (code, why) = cluster.members[0].program().page("/readyz");
-    assert_eq!((code, why.starts_with("not let into the cluster")), (503, true), "{why}");
+    assert_eq!((code, why.starts_with("not admitted to the cluster")), (503, true), "{why}");
     for level in ["one", "quorum", "linearizable"] {
         let mut client = cluster.members[0].connect_at(level);
         for request in ["SET key other", "GET key", "INCR count"] {
@@ -108,7 +111,8 @@ fn erased_first_node_declared_dead_acknowledges_nothing() {
     loses_its_directory(&Spec::memory(), true);
 }
 
-/// If all nodes name each other, the one that is told to form a cluster joins an existing one.
+/// If all nodes list each other as seeds, the one configured to bootstrap joins an existing cluster
+/// instead.
 #[test]
 fn founder_joins_a_cluster_that_it_knows() {
     let mut cluster = Cluster::start(2, &Spec::memory().with("--replicas 2"));
@@ -129,7 +133,7 @@ fn only_a_node_of_a_cluster_forms_one() {
     assert!(ended.err.contains("bootstrap: needs `cluster`"), "{}", ended.err);
 }
 
-/// The three lines that a new user copies, with other addresses and directories.
+/// Runs the three commands that a new user would copy, with different addresses and directories.
 #[test]
 fn three_commands_of_the_readme_form_a_cluster() {
     let readme = concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md");
@@ -142,7 +146,7 @@ fn three_commands_of_the_readme_form_a_cluster() {
     for (line, member) in lines.iter().zip(&mut cluster.members) {
         let (_, options) = line.split_once(" -- ").unwrap();
         let words: Vec<String> = options.split(' ').map(str::to_owned).collect();
-        // The tests choose the addresses for clients.
+        // The harness chooses the client addresses.
         let mut words = without(&words, &["--listen", "--admin"]);
         for at in (0..words.len()).step_by(2) {
             words[at + 1] = match words[at].as_str() {
@@ -162,8 +166,8 @@ fn three_commands_of_the_readme_form_a_cluster() {
     assert_eq!(cluster.members[2].connect().ask("GET greeting"), bulk("hello"));
 }
 
-/// A member that finds another node than its own at an address sends only one message: it ends the
-/// connection as soon as it knows the other node.
+/// A member that finds an unexpected node at a peer's address sends only one message, because it
+/// closes the connection as soon as it learns that node's identity.
 #[test]
 fn members_greeting_prevents_a_second_cluster() {
     let mut cluster = Cluster::planned(1, &Spec::memory());
@@ -184,7 +188,7 @@ fn members_greeting_prevents_a_second_cluster() {
     FrameWriter::default().write(Kind::Handshake, 0, &body, &mut bytes);
     let mut stream = TcpStream::connect(node.address).unwrap();
     stream.write_all(&bytes).unwrap();
-    node.wait_for_log(&["not let into the cluster", "no second one is formed"]);
+    node.wait_for_log(&["not admitted to the cluster", "it will not create a second one"]);
     let status = node.status();
     assert_eq!((&status["standing"], &status["epoch"]), (&"joining".into(), &0.into()));
     assert!(node.connect().ask_error("SET key value").starts_with("LOADING "));

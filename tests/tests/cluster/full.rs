@@ -1,4 +1,4 @@
-//! Clusters at `--max-memory`: they report it, and recover once the live data fits.
+//! Clusters that reach `--max-memory` report it, and recover once the live data fits again.
 
 use gridkv_tests::client::{Client, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
@@ -6,7 +6,7 @@ use gridkv_tests::program::{Ended, command, run};
 use gridkv_tests::until;
 use serde_json::Value;
 
-/// Writes new keys until one is refused with `OOM`. Returns that key.
+/// Writes new keys until one is rejected with `OOM`. Returns that key.
 fn fill(client: &mut Client) -> String {
     let value = "v".repeat(1_000);
     let mut keys = (0..10_000).map(|number| format!("key{number}"));
@@ -28,7 +28,7 @@ fn full_cluster_reports_it_and_restarts() {
         assert_eq!(member.status()["verdict"], "degraded");
         member.wait_for_log(&["the memory is full"]);
     }
-    // It takes its data back even if that no longer fits.
+    // The node recovers its data even though the data no longer fits the limit.
     cluster.members[2].kill();
     cluster.members[2].set("--max-memory", "1MiB");
     cluster.members[2].start();
@@ -43,20 +43,20 @@ fn full_cluster_reports_it_and_restarts() {
     assert_eq!(client.ask("SET new value"), ok());
 }
 
-/// The default repair interval is ten minutes.
+/// Collection must not wait for the repair interval, which is ten minutes by default.
 #[test]
 fn expired_keys_leave_without_a_repair_interval() {
     let mut cluster = Cluster::planned(3, &Spec::memory());
     cluster.members.iter_mut().for_each(|member| member.set("--cores", "2"));
     cluster.start_all();
     let mut client = cluster.members[0].connect_at("all");
-    // With one hash tag, the other core of each node has nothing to collect.
+    // All keys share one hash tag, so the other core of each node has nothing to collect.
     client.ask_all((0..100).map(|number| format!("SET {{tag}}{number} value PX 50")));
     let is_empty = |status: &Value| {
         let mut shards = status["shards"].as_array().unwrap().iter();
         shards.all(|shard| shard["keys"] == 0 && shard["tombstones"] == 0)
     };
-    // Each report of a member is a new epoch.
+    // Each member's progress report creates a new epoch.
     for member in &mut cluster.members {
         let mut status = member.status();
         for _ in 0..60 {
@@ -77,7 +77,7 @@ fn repair_fails_while_replicas_differ() {
     for reply in client.ask_all((0..200).map(|number| format!("SET key{number} {value}"))) {
         assert_eq!(text(&reply), "OK");
     }
-    // The node that is asked lacks nothing itself.
+    // The node that runs the repair is not missing anything itself.
     let ended = repair(&mut cluster, 0);
     assert!(!ended.status.success() && ended.err.contains("its memory is full"), "{}", ended.err);
 

@@ -1,10 +1,10 @@
-//! Hashes on several nodes.
+//! Hashes in a cluster.
 
 use gridkv_tests::client::ok;
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::despite_stalls;
 
-/// Merged by time, one of two hashes would win with all its fields.
+/// If hashes were merged by last-write-wins, one hash would replace all fields of the other.
 #[test]
 fn fields_set_through_all_nodes_are_kept() {
     despite_stalls(|| {
@@ -53,7 +53,7 @@ fn change_of_large_hash_travels_as_difference() {
     });
 }
 
-/// The expiry of a field modifies a hash, although its version stays the same.
+/// The expiry of a field modifies a hash even though its version stays the same.
 #[test]
 fn watch_notices_an_expired_field() {
     let mut cluster = Cluster::start(3, &Spec::memory());

@@ -4,7 +4,7 @@ use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::program::{command, run};
 use gridkv_tests::{despite_stalls, until};
 
-/// Reads the key at all nodes until one of them has answered under a lease. Returns that one.
+/// Reads the key on all nodes until one of them serves it under a lease. Returns that node.
 fn holder(cluster: &mut Cluster, value: &str) -> usize {
     let count_at = |cluster: &mut Cluster, node: usize| {
         cluster.members[node].metric("gridkv_cluster_lease_reads_total")
@@ -38,7 +38,8 @@ fn holder_sees_each_write_of_other_nodes() {
     });
 }
 
-/// The request waits in its socket while the lease ends, and another value is acknowledged.
+/// The request waits in the paused node's socket while the lease expires and a new value is
+/// acknowledged.
 #[test]
 fn stopped_holder_gives_no_old_value() {
     despite_stalls(|| {

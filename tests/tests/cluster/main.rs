@@ -1,7 +1,8 @@
-//! Nodes that form a cluster, as processes and within this one: healthy, partitioned, joining and
-//! leaving.
+//! Cluster tests, with nodes in separate processes and in this one: healthy, partitioned, joining
+//! and leaving.
 //!
-//! All these tests are one program, as each program has to be linked, and tests wait in parallel.
+//! All tests share one binary, because each binary has to be linked separately and because tests in
+//! one binary can wait in parallel.
 
 mod addresses;
 mod backup;

@@ -1,4 +1,4 @@
-//! Messages and near caches over several nodes.
+//! Pub/sub and client-side caching in a cluster.
 
 use gridkv_tests::client::{Client, ok};
 use gridkv_tests::cluster::{Cluster, Spec};
@@ -10,7 +10,7 @@ fn messages_travel_only_to_nodes_with_subscribers() {
         let mut cluster = Cluster::start(3, &Spec::memory());
         let (mut publisher, mut subscriber) =
             (cluster.members[0].connect(), cluster.members[1].connect());
-        // A confirmed subscription misses nothing.
+        // A confirmed subscription misses no messages.
         for number in 0..30 {
             subscriber.ask(&format!("SUBSCRIBE c{number}"));
             assert_eq!(
@@ -33,7 +33,8 @@ fn messages_travel_only_to_nodes_with_subscribers() {
         assert!(
             cluster.members[2].metric("gridkv_cluster_link_bytes_in_total") - before < 1_000_000
         );
-        // As one change of a key, on whichever node; and in steps.
+        // Publish from a single-key transaction, which may execute on any node, and from a
+        // multi-key transaction.
         for key in ["a", "b", "c", "d"] {
             publisher.exec(&[&["INCR", key], &["PUBLISH", "c1", key]]).unwrap();
             publisher.call(&[
@@ -80,7 +81,7 @@ fn messages_right_after_a_restart_arrive() {
             publisher.ask("PUBLISH c plain");
             publisher.call(&["EVAL", "redis.call('PUBLISH', 'c', 'script')", "0"]);
             publisher.exec(&[&["PUBLISH", "c", "transaction"]]);
-            // If the first messages are lost, this one arrives in their place.
+            // If the first messages were lost, this one arrives in their place.
             until("a message arrives", || {
                 publisher.say("PUBLISH c last") == "0" && !subscriber.hears_nothing()
             });
@@ -91,7 +92,7 @@ fn messages_right_after_a_restart_arrive() {
     });
 }
 
-/// Reads a key until its value is known and not withdrawn yet.
+/// Reads a key and returns its value, skipping any invalidations that arrive first.
 fn cached(cache: &mut Client, key: &str) -> String {
     cache.send(&["GET", key]);
     std::iter::repeat_with(|| cache.heard())
@@ -105,7 +106,7 @@ fn near_cache_hears_of_other_nodes_and_losses() {
     let (mut cache, mut writer) = (cluster.members[0].connect(), cluster.members[1].connect());
     cache.ask("HELLO 3");
     assert_eq!(cache.ask("CLIENT TRACKING ON"), ok());
-    // Most keys have no copy on its node.
+    // Most of these keys have no replica on the caching client's node.
     let mut named_count = 0;
     for key in (0..40).map(|number| format!("k{number}")) {
         assert_eq!(cached(&mut cache, &key), "-");

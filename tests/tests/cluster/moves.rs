@@ -1,5 +1,5 @@
-//! Members that are killed together and start elsewhere: pods that were deleted, containers that get addresses in the
-//! order of their start.
+//! Members that are killed together and restart at different addresses, like deleted pods or
+//! containers that get their addresses in start order.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use gridkv_tests::seed;
 use gridkv_tests::until;
 use rustix::process::Signal;
 
-/// Gives a node that is down another address, and those of all nodes to join.
+/// Gives a stopped node a new address, and the addresses of all nodes as seeds.
 fn settle(member: &mut Member, address: SocketAddr, all: &[SocketAddr]) {
     let is_of = |option: &str| ["--cluster", "--join", "--bootstrap"].contains(&option);
     while let Some(at) = member.arguments.iter().position(|it| is_of(it)) {
@@ -25,7 +25,7 @@ fn settle(member: &mut Member, address: SocketAddr, all: &[SocketAddr]) {
     member.address = address;
 }
 
-/// Kills all nodes, and starts them at these addresses.
+/// Kills all nodes and restarts them at these addresses.
 fn restart_at(cluster: &mut Cluster, addresses: &[SocketAddr]) {
     for member in &mut cluster.members {
         member.program().signal(Signal::KILL);
@@ -38,7 +38,7 @@ fn restart_at(cluster: &mut Cluster, addresses: &[SocketAddr]) {
     cluster.members.iter_mut().for_each(Member::wait_until_ready);
 }
 
-/// The addresses of the members for nodes, and for clients, as a node tells them.
+/// Returns the members' cluster addresses and client addresses, as reported by one node.
 fn told(member: &mut Member) -> [BTreeSet<String>; 2] {
     let status = member.status();
     let members = status["members"].as_array().expect("members").iter();

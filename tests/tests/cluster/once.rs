@@ -1,4 +1,4 @@
-//! Requests with an id, on several nodes.
+//! Idempotent requests (`GRIDKV ONCE`) in a cluster.
 
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::despite_stalls;
@@ -25,7 +25,7 @@ fn answer_outlasts_crashes_and_other_nodes() {
     });
 }
 
-/// The parser knows the place of a key only in a command that stands first.
+/// The parser only knows the key's position in a top-level command, not in a nested one.
 #[test]
 fn oversized_key_within_a_command_is_refused() {
     let mut cluster = Cluster::start(2, &Spec::memory());

@@ -1,4 +1,4 @@
-//! A write or a deletion wins over the writes before it, through whichever nodes they came.
+//! A write or delete wins over earlier writes, regardless of which nodes coordinated them.
 
 use gridkv_tests::client::{Client, bulk, ok};
 use gridkv_tests::cluster::{Cluster, Spec};
@@ -38,7 +38,7 @@ fn deletion_wins_over_a_write_on_one_replica() {
             !client.reply_bytes().starts_with(b"-")
         });
     }
-    // A command that deletes nothing by intent must not cover the write.
+    // A command that is not meant to delete must not supersede the write.
     client.ask("EXPIRE kept 1000");
 
     cluster.members[0].start();

@@ -1,4 +1,4 @@
-//! `/readyz` returns 200 when requests at `quorum` would be served, and the reason otherwise.
+//! `/readyz` returns 200 if requests at `quorum` would be served, and the reason otherwise.
 
 use gridkv_tests::client::{bulk, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec, free_address};
@@ -9,7 +9,7 @@ fn ready(cluster: &mut Cluster, member: usize) -> (u16, String) {
     cluster.members[member].program().page("/readyz")
 }
 
-/// Waits until a member is not ready for this reason.
+/// Waits until a member reports that it is not ready for this reason.
 fn wait_until_unready(cluster: &mut Cluster, member: usize, why: &str) {
     until(&format!("it says: {why}"), || {
         let (code, lines) = ready(cluster, member);

@@ -1,4 +1,5 @@
-//! `engine/docs/reference.md` lists what a node has. It is written from the program itself:
+//! Checks that `engine/docs/reference.md` lists all options, commands and metrics. The file is
+//! generated from the server itself:
 //!
 //! ```sh
 //! UPDATE_REFERENCE=1 cargo test --workspace --test cluster reference
@@ -11,13 +12,13 @@ use gridkv::OPTIONS;
 use gridkv_core::resp::Value;
 use gridkv_tests::cluster::{Cluster, Spec};
 
-/// A row of a table; a bar within a cell does not end it.
+/// Appends a table row, escaping any `|` within cells.
 fn row(text: &mut String, cells: &[&str]) {
     let cells: Vec<String> = cells.iter().map(|cell| cell.replace('|', "\\|")).collect();
     writeln!(text, "| {} |", cells.join(" | ")).expect("a text takes it");
 }
 
-/// A heading, and the head of a table.
+/// Appends a heading and a table header.
 fn table(text: &mut String, heading: &str, columns: &[&str]) {
     writeln!(text, "\n{heading}\n").expect("a text takes it");
     row(text, columns);
@@ -38,7 +39,7 @@ fn options(text: &mut String) {
     }
 }
 
-/// Names with their values, as RESP2 has them.
+/// Iterates over the name-value pairs of a RESP2 map.
 fn pairs(value: &Value) -> impl Iterator<Item = (String, &Value)> {
     let Value::Array(all) = value else { panic!("{value:?}") };
     let name = |value: &Value| match value {
@@ -48,7 +49,7 @@ fn pairs(value: &Value) -> impl Iterator<Item = (String, &Value)> {
     all.as_chunks::<2>().0.iter().map(move |[first, second]| (name(first), second))
 }
 
-/// The group, name and summary of each command.
+/// Collects the group, name and summary of each command.
 fn commands(docs: &Value, found: &mut Vec<(String, String, String)>) {
     for (name, about) in pairs(docs) {
         let field = |wanted: &str| pairs(about).find(|(field, _)| field == wanted);
@@ -94,7 +95,7 @@ fn reference_has_all_options_commands_and_metrics() {
         row(&mut text, &[&format!("`{name}`"), &summary]);
     }
     metrics(&mut text, &member.program().page("/metrics").1);
-    // Empty cells would leave blanks at the ends of lines.
+    // Collapse the double space in empty cells.
     let text = text.replace("|  |", "| |");
 
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../engine/docs/reference.md");
@@ -103,6 +104,6 @@ fn reference_has_all_options_commands_and_metrics() {
     }
     let written = std::fs::read_to_string(path).expect("it is there");
     let other = written.lines().zip(text.lines()).find(|(written, now)| written != now);
-    assert_eq!(other, None, "write it anew, with UPDATE_REFERENCE=1");
-    assert_eq!(written.len(), text.len(), "write it anew, with UPDATE_REFERENCE=1");
+    assert_eq!(other, None, "regenerate the file with UPDATE_REFERENCE=1");
+    assert_eq!(written.len(), text.len(), "regenerate the file with UPDATE_REFERENCE=1");
 }

@@ -1,4 +1,4 @@
-//! Nodes with wrong options, or in the wrong cluster: each case has one clear outcome.
+//! Nodes that are misconfigured or contact the wrong cluster. Each case has one clear outcome.
 
 use std::net::TcpListener;
 
@@ -31,13 +31,13 @@ fn node_of_another_cluster_name_is_refused() {
     let other = cluster.plan(Some(cluster.members[0].address));
     cluster.members[other].arguments.extend(["--cluster-name", "other"].map(str::to_owned));
     cluster.members[other].start();
-    cluster.members[other].wait_for_log(&["it belongs to a cluster of another name"]);
+    cluster.members[other].wait_for_log(&["it belongs to a cluster with a different name"]);
     assert!(cluster.members[other].connect().ask_error("GET key").starts_with("LOADING "));
     assert_eq!(cluster.members[0].status()["members"].as_array().map(Vec::len), Some(1));
 }
 
-/// The members vote on a flush. Here it is requested from a member that no other member answers, so
-/// nobody could vote, and the data stays.
+/// A flush requires a vote of the members. Here it is requested on a member that cannot reach any
+/// other, so no vote can take place and the data is kept.
 #[test]
 fn flush_without_a_majority_never_happens() {
     let mut cluster = Cluster::start(3, &Spec::file());
@@ -52,7 +52,7 @@ fn flush_without_a_majority_never_happens() {
     until("all links are up, and the key is there", || client.ask("GET key") == bulk("value"));
 }
 
-/// Copies for which there are no nodes are refused until they have joined.
+/// Writes are rejected until enough nodes have joined for the replication factor.
 #[test]
 fn copies_are_refused_until_enough_nodes_join() {
     let mut cluster = Cluster::planned(3, &Spec::memory());
@@ -66,13 +66,13 @@ fn copies_are_refused_until_enough_nodes_join() {
     assert_eq!(cluster.members[2].connect_at("all").ask("GET key"), bulk("value"));
 }
 
-/// A seed that does not answer is tried until it does.
+/// An unreachable seed is retried until it replies.
 #[test]
 fn silent_seed_is_retried() {
     let mut cluster = Cluster::planned(2, &Spec::memory().with("--replicas 2"));
     cluster.members[1].start();
     let address = cluster.members[0].address.to_string();
-    cluster.members[1].wait_for_log(&["a peer cannot be reached", &address]);
+    cluster.members[1].wait_for_log(&["peer is unreachable", &address]);
     let mut client = cluster.members[1].connect();
     for request in ["SET key value", "GET key", "MGET a b", "MSET a 1 b 2", "DEL a b", "DBSIZE"] {
         let error = client.ask_error(request);
@@ -96,9 +96,9 @@ fn node_of_another_protocol_is_named() {
     std::io::Read::read_to_end(&mut stream, &mut answer).unwrap();
     let answer = gridkv_cluster::wire::preamble::Preamble::decode(answer[..].try_into().unwrap());
     assert_eq!(answer.map(|it| it.version), Ok(gridkv_cluster::wire::VERSION));
-    cluster.members[0].wait_for_log(&["a peer is refused", "version 77"]);
+    cluster.members[0].wait_for_log(&["rejected a peer connection", "version 77"]);
 
-    // The other way round: the seed is the newer one.
+    // Now the reverse: the seed has the newer version.
     let seed = free_address();
     let listener = TcpListener::bind(seed).unwrap();
     let newer = std::thread::spawn(move || {
@@ -110,11 +110,11 @@ fn node_of_another_protocol_is_named() {
     let joiner = cluster.plan(Some(seed));
     cluster.members[joiner].start();
     newer.join().unwrap();
-    cluster.members[joiner].wait_for_log(&["speaks version 77", &seed.to_string()]);
+    cluster.members[joiner].wait_for_log(&["protocol version 77", &seed.to_string()]);
 }
 
-/// A copy of a data directory, started beside the original, ends and reports the reason; the
-/// original goes on.
+/// A node started from a copy of a running node's data directory exits and reports why. The
+/// original keeps running.
 #[test]
 fn later_duplicate_identity_exits() {
     let mut cluster = Cluster::start(3, &Spec::file());
@@ -140,5 +140,5 @@ fn later_duplicate_identity_exits() {
 fn member_cannot_be_told_to_evict() {
     let mut cluster = Cluster::start(1, &Spec::memory().with("--replicas 1"));
     let error = cluster.members[0].connect().ask_error("CONFIG SET maxmemory-policy allkeys-lfu");
-    assert!(error.contains("it needs a node alone"), "{error}");
+    assert!(error.contains("standalone node"), "{error}");
 }

@@ -1,7 +1,8 @@
-//! What each release has written is read by the present program: `tests/releases/VERSION.tar.gz` has the directories
-//! of its nodes, a snapshot, and its messages between nodes.
+//! Backward compatibility: the current server must read everything that each release wrote.
+//! `tests/releases/VERSION.tar.gz` contains that release's data directories, a snapshot, and
+//! samples of its inter-node messages.
 //!
-//! The archive of a release never changes. This writes that of the present version:
+//! A release's archive never changes. To write the archive for the current version, run
 //! `UPDATE_RELEASE=1 cargo test --workspace --test cluster releases`.
 
 use std::collections::BTreeSet;
@@ -29,7 +30,7 @@ const WRITES: [&str; 12] = [
     "GRIDKV ONCE id INCRBY counter 5",
 ];
 
-/// Requests with their replies, which must hold for the archives of all releases.
+/// Requests and their expected replies, which must hold for every release's archive.
 const READS: [(&str, &str); 9] = [
     ("EXISTS flushed deleted expired", "0"),
     ("GET string", "second"),
@@ -123,7 +124,8 @@ fn read_directories(place: &Path, release: &str) {
     }
 }
 
-/// Its members find each other at other addresses.
+/// Starts the archived cluster, whose members must find each other at new addresses, and reads its
+/// data.
 fn read_cluster(place: &Path, release: &str) {
     let mut cluster = Cluster::planned(3, &Spec::file());
     for member in &cluster.members {
@@ -157,7 +159,7 @@ fn all_that_releases_have_written_is_read() {
     }
 }
 
-/// A sample without its name and number.
+/// Returns the bytes of a sample, without its name and number.
 fn bytes_of(sample: &str) -> &str {
     sample.rsplit(' ').next().expect("there is one part at least")
 }

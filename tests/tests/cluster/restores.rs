@@ -1,4 +1,4 @@
-//! New clusters whose members restore at the same time, by a plan.
+//! New clusters whose members restore in parallel according to a restore plan.
 
 use std::path::{Path, PathBuf};
 
@@ -14,18 +14,18 @@ fn shown(path: &Path) -> String {
     path.display().to_string()
 }
 
-/// The directory with a member's key, until it has restored.
+/// Returns the directory that holds a member's key until the member has been restored.
 fn identity_of(member: &Member) -> PathBuf {
     member.data.with_extension("identity")
 }
 
-/// Nodes that are not started and know of no other, and the file that lists them.
+/// Returns nodes that are not started and have no seeds, and the path of the file that lists them.
 pub(crate) fn newcomers(count: usize) -> (Cluster, String) {
     let (mut cluster, mut lines) = (Cluster::planned(0, &Spec::file()), String::new());
     for index in 0..count {
         cluster.plan(None);
         let member = &mut cluster.members[index];
-        // Without `--bootstrap true`.
+        // Remove `--bootstrap true`.
         member.arguments.truncate(member.arguments.len() - 2);
         let key = keygen(&identity_of(member));
         lines.push_str(&format!(
@@ -40,7 +40,7 @@ pub(crate) fn newcomers(count: usize) -> (Cluster, String) {
     (cluster, shown(&file))
 }
 
-/// Makes a plan beside the members' file, and returns its path.
+/// Creates a restore plan next to the members file and returns its path.
 pub(crate) fn plan(members: &str, name: &str, options: &[&str]) -> String {
     let out = format!("{members}.{name}");
     let planned = run(command(&[&["plan", "--members", members, "--out", &out], options].concat()));
@@ -62,7 +62,8 @@ fn assert_refused(ended: &Ended, why: &str) {
     assert!(!ended.status.success() && ended.err.contains(why), "{ended:?}");
 }
 
-/// Four members become five. Each has its copies and no others before it starts, so that nothing is left to move.
+/// A four-member cluster is restored as five members. Each has exactly its own replicas before it
+/// starts, so no rebalancing is needed.
 #[test]
 fn planned_members_restore_their_own_slots() {
     let mut old = Cluster::start(4, &Spec::file().with("--shards 3"));
@@ -83,7 +84,7 @@ fn planned_members_restore_their_own_slots() {
     let (planned, all) = (plan(&members, "plan", &from(&paths)), from(&paths));
     let first = &new.members[0];
     assert_refused(&restore(first, &planned, &all[..2]), "are missing");
-    assert_refused(&restore(first, &planned, &["--from", &other]), "the plan was made of");
+    assert_refused(&restore(first, &planned, &["--from", &other]), "the plan was created from");
     let edited = std::fs::read_to_string(&planned).unwrap().replacen("n1", "n9", 1);
     std::fs::write(format!("{planned}.edited"), edited).unwrap();
     assert_refused(&restore(first, &format!("{planned}.edited"), &all), "checksum");
@@ -101,8 +102,8 @@ fn planned_members_restore_their_own_slots() {
     new.wait_until_ready();
     for member in &mut new.members {
         assert_eq!(member.count_in_log(&["\"ERROR\""]), 0, "no store is taken for a lost one");
-        assert_eq!(member.count_in_log(&["begin to move"]), 0);
-        // At this level a member answers from its own copy, if it should have one.
+        assert_eq!(member.count_in_log(&["migrating "]), 0);
+        // At this level, a member replies from its own replica if it is supposed to have one.
         let mut client = member.connect_at("one");
         for key in 0..90 {
             let expected = if key < 30 { Value::Null } else { bulk(key.to_string()) };
@@ -114,10 +115,11 @@ fn planned_members_restore_their_own_slots() {
 
     new.members[0].kill();
     std::fs::remove_dir_all(&new.members[0].data).unwrap();
-    assert_refused(&restore(&new.members[0], &planned, &all), "restores once");
+    assert_refused(&restore(&new.members[0], &planned, &all), "can restore only once");
 }
 
-/// With one copy of each key, a member that passed for the planned one would answer that its keys do not exist.
+/// With a replication factor of 1, a member mistaken for the planned one would report that its keys
+/// do not exist.
 #[test]
 fn member_without_the_plan_is_not_admitted() {
     let place = tempfile::tempdir().unwrap();
@@ -145,8 +147,8 @@ fn member_without_the_plan_is_not_admitted() {
     let seed = new.members[0].address.to_string();
     new.members[2].arguments.extend(["--join".to_owned(), seed]);
     new.members.iter_mut().for_each(Member::start);
-    new.members[0].wait_for_log(&["restored by different plans"]);
-    new.members[2].wait_for_log(&["a member of another identity has this"]);
+    new.members[0].wait_for_log(&["restored from different plans"]);
+    new.members[2].wait_for_log(&["another member already has this"]);
     let (code, reasons) = new.members[0].program().page("/readyz");
     assert_eq!(code, 503, "{reasons}");
     let mut client = new.members[0].connect();

@@ -1,11 +1,11 @@
-//! Members that come back fetch the writes that they have missed, even if no other node remembers
-//! which.
+//! Returning members fetch the writes that they missed, even if no other node remembers which ones
+//! those are.
 
 use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::until;
 
-/// The coordinator's record of its peers' lag was lost with its process.
+/// The coordinator loses its record of lagging peers when its process dies.
 #[test]
 fn missed_writes_are_fetched_after_coordinator_restart() {
     const KEY_COUNT: usize = 300;
@@ -20,7 +20,7 @@ fn missed_writes_are_fetched_after_coordinator_restart() {
     for number in 0..KEY_COUNT {
         assert_eq!(client.ask(&format!("SET key:{number} new")), ok());
     }
-    // After this no node remembers the coordinators of the writes.
+    // After these restarts, no node remembers which writes were missed.
     for member in [0, 1] {
         cluster.members[member].kill();
         cluster.members[member].start();

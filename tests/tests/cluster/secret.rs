@@ -1,4 +1,4 @@
-//! Clusters whose nodes know each other by a secret that they share.
+//! Clusters whose nodes authenticate each other with a shared secret.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ fn with_secret(secret: &str) -> Cluster {
     Cluster::start(3, &Spec::memory().with("--cluster-secret").with(secret))
 }
 
-/// Starts a further node with another secret, and waits until it is told why it is not let in.
+/// Starts an additional node with a different secret, and waits until it logs why it was rejected.
 fn is_refused(cluster: &mut Cluster, secret: &[&str], why: &str) {
     let index = cluster.plan(Some(cluster.members[0].address));
     let member = &mut cluster.members[index];
@@ -46,7 +46,7 @@ fn cluster_secret_is_all_that_nodes_need() {
     assert_eq!(cluster.members[0].connect().ask("GET key"), bulk("value"));
 }
 
-/// The address of a member's admin port.
+/// Returns the address of a member's admin port.
 fn admin(member: &mut Member) -> String {
     member.program().admin.to_string()
 }
@@ -65,7 +65,7 @@ fn cluster_secret_is_replaced_without_an_outage() {
         write(secrets);
         for member in &mut cluster.members {
             member.program().signal(Signal::HUP);
-            member.wait_for_log(&["read again"]);
+            member.wait_for_log(&["configuration reload"]);
             load.wait_for_row("writes while a secret is replaced", 100);
         }
     }
@@ -75,13 +75,14 @@ fn cluster_secret_is_replaced_without_an_outage() {
         assert_eq!(account.book.unknown_count, 0);
     }
     is_refused(&mut cluster, &["--cluster-secret", "old"], "certificate");
-    // The others have kept their connections, and make new ones.
+    // The other nodes kept their existing connections. Restart one to check that new connections
+    // also work.
     cluster.members[1].terminate();
     cluster.members[1].start();
     cluster.wait_until_whole();
 }
 
-/// What a node says that does not start.
+/// Returns the error output of a node that refuses to start.
 fn refusal(arguments: &[&str]) -> String {
     let mut words = vec!["--listen", "127.0.0.1:0", "--admin", "off", "--storage", "memory"];
     words.extend(arguments);
@@ -98,7 +99,7 @@ fn open_cluster_port_needs_a_secret_beside_users() {
     let users = users.to_str().unwrap();
     let open = ["--cluster", "0.0.0.0:17399", "--cluster-announce", "127.0.0.1:17399"];
     let said = refusal(&[&open[..], &["--acl-file", users]].concat());
-    assert!(said.contains("cluster_secret") && said.contains("is needed"), "{said}");
+    assert!(said.contains("cluster_secret") && said.contains("is required"), "{said}");
     let missing = Path::new("/nowhere/secret").display().to_string();
     let said = refusal(&[&open[..], &["--cluster-secret", &format!("file:{missing}")]].concat());
     assert!(said.contains(&missing) && said.contains("No such file"), "{said}");

@@ -1,4 +1,4 @@
-//! Which nodes can join a cluster with signatures, and that attempts do not disturb the others.
+//! Admission to a cluster that uses signatures. Rejected attempts must not disturb the members.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -13,7 +13,8 @@ use gridkv_tests::cluster::member::keygen;
 use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::program::{command, run};
 
-/// Runs `gridkv keygen` with these arguments, and returns the text after `name` in its output.
+/// Runs `gridkv keygen` with these arguments and returns the text that follows `name` in its
+/// output.
 fn keygen_line(arguments: &[&str], name: &str) -> String {
     let mut words = vec!["keygen"];
     words.extend(arguments);
@@ -27,7 +28,7 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("a path that is a text")
 }
 
-/// Three nodes that trust each other's keys.
+/// Starts three nodes that trust each other's keys.
 pub(crate) fn with_trusted_keys(security: &str) -> Cluster {
     let spec = Spec::memory().with("--cluster-security").with(security);
     let mut cluster = Cluster::planned(3, &spec);
@@ -44,8 +45,8 @@ fn keys(cluster: &Cluster) -> Vec<String> {
     cluster.members.iter().map(key).collect()
 }
 
-/// Makes a node try to join, waits for the log line with the reason of the refusal, and checks that
-/// the members' state is the same as before.
+/// Makes a node try to join, waits until it logs the reason for the rejection, and checks that the
+/// members' state is unchanged.
 fn is_refused(cluster: &mut Cluster, index: usize, why: &[&str]) {
     let before = cluster.members[0].status();
     cluster.members[index].start();
@@ -86,10 +87,10 @@ fn list_of_keys_says_who_is_let_in() {
             "off".clone_into(word);
         }
     }
-    is_refused(&mut cluster, unsigned, &["one signs and the other does not"]);
+    is_refused(&mut cluster, unsigned, &["only one of the two nodes signs"]);
 }
 
-/// Nodes encrypt what they say to each other where they are told to.
+/// Nodes encrypt their traffic to each other if configured to.
 #[test]
 fn nodes_encrypt_when_configured_to() {
     let mut cluster = with_trusted_keys("tls");
@@ -106,9 +107,9 @@ fn nodes_encrypt_when_configured_to() {
         }
     }
     cluster.members[unencrypted].arguments.extend(["--trusted-keys".to_owned(), keys.join(",")]);
-    is_refused(&mut cluster, unencrypted, &["it encrypts what nodes say to each other"]);
+    is_refused(&mut cluster, unencrypted, &["the peer encrypts cluster traffic"]);
 
-    // A node's first bytes to any listener: the preamble, and a record of TLS.
+    // The first bytes that a node sends to any listener are the preamble and a TLS record.
     let eavesdropper = TcpListener::bind("127.0.0.1:0").unwrap();
     let newcomer = cluster.plan(Some(eavesdropper.local_addr().unwrap()));
     cluster.members[newcomer].arguments.extend(["--trusted-keys".to_owned(), keys.join(",")]);
@@ -121,7 +122,7 @@ fn nodes_encrypt_when_configured_to() {
     assert_eq!(record, [22, 3, 1], "a handshake");
 }
 
-/// A key that is revoked at one node is shut out by all.
+/// A key that is revoked on one node is banned by all nodes.
 #[test]
 fn revoked_key_is_shut_out_everywhere() {
     let mut cluster = with_trusted_keys("sign");
@@ -136,17 +137,17 @@ fn revoked_key_is_shut_out_everywhere() {
             members.iter().filter(|it| it["node"] != 0).count() == 2 && status["moving"] == 0
         });
     }
-    // All lists of trusted keys still have its key.
+    // Every node's list of trusted keys still contains the revoked key.
     cluster.members[2].kill();
     std::fs::remove_dir_all(cluster.members[2].data.join("shards")).ok();
     cluster.members[2].launch();
     cluster.members[2].wait_for_log(&["revoked"]);
     assert_eq!(cluster.members[1].connect().ask("GET key"), bulk("value"));
     let refused = revoke("nobody");
-    assert!(!refused.status.success() && refused.err.contains("no member called"), "{refused:?}");
+    assert!(!refused.status.success() && refused.err.contains("no member is named"), "{refused:?}");
 }
 
-/// With one of three members away, no majority of those that would remain answers.
+/// With one of three members down, a majority of the remaining members is not reachable.
 #[test]
 fn revocation_works_while_a_member_is_away() {
     let mut cluster = with_trusted_keys("sign");
@@ -155,12 +156,12 @@ fn revocation_works_while_a_member_is_away() {
     let thief = cluster.members[2].name.clone();
     let revoked = run(command(&["revoke", &thief, "--admin", &admin]));
     assert!(revoked.status.success(), "{revoked:?}");
-    assert!(revoked.out.contains("shut out from this node at once"), "{revoked:?}");
+    assert!(revoked.out.contains("is now banned on this node"), "{revoked:?}");
     cluster.members[2].wait_for_log(&["revoked"]);
     cluster.wait_for_state(0, 2, "dead");
     let error = cluster.members[2].connect().ask_error("GET key");
     assert!(error.starts_with("NOQUORUM"), "{error}");
-    // Also a node that was restarted meanwhile remembers it, and proposes it.
+    // The pending revocation survives a restart of the node, which then proposes it.
     cluster.members[0].kill();
     cluster.members[0].start();
     cluster.members[1].start();
@@ -170,7 +171,7 @@ fn revocation_works_while_a_member_is_away() {
     });
 }
 
-/// A newcomer is let in once its key is trusted by nodes that run.
+/// A joining node is admitted once the running nodes trust its key.
 #[test]
 fn newcomer_joins_once_its_key_is_trusted() {
     let mut cluster = with_trusted_keys("tls");
@@ -189,8 +190,8 @@ fn newcomer_joins_once_its_key_is_trusted() {
     assert!(error.contains("trusted-keys"), "{error}");
 }
 
-/// Relays the data between a dialling node and its target, and can read it: each speaks TLS with this man in the
-/// middle.
+/// Acts as a man in the middle: relays data between a dialling node and its target, with a separate
+/// TLS session to each, so that it can read the data.
 fn listen_between(dialled: TcpStream, wanted: SocketAddr) -> std::io::Result<()> {
     let secret = Identity::from_secret([7; 32]);
     let nodes = Nodes::new(secret.secret(), &secret.public().0);
@@ -234,11 +235,11 @@ fn encrypted_links_admit_no_middleman() {
     let wanted = cluster.members[0].address;
     std::thread::spawn(move || {
         for dialled in between.incoming().flatten() {
-            // Either node ends it.
+            // Either node closes the connection.
             let _ = listen_between(dialled, wanted);
         }
     });
-    cluster.members[1].wait_for_log(&["somebody is between the nodes"]);
+    cluster.members[1].wait_for_log(&["possible man-in-the-middle"]);
 }
 
 #[test]
@@ -260,7 +261,7 @@ fn key_of_cluster_says_who_is_let_in() {
     assert_eq!(cluster.members[2].connect().ask("SET key value"), ok());
     assert_eq!(cluster.members[1].connect().ask("GET key"), bulk("value"));
 
-    // A node whose key is certified by the key of another cluster, which it trusts.
+    // This node's key is certified by another cluster's key, which it trusts.
     let stranger = cluster.plan(Some(cluster.members[0].address));
     certify(&cluster.members[stranger].data, &other);
     for word in &mut cluster.members[stranger].arguments {
@@ -270,11 +271,11 @@ fn key_of_cluster_says_who_is_let_in() {
     }
     is_refused(&mut cluster, stranger, &["certificate"]);
 
-    // Errors that a node can detect by itself are reported at its start.
+    // Errors that a node can detect on its own are reported at startup.
     let uncertified = cluster.plan(Some(cluster.members[0].address));
     let _key = keygen(&cluster.members[uncertified].data);
     cluster.members[uncertified].launch();
     let (status, said) = cluster.members[uncertified].wait_for_end();
     assert!(!status.success());
-    assert!(said.contains("this node's key is not certified"), "{said}");
+    assert!(said.contains("this node has no certificate"), "{said}");
 }

@@ -1,5 +1,4 @@
-//! Strangers and liars: who proves nothing, or something else than what it says, disturbs no member and no
-//! client.
+//! Unauthenticated connections and impersonation attempts must not disturb members or clients.
 
 use std::net::UdpSocket;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,7 +20,7 @@ use crate::security::with_trusted_keys;
 
 const PASSWORD: &str = "secret";
 
-/// Strangers at each port of a node.
+/// Number of unauthenticated connections to each port of a node.
 const STRANGER_COUNT: usize = 2_000;
 
 fn wall() -> WallTime {
@@ -29,7 +28,7 @@ fn wall() -> WallTime {
     WallTime::EPOCH + since
 }
 
-/// What a member knows of itself.
+/// Returns a member's local identity, including its secret key.
 fn local(member: &Member) -> Local {
     let text = std::fs::read_to_string(member.data.join("identity.key")).expect("it has a key");
     let digit = |at: usize| u8::from_str_radix(&text[2 * at..2 * at + 2], 16).expect("digits");
@@ -38,7 +37,7 @@ fn local(member: &Member) -> Local {
     Local { identity, security, cluster: "gridkv".to_owned() }
 }
 
-/// A client that logs in, writes and reads.
+/// Checks that a client can authenticate, write and read.
 fn is_served(member: &mut Member, round: usize) {
     let mut client: Client = member.connect();
     assert_eq!(client.ask(&format!("AUTH {PASSWORD}")), ok());
@@ -46,8 +45,8 @@ fn is_served(member: &mut Member, round: usize) {
     assert_eq!(client.ask("GET key"), bulk(round.to_string()));
 }
 
-/// Silent, slow and half-done strangers take all that they can get at all ports of two members, while the
-/// third is restarted.
+/// Idle, slow and partial unauthenticated connections flood all ports of two members while the
+/// third one restarts.
 #[test]
 fn strangers_at_all_ports_disturb_nobody() {
     let mut cluster = with_trusted_keys("sign");
@@ -58,7 +57,7 @@ fn strangers_at_all_ports_disturb_nobody() {
     }
     cluster.start_all();
     for member in &mut cluster.members {
-        // A node that has just started tells clients to wait for a moment.
+        // A node that has just started briefly tells clients to retry.
         gridkv_tests::until("it is ready", || member.program().page("/readyz").0 == 200);
     }
     let preamble = Preamble::new(CONTROL, false).encode();
@@ -76,7 +75,7 @@ fn strangers_at_all_ports_disturb_nobody() {
     let deadline = Instant::now() + 3 * DEADLINE;
     let (mut round, mut is_restarted) = (0, false);
     while !is_restarted || crowds.iter().any(|it| it.connected_count() < STRANGER_COUNT) {
-        assert!(Instant::now() < deadline, "the strangers come, and the member comes back");
+        assert!(Instant::now() < deadline, "the flood connects and the member returns");
         round += 1;
         for member in &mut cluster.members[..2] {
             is_served(member, round);
@@ -87,7 +86,8 @@ fn strangers_at_all_ports_disturb_nobody() {
         if round == 20 {
             cluster.members[2].kill();
             cluster.members[2].start();
-            // Only probes are promised a place at an admin port whose strangers have the same address.
+            // If the flood comes from the same IP address, only health probes are guaranteed a
+            // connection to the admin port.
             cluster.wait_for_state(2, 0, "alive");
             let mut client = cluster.members[2].connect();
             assert_eq!(client.ask(&format!("AUTH {PASSWORD}")), ok());
@@ -100,7 +100,7 @@ fn strangers_at_all_ports_disturb_nobody() {
     assert!(cluster.members[0].metric(turned_away) > 0);
 }
 
-/// A thief of one member's key says that it is another member, which was started earlier.
+/// An attacker with one member's key claims to be another member that was started earlier.
 #[test]
 fn member_that_lies_stops_no_other() {
     let mut cluster = with_trusted_keys("sign");
@@ -130,13 +130,13 @@ fn member_that_lies_stops_no_other() {
     gridkv_tests::until("the lies have arrived", || {
         cluster.members[0].metric(refused) >= before + 10
     });
-    // Nobody asks back, so there is no chance to confirm the lie.
+    // No node sends a follow-up query, so the attacker has no chance to confirm the claim.
     assert!(socket.recv_from(&mut [0; 2_048]).is_err());
     assert_eq!(cluster.members[0].connect().ask("SET key value"), ok());
 }
 
-/// Forged datagrams in the names of all members, from elsewhere: more than are verified in a second, in a
-/// twentieth of it.
+/// A third party sends forged datagrams in the names of all members. Within 50 ms, it sends more
+/// than a node verifies in a second.
 #[test]
 fn forged_datagrams_call_no_member_dead() {
     let mut cluster = with_trusted_keys("sign");
@@ -156,7 +156,7 @@ fn forged_datagrams_call_no_member_dead() {
             while !is_over.load(Ordering::Acquire) && begun_at.elapsed() < DEADLINE {
                 for forged in forged.iter().cycle().take(30) {
                     for address in &addresses {
-                        // A full socket loses some, as a network does.
+                        // A full socket drops some datagrams, as a network would.
                         let _ = socket.send_to(forged, address);
                     }
                 }
@@ -171,6 +171,6 @@ fn forged_datagrams_call_no_member_dead() {
         is_over.store(true, Ordering::Release);
     });
     for member in &mut cluster.members {
-        assert_eq!(member.count_in_log(&["does not answer: dead"]), 0);
+        assert_eq!(member.count_in_log(&["is unreachable: dead"]), 0);
     }
 }

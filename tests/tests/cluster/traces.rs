@@ -1,4 +1,5 @@
-//! Traced operations: all nodes that take part in one send spans of one trace to a collector.
+//! Distributed tracing: all nodes that take part in an operation send spans of the same trace to a
+//! collector.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -7,7 +8,7 @@ use std::net::TcpListener;
 use gridkv_tests::cluster::{Cluster, Spec};
 use serde_json::Value as Json;
 
-/// A span as a collector gets it.
+/// A span as received by a collector.
 #[derive(Clone, Debug)]
 struct Span {
     node: String,
@@ -17,7 +18,7 @@ struct Span {
     name: String,
 }
 
-/// Takes the next request, and returns its spans.
+/// Accepts the next export request and returns its spans.
 fn collect(listener: &TcpListener) -> Vec<Span> {
     let (stream, _) = listener.accept().expect("nodes connect");
     let mut stream = BufReader::new(stream);
@@ -53,7 +54,7 @@ fn collect(listener: &TcpListener) -> Vec<Span> {
     spans
 }
 
-/// All nodes that take part in an operation send spans of one trace.
+/// All nodes that take part in an operation send spans of the same trace.
 #[test]
 fn spans_of_all_nodes_share_one_trace() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -63,7 +64,7 @@ fn spans_of_all_nodes_share_one_trace() {
     let mut client = cluster.members[0].connect();
     client.ask("GRIDKV WITH all SET key value");
 
-    // Two replicas serve the write for the first node, which may be a replica itself.
+    // Two remote replicas serve the write for the first node, which may also be a replica.
     let mut traces: BTreeMap<String, Vec<Span>> = BTreeMap::new();
     let whole = loop {
         for span in collect(&listener) {

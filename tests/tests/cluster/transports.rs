@@ -1,4 +1,4 @@
-//! Clusters on each transport: they do the same, and a node with another transport is told.
+//! Clusters behave the same on every transport, and a transport mismatch is reported.
 
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
@@ -14,7 +14,7 @@ use rustix::event::{PollFd, PollFlags, poll};
 use super::basics::serve_what_others_wrote;
 use super::security::with_trusted_keys;
 
-/// Runs a scenario that passes over TCP, and looks at what the nodes have counted.
+/// Runs a scenario that passes over TCP, and checks the nodes' link counters.
 fn serve(mut cluster: Cluster) {
     serve_what_others_wrote(&mut cluster);
     let member = &mut cluster.members[0];
@@ -41,7 +41,7 @@ fn nodes_over_quic_serve_what_the_others_wrote() {
     serve(with_trusted_keys("sign --transport quic"));
 }
 
-/// Also without keys that are trusted: each node has one of its own.
+/// QUIC also works without trusted keys, because each node has its own key.
 #[test]
 fn killed_node_reconnects_over_quic() {
     let mut cluster = Cluster::start(3, &Spec::file().with("--transport quic"));
@@ -72,7 +72,7 @@ fn node_with_another_transport_is_told() {
             }
         }
         cluster.members[other].launch();
-        let told = cluster.members[0].wait_for_log(&[line, "`transport` has to be the same"]);
+        let told = cluster.members[0].wait_for_log(&[line, "`transport` must be the same"]);
         assert!(told.contains("WARN"), "{told}");
     }
 }
@@ -81,7 +81,7 @@ fn node_with_another_transport_is_told() {
 fn invalid_transport_lists_the_valid_ones() {
     let address = free_address().to_string();
     for (options, expected) in [
-        ("--transport pigeon", "one of quic, tcp, tls is needed"),
+        ("--transport pigeon", "expected one of quic, tcp, tls"),
         ("--transport tls", "`cluster_secret`"),
     ] {
         let place = tempfile::tempdir().unwrap();
@@ -93,7 +93,7 @@ fn invalid_transport_lists_the_valid_ones() {
     }
 }
 
-/// Passes on what two nodes say, over a connection of its own with each.
+/// Acts as a man in the middle: relays data between two nodes over a separate connection to each.
 fn listen_between(own: SocketAddr, wanted: SocketAddr) {
     let options = Options {
         address: own,
@@ -142,5 +142,5 @@ fn quic_links_admit_no_middleman() {
     let wanted = cluster.members[0].address;
     std::thread::spawn(move || listen_between(between, wanted));
     cluster.members.iter_mut().for_each(gridkv_tests::cluster::Member::launch);
-    cluster.members[1].wait_for_log(&["somebody is between the nodes"]);
+    cluster.members[1].wait_for_log(&["possible man-in-the-middle"]);
 }

@@ -1,4 +1,4 @@
-//! Nodes that are stopped and started one after another for an upgrade, while clients follow `/readyz`.
+//! Rolling upgrades: nodes are restarted one at a time while clients follow `/readyz`.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
@@ -14,11 +14,11 @@ use gridkv_tests::until;
 
 const MEMBER_COUNT: usize = 3;
 const CLIENT_COUNT: usize = 4;
-/// A node to which no client goes: no node has this number.
+/// The value of `closed` when no node is being drained. No node has this index.
 const NONE: usize = usize::MAX;
 
-/// Increments a counter of its own and a shared one, on a node that accepts clients, until told to end.
-/// Returns the number of increments.
+/// Increments a private and a shared counter on a node that accepts clients, until `is_over` is
+/// set. Returns the number of increments.
 fn count(
     client: usize,
     endpoints: &[Endpoint],
@@ -52,7 +52,7 @@ fn count(
     done
 }
 
-/// Tells clients to end when it is dropped.
+/// Stops the clients when dropped.
 struct End<'a>(&'a AtomicBool);
 
 impl Drop for End<'_> {
@@ -61,13 +61,13 @@ impl Drop for End<'_> {
     }
 }
 
-/// No request fails while nodes are upgraded one by one.
+/// No request fails while nodes are upgraded one at a time.
 #[test]
 fn rolling_upgrade_fails_no_request() {
-    // Nodes of the previous release.
+    // Emulate nodes of the previous release.
     let old = ["--protocol".to_owned(), VERSION_MIN.to_string()];
     let mut cluster = Cluster::start(MEMBER_COUNT, &Spec::file().with(&old.join(" ")));
-    // No node is stopped while another one is new.
+    // Do not stop any node until all of them are ready.
     for member in &mut cluster.members {
         until("it wants clients", || member.program().page("/readyz").0 == 200);
     }
@@ -77,7 +77,7 @@ fn rolling_upgrade_fails_no_request() {
     let (closed, is_over, total) = (&closed, &is_over, &total);
     thread::scope(|scope| {
         let endpoints = &endpoints[..];
-        // Clients also end if this test fails.
+        // Also stop the clients if this test fails.
         let _end = End(is_over);
         let clients: Vec<_> = (0..CLIENT_COUNT)
             .map(|client| scope.spawn(move || count(client, endpoints, closed, is_over, total)))
@@ -99,7 +99,7 @@ fn rolling_upgrade_fails_no_request() {
             });
             closed.store(at, Ordering::Release);
             let ended = drain("30s");
-            assert!(ended.out.contains("no client is left"), "{}{}", ended.out, ended.err);
+            assert!(ended.out.contains("no clients remain"), "{}{}", ended.out, ended.err);
             say(&format!("node {at} stops"));
             assert!(cluster.members[at].terminate().success());
             say(&format!("node {at} starts"));
@@ -121,5 +121,5 @@ fn rolling_upgrade_fails_no_request() {
     member.arguments.extend(old);
     member.launch();
     let (status, said) = member.wait_for_end();
-    assert!(!status.success() && said.contains("do not go back"), "{said}");
+    assert!(!status.success() && said.contains("cannot downgrade"), "{said}");
 }

@@ -1,5 +1,5 @@
-//! Snapshots that leave the machine through a command, and restores from there. S3 is tried by
-//! `tests/by_hand/s3.sh`.
+//! Snapshot upload through an external command, and restores from the remote store. S3 is covered
+//! by `tests/by_hand/s3.sh`.
 
 use std::path::{Path, PathBuf};
 
@@ -13,7 +13,8 @@ use crate::restores::{newcomers, plan, restore};
 
 const SECRET: &str = "open-sesame";
 
-/// A directory behind the script that packages have. While the file `fault` is there, it runs before each call.
+/// A remote store: a directory behind the script that ships in the packages. If the file `fault`
+/// exists, it is executed before each call.
 struct Remote {
     place: tempfile::TempDir,
     target: String,
@@ -41,19 +42,19 @@ impl Remote {
         std::fs::rename(self.path("next"), self.path("fault")).expect("it is renamed");
     }
 
-    /// The lines of `gridkv snapshots`.
+    /// Returns the output lines of `gridkv snapshots`.
     fn listed(&self) -> Vec<String> {
         let listed = run(command(&["snapshots", "--at", &self.target]));
         assert!(listed.status.success(), "{listed:?}");
         listed.out.lines().map(str::to_owned).collect()
     }
 
-    /// The names of the snapshots there.
+    /// Returns the names of the uploaded snapshots.
     fn names(&self) -> Vec<String> {
         self.listed().iter().map(|it| it.split('.').next().unwrap_or_default().to_owned()).collect()
     }
 
-    /// A node without a cluster that sends its snapshots here.
+    /// Starts a standalone node that uploads its snapshots to this store.
     fn node(&self) -> Program {
         let data = self.path("data").display().to_string();
         let options = "--cores 1 --shards 2 --storage file --segment 1MiB --snapshot-to-keep 1";
@@ -76,7 +77,8 @@ fn health(node: &Program) -> String {
     run(command(&["status", "--admin", &node.admin.to_string()])).out
 }
 
-/// Changes the first byte of a value in the files below a directory.
+/// Corrupts the first byte of a value in the files under a directory. Returns `true` if the value
+/// was found.
 fn spoil(directory: &Path, value: &[u8]) -> bool {
     let entries = std::fs::read_dir(directory).expect("a directory").map_while(Result::ok);
     entries.map(|entry| entry.path()).any(|path| {
@@ -87,7 +89,8 @@ fn spoil(directory: &Path, value: &[u8]) -> bool {
         let at = bytes.windows(value.len()).position(|it| it == value);
         at.inspect(|at| {
             bytes[*at] ^= 1;
-            // The node's own name of the file keeps the old bytes.
+            // Replace the file instead of modifying it, so that the node's own hard link keeps the
+            // old bytes.
             std::fs::remove_file(&path).expect("it is removed");
             std::fs::write(&path, &bytes).expect("it is written");
         })
@@ -95,7 +98,7 @@ fn spoil(directory: &Path, value: &[u8]) -> bool {
     })
 }
 
-/// The store takes a file of the second snapshot with a byte changed, and says that all is well.
+/// The store corrupts a file of the second snapshot during upload, but reports success.
 #[test]
 fn damaged_upload_is_told_and_removes_nothing() {
     let remote = Remote::new();
@@ -109,11 +112,11 @@ fn damaged_upload_is_told_and_removes_nothing() {
     assert_eq!(client.ask("SET key second"), ok());
     client.ask("GRIDKV SNAPSHOT auto-2");
     until("the failure shows", || has_metric(&node, "upload_failing 1"));
-    assert!(health(&node).starts_with("DEGRADED: snapshot auto-2 was not sent"));
+    assert!(health(&node).starts_with("DEGRADED: cannot upload snapshot auto-2"));
     assert_eq!(remote.names(), ["auto-1"]);
     assert!(remote.restore("latest", "first", &[]).out.starts_with("restored 1 keys"));
 
-    // The next run knows what is left to do.
+    // After a restart, the node resumes the pending upload.
     drop(node);
     remote.set_fault("");
     let node = remote.node();
@@ -128,12 +131,12 @@ fn damaged_upload_is_told_and_removes_nothing() {
 
     assert!(spoil(&remote.path("store"), b"second"));
     let rotten = remote.restore("auto-2", "rotten", &[]);
-    assert!(rotten.err.contains("has changed since it was sent"), "{rotten:?}");
+    assert!(rotten.err.contains("has changed since the upload"), "{rotten:?}");
     let names = ["rotten", "rotten.restoring", "rotten.fetching", "kept.fetching"];
     assert!(names.iter().all(|name| !remote.path(name).exists()));
 }
 
-/// A copy that equals the node's files is worth little if these have rotted.
+/// A faithful copy of the node's files is of little use if those files are corrupted.
 #[test]
 fn rotten_snapshot_replaces_no_sound_one() {
     let remote = Remote::new();
@@ -147,16 +150,17 @@ fn rotten_snapshot_replaces_no_sound_one() {
     let path = text(&client.ask("GRIDKV SNAPSHOT auto-2"));
     assert!(spoil(path.as_ref(), b"fragile"));
     remote.set_fault("");
-    let told = "DEGRADED: snapshot auto-2 was sent with damaged records";
+    let told = "DEGRADED: snapshot auto-2 was uploaded with damaged records";
     until("it is sent", || {
         health(&node).starts_with(told) && has_metric(&node, "uploads_waiting 0")
     });
     assert_eq!(remote.names(), ["auto-1", "auto-2"]);
     let restored = remote.restore("latest", "new", &[]);
-    assert!(restored.out.contains("passed over") && restored.out.contains("restored 1 keys"));
+    assert!(restored.out.contains("skipping") && restored.out.contains("restored 1 keys"));
 }
 
-/// Clients cannot choose the command or see its arguments, and one that hangs holds up neither them nor the node's end.
+/// Clients can neither set the upload command nor see its arguments. A hanging command blocks
+/// neither clients nor shutdown.
 #[test]
 fn upload_command_is_kept_from_clients() {
     let remote = Remote::new();
@@ -167,7 +171,7 @@ fn upload_command_is_kept_from_clients() {
         assert!(matches!(client.ask(&format!("CONFIG SET {name} command:id")), Value::Error(_)));
     }
     client.ask("GRIDKV SNAPSHOT one");
-    let line = node.wait_for_line("snapshot one was not sent");
+    let line = node.wait_for_line("cannot upload snapshot one");
     assert!(line.to_string().contains("no entry for ***, ."), "{line}");
     let config = run(command(&["config", "--snapshot-to", &remote.target])).out;
     let cmdline = format!("{:?}", client.ask("CONFIG GET *"));
@@ -182,10 +186,10 @@ fn upload_command_is_kept_from_clients() {
 
     let refused =
         run(command(&["--listen", "off", "--admin", "off", "--snapshot-to", "command:x"]));
-    assert!(refused.err.contains("snapshots need a store on disk"), "{refused:?}");
+    assert!(refused.err.contains("snapshots require on-disk storage"), "{refused:?}");
 }
 
-/// The schedule takes snapshots of all members together, and a new cluster restores one from the store.
+/// The schedule takes cluster-wide snapshots, and a new cluster restores one from the remote store.
 #[test]
 fn scheduled_snapshot_of_cluster_restores_from_store() {
     let remote = Remote::new();
@@ -198,10 +202,11 @@ fn scheduled_snapshot_of_cluster_restores_from_store() {
         member.arguments.extend(options.map(str::to_owned));
     }
     old.start_all();
-    until("one is whole", || remote.listed().iter().any(|it| it.ends_with("3 parts  whole")));
-    // Without a member the schedule goes on, and `latest` passes over what it takes.
+    until("one is whole", || remote.listed().iter().any(|it| it.ends_with("3 parts  complete")));
+    // The schedule continues while a member is down, and `latest` skips the incomplete snapshots.
     old.members[2].kill();
-    old.members[0].wait_for_log(&["not one of all members", "n3 does not answer"]);
+    old.members[0]
+        .wait_for_log(&["cannot take the scheduled snapshot on all members", "n3 is unreachable"]);
     old.members[0].wait_for_log(&["snapshot taken"]);
     old.members[..2].iter_mut().for_each(Member::kill);
 

@@ -1,5 +1,5 @@
-//! No client is told that a key does not exist while a crash could bring it back: on the backend of
-//! real nodes, over a slow disk.
+//! No client sees a key as missing while a crash could still bring it back. Uses the production
+//! backend on a slow disk.
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, ok};
@@ -7,9 +7,9 @@ use gridkv_tests::gated::Gate;
 use gridkv_tests::node::{Node, SHAPES, Shape, builder, with};
 use gridkv_tests::until;
 
-/// Commands that show that `k` does not exist, with their replies in that case. Each is sent on its own
-/// connection, and does not affect the others. (The beginning of an array, as in the reply to MGET,
-/// leaves before its elements.)
+/// Returns commands that reveal whether `k` exists, and their replies if it does not. Each is sent
+/// on its own connection and does not affect the others. (An array header, as in the reply to
+/// `MGET`, is sent before its elements.)
 fn questions() -> Vec<(&'static [&'static str], Value)> {
     vec![
         (&["GET", "k"], Value::Null),
@@ -27,7 +27,7 @@ fn questions() -> Vec<(&'static [&'static str], Value)> {
 }
 
 impl Drop for Rig {
-    /// A node that is shut down waits for its disk, so the gate must be open.
+    /// A node waits for its disk during shutdown, so the gate must be open.
     fn drop(&mut self) {
         self.gate.open();
     }
@@ -57,14 +57,14 @@ impl Rig {
         }
     }
 
-    /// Deletes `k` with `deletion`, and sends the questions before that is durable.
+    /// Deletes `k` with `deletion`, and sends the probes before the deletion is durable.
     fn check(&self, deletion: &[&str], reply: &Value) {
         let (mut writer, mut other) = (self.node.connect(), self.node.connect());
         assert_eq!(other.call(&["SET", "k", "value"]), ok());
         assert_eq!(other.call(&["SET", "untouched", "value"]), ok());
         self.gate.shut();
         writer.send(deletion);
-        // Replies about the number of keys do not wait.
+        // Replies about the key count do not wait for durability.
         let left = Value::Integer(i64::from(deletion[0] != "FLUSHALL"));
         until("the deletion is applied", || other.ask("DBSIZE") == left);
         let mut asked: Vec<_> = questions()

@@ -1,4 +1,5 @@
-//! Requests for many records that are on disk: all are read at the same time, and none is read again and again.
+//! Requests for many records on disk. All records are read concurrently, and none is read
+//! repeatedly.
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok};
@@ -12,7 +13,7 @@ fn start(shape: Shape) -> (Node, Control) {
     (Node::open(control.install(builder(shape))), control)
 }
 
-/// Keys of one core, of each of its shards, whose values are on disk.
+/// Creates keys in each shard of one core, with their values on disk.
 fn cold_keys(node: &Node, control: &Control, shape: Shape) -> Vec<String> {
     let shard_count = if shape.shards > 2 { 2 } else { 1 };
     let keys = (0..shard_count).flat_map(|shard| node.keys_of(shard, 20));
@@ -25,7 +26,8 @@ fn cold_keys(node: &Node, control: &Control, shape: Shape) -> Vec<String> {
     keys
 }
 
-/// Two walks that each released what the other needed have read the disk for ever.
+/// Regression test: two scans that each released the records needed by the other kept reading the
+/// disk forever.
 #[test]
 fn keys_of_several_clients_end_after_a_restart() {
     const COUNT: usize = 12_000;
@@ -108,7 +110,8 @@ fn script_asks_for_all_its_keys_at_once() {
     }
 }
 
-/// WATCH needs each value, because it may be a hash with expiring fields. EXEC only compares versions.
+/// `WATCH` needs each value, because it may be a hash with expiring fields. `EXEC` only compares
+/// versions.
 #[test]
 fn exec_does_not_read_watched_keys() {
     for shape in SHAPES {
@@ -134,7 +137,7 @@ fn exec_does_not_read_watched_keys() {
     }
 }
 
-/// A client-side cache needs the expiry of a key, which the index has.
+/// Client-side caching needs a key's expiry time, which is available in the index.
 #[test]
 fn exists_reads_no_value_while_tracking() {
     let place = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! The data that a node on disk keeps after its end, and the directories that it accepts.
+//! The data that a disk-backed node keeps across restarts, and the directories that it accepts.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use gridkv_tests::data::{on_disk, reopened};
 use gridkv_tests::node::{Node, Shape};
 use gridkv_tests::program::Program;
 
-/// The message of a node that does not open, which must be one line.
+/// Returns the error message of a node that fails to open, and checks that it is a single line.
 fn refusal(opened: Result<Engine, OpenError>) -> String {
     let message = opened.expect_err("it cannot be used").to_string();
     assert!(!message.contains('\n'), "{message}");
@@ -38,7 +38,7 @@ fn restart_with_other_core_counts_keeps_everything() {
     let expires_at = client.ask("PEXPIRETIME session");
     node.stop();
 
-    // With more cores than shards, some own no shard, and forward their clients' requests.
+    // With more cores than shards, some cores own no shard and forward their clients' requests.
     for cores in [4, 1, 2, 3] {
         let node = Node::open(reopened(cores, &data));
         assert_eq!(node.engine.handle().shard_count(), 3);
@@ -80,7 +80,7 @@ fn flush_survives_a_restart() {
     node.stop();
 }
 
-/// A directory that cannot be used is refused with what to do.
+/// An unusable directory is rejected with a message that says what to do.
 #[test]
 fn unusable_directory_is_refused_with_advice() {
     let place = tempfile::tempdir().unwrap();
@@ -94,7 +94,7 @@ fn unusable_directory_is_refused_with_advice() {
     node.stop();
 
     let said = refusal(on_disk(Shape { cores: 1, shards: 3 }, &data).open());
-    assert!(said.contains("was made with 2 shards") && said.contains("restore"), "{said}");
+    assert!(said.contains("was created with 2 shards") && said.contains("restore"), "{said}");
     let said = refusal(reopened(1, &data.join("snapshots/first")).open());
     assert!(said.contains("is a snapshot: restore it into a new directory"), "{said}");
     let said = refusal(reopened(1, place.path()).open());
@@ -103,7 +103,7 @@ fn unusable_directory_is_refused_with_advice() {
     let shard = data.join("shard-0001");
     std::fs::rename(&shard, place.path().join("elsewhere")).unwrap();
     let said = refusal(reopened(1, &data).open());
-    assert!(said.contains("shard-0001 is missing: bring it back"), "{said}");
+    assert!(said.contains("shard-0001 is missing: put it back"), "{said}");
     std::fs::rename(place.path().join("elsewhere"), &shard).unwrap();
 
     let manifest = data.join("MANIFEST");
@@ -115,7 +115,8 @@ fn unusable_directory_is_refused_with_advice() {
     Node::open(reopened(1, &data)).stop();
 }
 
-/// A small separate file system; `None` if it cannot be mounted. Unmounted when dropped.
+/// A small separate file system, which is unmounted when dropped. `mount` returns `None` if
+/// mounting is not possible.
 struct SmallDisk<'a>(&'a Path);
 
 impl<'a> SmallDisk<'a> {
@@ -135,7 +136,7 @@ impl<'a> SmallDisk<'a> {
 
 impl Drop for SmallDisk<'_> {
     fn drop(&mut self) {
-        // Lazily, as the node of a failed test may still use it.
+        // Unmount lazily, because the node of a failed test may still be using it.
         let _ = std::process::Command::new("umount").arg("-l").arg(self.0).status();
     }
 }
@@ -197,7 +198,7 @@ fn full_disk_refuses_writes_until_there_is_room() {
     assert_eq!(client.call(&["GET", "key:0"]), bulk(&value));
     assert_eq!(client.call(&["SET", "another", &value]), refused);
     for number in 0..written - 2 {
-        // A deletion while files of dead records are being freed may be refused, but not for long.
+        // A delete may be rejected briefly while files of dead records are being freed.
         let delete = format!("DEL key:{number}");
         gridkv_tests::until("a deletion is taken", || client.ask(&delete) == Value::Integer(1));
     }
@@ -214,7 +215,7 @@ fn full_disk_refuses_writes_until_there_is_room() {
     node.stop();
 }
 
-/// Whatever ends the program in order leaves all of it.
+/// Every kind of graceful shutdown preserves all data.
 #[test]
 fn orderly_exit_keeps_all_data() {
     let place = tempfile::tempdir().unwrap();
@@ -243,7 +244,7 @@ fn program_stores_on_disk_by_default() {
     let config = gridkv::Config::default();
     assert_eq!(config.storage, "file");
     assert_eq!(config.durability, gridkv::Durability::Commit);
-    let warning = "storage is memory: all keys are gone when this process ends";
+    let warning = "storage is memory: all keys are lost when this process exits";
     let mut volatile = Program::start(&["--storage", "memory"]);
     volatile.terminate();
     assert!(volatile.lines.iter().any(|line| line.contains(warning)), "{:#?}", volatile.lines);
@@ -251,5 +252,9 @@ fn program_stores_on_disk_by_default() {
     let data = place.path().join("data");
     let mut durable = Program::start(&["--storage", "file", "--data", data.to_str().unwrap()]);
     durable.terminate();
-    assert!(!durable.lines.iter().any(|line| line.contains("gone")), "{:#?}", durable.lines);
+    assert!(
+        !durable.lines.iter().any(|line| line.contains("keys are lost")),
+        "{:#?}",
+        durable.lines
+    );
 }

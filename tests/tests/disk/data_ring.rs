@@ -1,4 +1,4 @@
-//! The stores' reads and writes go through the ring of their core, beside its clients.
+//! Store reads and writes share their core's io_uring with the client connections.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,7 +15,7 @@ use gridkv_tests::node::{Node, SHAPES, builder, with};
 
 const FILE: FileId = FileId(1);
 
-/// A store in memory with a meaningless log: a block that is written again for each commit.
+/// An in-memory store with a dummy WAL: a single block that is rewritten for each commit.
 #[expect(clippy::duplicated_attributes, reason = "each names a part")]
 #[derive(Delegate)]
 #[delegate(Replicable, target = "memory")]
@@ -24,7 +24,7 @@ struct Blocks {
     memory: MemoryStorage,
     disk: DirectDisk,
     is_ready: bool,
-    /// The position up to which the current write makes the log durable.
+    /// The WAL position that the write in flight will make durable.
     writing: Option<u64>,
     appended: u64,
     durable: u64,
@@ -118,7 +118,7 @@ fn install(builder: Builder, data: &std::path::Path, write_count: &Arc<AtomicUsi
     with(with(builder, "data", data.to_str().expect("a plain name")), "sync", "fdatasync")
 }
 
-/// Writes are answered when the ring says that they are on disk.
+/// Writes are acknowledged once the ring reports that they are on disk.
 #[test]
 fn writes_are_answered_after_the_rings_completion() {
     for shape in SHAPES {
@@ -142,7 +142,7 @@ fn writes_are_answered_after_the_rings_completion() {
         assert_eq!(store.get(&keys[0]), Ok(Some(b"4000".to_vec())));
         let commits = write_count.load(Ordering::Relaxed);
         assert!((50..4_000).contains(&commits), "{commits} commits for what came together");
-        // Commands with several steps, while the executor sleeps.
+        // Run a multi-step command while the executor is asleep.
         assert_eq!(clients[0].call(&["RENAME", &keys[0], "other"]), ok());
         node.stop();
     }
@@ -154,13 +154,13 @@ fn directory_has_one_user_and_shard_count() {
     let write_count = Arc::new(AtomicUsize::new(0));
     let open = |shape| install(builder(shape), room.path(), &write_count).open();
     let engine = open(SHAPES[2]).unwrap();
-    // A handle that still exists when the engine has ended does not keep the directory locked.
+    // A handle that outlives its engine does not keep the directory locked.
     let _handle = engine.handle();
     let refused = open(SHAPES[2]).unwrap_err();
     assert!(matches!(refused, OpenError::Directory(_)), "{refused}");
     assert_eq!(engine.shutdown(), Ok(()));
     let refused = open(SHAPES[0]).unwrap_err();
-    assert!(refused.to_string().contains("was made with 5 shards"), "{refused}");
+    assert!(refused.to_string().contains("was created with 5 shards"), "{refused}");
     let again = open(SHAPES[2]).unwrap();
     assert_eq!(again.shutdown(), Ok(()));
 }

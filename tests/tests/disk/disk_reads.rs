@@ -1,4 +1,4 @@
-//! Values on disk: which requests wait for them, and which do not.
+//! Values on disk: which requests wait for them and which do not.
 
 use futures_lite::future::block_on;
 use gridkv::{BatchResult, Condition, Error, Expiry, SetOptions, SetOutcome};
@@ -13,7 +13,7 @@ fn start(shape: Shape) -> (Node, Control) {
     (Node::open(control.install(builder(shape))), control)
 }
 
-/// Waits until every core has done all earlier work.
+/// Waits until every core has finished all earlier work.
 fn pass_a_turn(node: &Node) {
     for _ in 0..3 {
         block_on(node.engine.handle().run_on_all(|_| ())).expect("the cores run");
@@ -24,7 +24,7 @@ fn until_read(control: &Control, key: &str) {
     until("the read is begun", || control.reads().iter().any(|it| it == key));
 }
 
-/// Commands on a key keep their order while the first waits for the disk.
+/// Commands on a key keep their order while the first one waits for the disk.
 #[test]
 fn commands_keep_order_behind_a_disk_read() {
     for shape in SHAPES {
@@ -48,8 +48,9 @@ fn commands_keep_order_behind_a_disk_read() {
             let replies = [Value::Integer(2), ok(), Value::Integer(6)];
             replies.into_iter().for_each(|reply| assert_eq!(first.reply(), reply));
             assert_eq!(first.reply(), Value::Simple(b"PONG".to_vec()));
-            // APPEND follows the INCR that waited. The two connections are otherwise unordered,
-            // so the first one's SET and second INCR may run between APPEND and GET.
+            // The `APPEND` runs after the waiting `INCR`. The two connections are otherwise
+            // unordered, so the first one's `SET` and second `INCR` may run between the `APPEND`
+            // and the `GET`.
             let len = second.reply();
             let value = second.reply();
             assert!(len == Value::Integer(2), "{len:?}");
@@ -74,7 +75,7 @@ fn other_keys_are_served_while_one_waits() {
         assert_eq!(other.call(&["SET", quick, "quicker"]), ok());
         let store = node.engine.handle().blocking();
         assert_eq!(store.get(quick), Ok(Some(b"quicker".to_vec())));
-        // Whether a key exists is known without its value.
+        // Checking whether a key exists does not need its value.
         assert_eq!(store.set("fresh", "value"), Ok(()));
         control.put_on_disk("fresh");
         assert_eq!(store.exists("fresh"), Ok(true));
@@ -86,7 +87,7 @@ fn other_keys_are_served_while_one_waits() {
     }
 }
 
-/// Answers of another core arrive in the order in which they are ready.
+/// Replies from another core arrive in the order in which they become ready.
 #[test]
 fn forwarded_answers_arrive_as_they_become_ready() {
     let (node, control) = start(SHAPES[1]);
@@ -101,7 +102,7 @@ fn forwarded_answers_arrive_as_they_become_ready() {
     for client in &mut clients {
         keys.iter().for_each(|key| client.send(&["GET", key]));
     }
-    // From the last to the first, so that all but one come out of order.
+    // Complete the reads in reverse, so that all but one finish out of order.
     for key in keys.iter().step_by(3).collect::<Vec<_>>().into_iter().rev() {
         control.read(key);
     }
@@ -170,7 +171,7 @@ fn scan_over_keys_on_disk_is_complete() {
     }
 }
 
-/// A read that fails is an error for one command and others go on.
+/// A failed read fails only one command. Later commands proceed.
 #[test]
 fn failed_read_fails_one_command() {
     for shape in SHAPES {
@@ -190,7 +191,7 @@ fn failed_read_fails_one_command() {
             );
             until_read(&control, &key);
             control.fail_read(&key);
-            let error = "ERR the record in 0000000001.log at 4096 is damaged";
+            let error = "ERR the record in 0000000001.log at offset 4096 is damaged";
             assert_eq!(client.reply(), Value::Error(error.as_bytes().to_vec()));
             assert_eq!(client.reply(), ok());
             assert_eq!(client.reply(), bulk("new"));
@@ -281,7 +282,7 @@ fn calls_of_the_api_wait_for_the_disk() {
                 .with_expiry(Expiry::Never);
             let outcome = store.set_with(&key, "3", options).unwrap();
             assert!(matches!(outcome, SetOutcome::Written(_)));
-            // Closures read at once.
+            // Closures read from disk synchronously.
             control.put_on_disk(&key);
             let value = store.run_on(&key, {
                 let key = key.clone();
@@ -323,7 +324,7 @@ fn batch_waits_for_its_keys_together() {
     }
 }
 
-/// What waits for the disk is answered before the node ends.
+/// Requests that are waiting for the disk get their replies before the node shuts down.
 #[test]
 fn shutdown_answers_requests_waiting_for_disk() {
     for shape in SHAPES {

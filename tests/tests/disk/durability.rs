@@ -1,4 +1,4 @@
-//! Answers to writes leave when the writes are durable, and not before.
+//! Replies to writes are sent only once the writes are durable.
 
 use futures_lite::future::block_on;
 use gridkv::{
@@ -10,7 +10,7 @@ use gridkv_tests::node::{Node, SHAPES, Shape, builder, with};
 use gridkv_tests::slow::Control;
 use gridkv_tests::until;
 
-const LOST: &str = "UNKNOWN the log could not be made durable: the write may be lost";
+const LOST: &str = "UNKNOWN the write-ahead log could not be made durable: the write may be lost";
 
 fn start(shape: Shape) -> (Node, Control) {
     open(builder(shape))
@@ -25,7 +25,7 @@ fn error(text: &str) -> Value {
     Value::Error(text.as_bytes().to_vec())
 }
 
-/// Waits until every core has done all earlier work, and sent its replies.
+/// Waits until every core has finished all earlier work and sent its replies.
 fn pass_a_turn(node: &Node) {
     let mut clients: Vec<Client> = (0..4).map(|_| node.connect()).collect();
     for _ in 0..3 {
@@ -44,7 +44,7 @@ fn set_is_answered_when_it_is_durable() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         control.hold_commits();
-        // On the client's own core and on another.
+        // Cover keys on the client's own core and on another one.
         let keys = node.key_of_each_shard();
         let mut clients: Vec<Client> = (0..2).map(|_| node.connect()).collect();
         for client in &mut clients {
@@ -61,7 +61,7 @@ fn set_is_answered_when_it_is_durable() {
     }
 }
 
-/// Commands over many keys are answered when all of it is durable.
+/// A multi-key command is acknowledged once all of its writes are durable.
 #[test]
 fn multi_key_replies_wait_for_all_logs() {
     for shape in SHAPES {
@@ -127,7 +127,7 @@ fn calls_of_api_return_when_they_are_durable() {
     }
 }
 
-/// A value is shown when its write is durable and others at once.
+/// A new value becomes visible once it is durable. Other keys are served immediately.
 #[test]
 fn value_is_shown_only_when_durable() {
     for shape in SHAPES {
@@ -149,7 +149,7 @@ fn value_is_shown_only_when_durable() {
         control.commit();
         assert_eq!(reader.reply(), bulk("new"));
         assert_eq!(writer.reply(), ok());
-        // So is a deletion.
+        // The same holds for a deletion.
         control.hold_commits();
         writer.send(&["DEL", fresh]);
         until_applied(&control, before + 2);
@@ -163,7 +163,7 @@ fn value_is_shown_only_when_durable() {
     }
 }
 
-/// A held reply holds back what follows it on its connection only.
+/// A held reply delays only the later replies on its own connection.
 #[test]
 fn held_reply_delays_only_its_connection() {
     for shape in SHAPES {
@@ -221,7 +221,7 @@ fn long_pipelines_of_writes_are_answered_in_full() {
     }
 }
 
-/// When the log fails held writes are unknown and later ones refused.
+/// After a WAL failure, pending writes have an unknown outcome and later writes are rejected.
 #[test]
 fn failed_log_makes_held_writes_unknown() {
     for shape in SHAPES {
@@ -257,7 +257,10 @@ fn failed_log_makes_held_writes_unknown() {
         assert_eq!(Error::NotDurable.outcome(), Outcome::Unknown);
         for client in [&mut near, &mut far] {
             let refused = client.call(&["SET", fresh, "value"]);
-            assert!(text(&refused).starts_with("MISCONF the log has failed"), "{refused:?}");
+            assert!(
+                text(&refused).starts_with("MISCONF the write-ahead log has failed"),
+                "{refused:?}"
+            );
             assert_eq!(client.call(&["GET", settled]), bulk("old"));
             assert_eq!(client.call(&["GET", lost]), error(LOST));
         }
@@ -287,7 +290,7 @@ fn full_disk_serves_reads_and_deletions_only() {
     node.stop();
 }
 
-/// Flushing waits for room in every log and is answered when all is durable.
+/// A flush waits for space in every WAL and is acknowledged once it is durable everywhere.
 #[test]
 fn flush_waits_for_every_log() {
     for shape in SHAPES {
@@ -297,8 +300,8 @@ fn flush_waits_for_every_log() {
         for key in &keys {
             assert_eq!(client.call(&["SET", key, "value"]), ok());
         }
-        // One shard has no room. Another one, which is cleared before it, by the same core if that
-        // has two, is slow.
+        // One shard's WAL is full. Another shard, which is cleared earlier (by the same core, if
+        // that core has two shards), is slow to commit.
         let last_of_first_core = (shape.shards - 1) / u16::try_from(shape.cores).unwrap();
         let full = keys.remove(last_of_first_core.into());
         control.fill_log_of(last_of_first_core);
@@ -307,7 +310,7 @@ fn flush_waits_for_every_log() {
         until("a shard has no room", || control.waiting_for_room() == 1);
         pass_a_turn(&node);
         assert!(client.hears_nothing());
-        // The others are empty. Later writes to them are not affected by the flush.
+        // The other shards are already empty. Later writes to them are not affected by the flush.
         let (mut other, mut looking) = (node.connect(), node.connect());
         for key in &keys {
             until("it is cleared", || looking.call(&["EXISTS", key]) == Value::Integer(0));
@@ -328,7 +331,7 @@ fn flush_waits_for_every_log() {
     }
 }
 
-/// A write can be more or less durable than the node is told.
+/// A write can request a higher or lower durability level than the node's default.
 #[test]
 fn write_may_choose_its_own_durability() {
     let set = |node: &Node, key: &str, durability| {
@@ -367,7 +370,7 @@ fn write_may_choose_its_own_durability() {
     }
 }
 
-/// Durability can be changed as far as the stores can follow.
+/// The durability level can be changed at run time, within the limits of the stores.
 #[test]
 fn durability_changes_within_the_stores_limits() {
     let (node, control) = open(with(builder(SHAPES[1]), "durability", "interval:2s"));
@@ -415,7 +418,7 @@ fn held_replies_leave_before_the_node_ends() {
     }
 }
 
-/// Simulates a clock that went back while the node was down.
+/// Simulates a clock that went backwards while the node was down.
 #[test]
 fn new_writes_win_over_what_store_had_before() {
     let control = Control::default();

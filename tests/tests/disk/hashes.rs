@@ -1,4 +1,4 @@
-//! Hashes in stores on disk.
+//! Hashes in disk-backed stores.
 
 use gridkv_tests::client::{Client, ok};
 use gridkv_tests::data::{on_disk, reopened};
@@ -38,7 +38,7 @@ fn hashes_outlast_restart_export_and_import() {
         let transfer = |verb| {
             run(command(&[verb, file.to_str().unwrap(), "--node", &node.address.to_string()]))
         };
-        assert!(transfer("export").out.contains("1 hashes have fields that expire"));
+        assert!(transfer("export").out.contains("1 hashes have field expiry times"));
         assert_eq!(client.ask("FLUSHALL"), ok());
         assert_eq!(transfer("import").out, "3 keys were written\n");
         check(&mut client);

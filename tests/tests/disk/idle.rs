@@ -1,9 +1,10 @@
-//! A node without work does nothing.
+//! An idle node uses no CPU.
 //!
-//! Only this test measures a fixed time instead of waiting for a condition: the condition is that nothing
-//! happens for three seconds. A core that spins uses 100 % of a processor, a sleeping one far below 1 %.
-//! The bound between them is 10 %, and does not depend on the load of the machine, since the CPU time of
-//! the process is measured. `idle = poll` spins by definition.
+//! This is the only test that measures over a fixed time instead of waiting for a condition,
+//! because the condition is that nothing happens for three seconds. A spinning core uses 100% of a
+//! CPU and a sleeping one far less than 1%. The threshold is 10%. It is independent of machine
+//! load, because the test measures the process's CPU time. `idle = poll` is excluded, since it
+//! spins by definition.
 
 use std::time::{Duration, Instant};
 
@@ -13,16 +14,17 @@ use gridkv_tests::process::{cpu_ticks, say};
 use gridkv_tests::program::Program;
 use gridkv_tests::until;
 
-/// Length of the measurement, during which nothing happens.
+/// Duration of the idle measurement.
 const MEASURED: Duration = Duration::from_secs(3);
 
 /// 10 % of that time, in hundredths of a second of CPU time.
 const TICKS_MAX: u64 = 30;
 
-/// Time within which a store has finished its own work: `none` writes after a second.
+/// Time within which a store finishes its background work. With durability `none`, it writes after
+/// one second.
 const STILL: Duration = Duration::from_millis(1_500);
 
-/// The figures of the log that change when a node does something.
+/// Returns the WAL metrics that change whenever a node does any work.
 fn figures(program: &Program) -> Vec<String> {
     let (_, metrics) = program.page("/metrics");
     let names = ["commits_total", "syncs_total", "written_bytes_total", "disk_bytes", "segments"];
@@ -33,7 +35,7 @@ fn figures(program: &Program) -> Vec<String> {
     found
 }
 
-/// Waits until the figures of all nodes have not changed for a while.
+/// Waits until the WAL metrics of all nodes have been stable for a while.
 fn wait_until_still(programs: &[&Program]) {
     let all = || programs.iter().flat_map(|program| figures(program)).collect::<Vec<_>>();
     let (mut seen, mut since) = (all(), Instant::now());
@@ -46,7 +48,7 @@ fn wait_until_still(programs: &[&Program]) {
     });
 }
 
-/// An idle node leaves the processor alone whatever its durability and its way to sleep.
+/// An idle node uses no CPU, regardless of its durability level and idle strategy.
 #[test]
 fn idle_node_uses_no_processor() {
     let place = tempfile::tempdir().unwrap();

@@ -1,9 +1,10 @@
-//! `interval:T` syncs while writes keep coming.
+//! `interval:T` keeps syncing under continuous writes.
 //!
-//! The promise: an acknowledged write is durable after the interval, or no more writes are acknowledged.
-//! So if a write is acknowledged that was sent more than the interval after the answer to another, a sync
-//! has ended in between. The test counts consecutive pairs of such writes that are twice the interval
-//! apart: however slow the machine, there must be as many syncs.
+//! The guarantee is that an acknowledged write becomes durable within the interval, or else no
+//! further writes are acknowledged. So if a write is acknowledged that was sent more than one
+//! interval after the reply to another write, a sync must have completed in between. The test
+//! counts consecutive pairs of such writes that are two intervals apart. However slow the machine
+//! is, there must be at least as many syncs as pairs.
 
 use std::collections::VecDeque;
 use std::io::Read;
@@ -19,7 +20,7 @@ use gridkv_tests::program::Program;
 /// The reply to a write.
 const OK: &[u8] = b"+OK\r\n";
 
-/// Shortest time for which pairs are counted.
+/// Minimum time for which pairs are counted.
 const LOADED: Duration = Duration::from_secs(3);
 
 fn figure(program: &Program, name: &str) -> u64 {
@@ -35,20 +36,20 @@ fn start(data: &Path, interval: Duration) -> Program {
     Program::start(&[&["--storage", "file", "--data", data][..], &durability].concat())
 }
 
-/// How a client writes.
+/// A client's write pattern.
 #[derive(Clone, Copy)]
 struct Load {
     /// The node's sync interval.
     interval: Duration,
-    /// Number of writes that are sent at once.
+    /// Number of writes per batch.
     batch: usize,
-    /// Time between two batches, independent of the answers.
+    /// Time between two batches, regardless of replies.
     pause: Duration,
-    /// Largest number of unanswered batches.
+    /// Maximum number of batches in flight.
     window: usize,
 }
 
-/// Reads `count` answers, all `OK`, without parsing each, as that would slow the sender down.
+/// Reads `count` `OK` replies without parsing each one, which would slow down the sender.
 fn read(client: &mut Client, count: usize) {
     let mut left = count * OK.len();
     let mut buffer = [0; 16 << 10];
@@ -62,13 +63,13 @@ fn read(client: &mut Client, count: usize) {
 }
 
 impl Load {
-    /// The number of pairs in the whole time.
+    /// Returns the number of pairs that fit into `LOADED`.
     fn pairs(&self) -> u64 {
         u64::try_from(LOADED.as_millis() / (self.interval * 2).as_millis()).expect("a few")
     }
 }
 
-/// Writes until there are enough pairs, or `is_over`. Returns the number of pairs.
+/// Writes until there are enough pairs or `is_over` is set. Returns the number of pairs.
 fn write(client: &mut Client, load: Load, is_over: &AtomicBool) -> u64 {
     let value = "v".repeat(100);
     let set = |number| encode(&["SET", &format!("key:{number}"), &value]);
@@ -102,7 +103,7 @@ fn write(client: &mut Client, load: Load, is_over: &AtomicBool) -> u64 {
     pair_count
 }
 
-/// Writes on two connections, and fails if there were fewer syncs than the promise requires.
+/// Writes on two connections, and fails if there were fewer syncs than the guarantee requires.
 fn assert_syncs(load: Load) {
     let place = tempfile::tempdir().expect("a directory for files");
     let program = start(&place.path().join("data"), load.interval);
@@ -129,10 +130,10 @@ fn smooth_load_is_synced_at_least_once_interval() {
     assert_syncs(Load { interval, batch: 1, pause, window: 1 });
 }
 
-/// Writes back to back are synced at least once an interval.
+/// Back-to-back writes are synced at least once per interval.
 #[test]
 fn steady_writes_are_synced_each_interval() {
-    // Shorter, since a full file is synced, too, and these writes fill some.
+    // Use a shorter interval, because a full segment is also synced and these writes fill several.
     let (interval, pause) = (Duration::from_millis(50), Duration::ZERO);
     assert_syncs(Load { interval, batch: 100, pause, window: 16 });
 }

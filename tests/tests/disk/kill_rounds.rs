@@ -1,10 +1,10 @@
-//! The program is killed while clients write. `kill_rounds --rounds 50` does it for longer.
+//! Kills the server while clients write. `kill_rounds --rounds 50` runs a longer version.
 
 use gridkv_tests::durability::rounds::{Options, Summary, arguments, run};
 use gridkv_tests::process::say;
 use gridkv_tests::seed;
 
-/// Runs three rounds of the program with these arguments.
+/// Runs three kill rounds with these server arguments.
 fn three_rounds(arguments: Vec<String>) -> Result<Summary, String> {
     let seed = seed(0x7177);
     say(&format!("SEED={seed:#x}"));

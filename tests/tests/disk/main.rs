@@ -1,4 +1,4 @@
-//! The data that nodes keep: durable when they say so, found again after a restart, and refused if
+//! Disk tests: data is durable when acknowledged, is recovered after a restart, and is rejected if
 //! it belongs to another node.
 
 mod absence;

@@ -1,4 +1,4 @@
-//! The program's `check`, `snapshot`, `restore` and `keygen`.
+//! The `check`, `snapshot`, `restore` and `keygen` subcommands.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::data::log_files;
 use gridkv_tests::program::{Ended, Program, command, run};
 
-/// A node on disk in `data`.
+/// Starts a disk-backed node in `data`.
 fn start(data: &Path, arguments: &[&str]) -> Program {
     let data = data.to_str().expect("a path that is a text");
     let mut all = vec!["--storage", "file", "--data", data, "--segment", "1MiB", "--cores", "1"];
@@ -14,7 +14,7 @@ fn start(data: &Path, arguments: &[&str]) -> Program {
     Program::start(&all)
 }
 
-/// Fills `data` with a hundred keys in three shards.
+/// Fills `data` with 100 keys in three shards.
 fn fill(data: &Path) {
     let mut program = start(data, &["--shards", "3"]);
     let mut client = program.connect();
@@ -30,7 +30,7 @@ fn check(data: &Path, arguments: &[&str]) -> Ended {
     run(check)
 }
 
-/// Flips a bit of the record of `key`, in the first of the files that has it.
+/// Flips a bit in the record of `key`, in the first file that contains it.
 fn damage(data: &Path, key: &str) {
     for path in log_files(data) {
         let mut bytes = std::fs::read(&path).expect("it can be read");
@@ -50,8 +50,8 @@ fn check_tells_sound_directory_from_damaged_one() {
     fill(&data);
     let sound = check(&data, &[]);
     assert_eq!(sound.status.code(), Some(0), "{sound:?}");
-    assert_eq!(sound.out.lines().filter(|it| it.contains(": sound; ")).count(), 3, "{sound:?}");
-    assert!(sound.out.contains("sound: 100 keys in 3 shards"), "{sound:?}");
+    assert_eq!(sound.out.lines().filter(|it| it.contains(": intact; ")).count(), 3, "{sound:?}");
+    assert!(sound.out.contains("intact: 100 keys in 3 shards"), "{sound:?}");
     let json: serde_json::Value = serde_json::from_str(&check(&data, &["--json"]).out).unwrap();
     assert_eq!(json["sound"], true);
     let keys = |shard: &serde_json::Value| shard["keys"].as_u64().unwrap();
@@ -66,7 +66,7 @@ fn check_tells_sound_directory_from_damaged_one() {
         line.contains("segment ") && line.contains("offset ") && line.contains(".log"),
         "{line}"
     );
-    assert!(damaged.out.contains("DAMAGED: 1 places"), "{damaged:?}");
+    assert!(damaged.out.contains("DAMAGED: 1 locations"), "{damaged:?}");
     let json = check(&data, &["--json"]);
     assert_eq!(json.status.code(), Some(1));
     let json: serde_json::Value = serde_json::from_str(&json.out).unwrap();
@@ -92,10 +92,10 @@ fn check_explains_an_unreadable_directory() {
     let mut program = Program::start(&["--storage", "lsm", "--data", other.to_str().unwrap()]);
     assert_eq!(program.connect().ask("SET key value"), ok());
     assert!(program.terminate().success());
-    assert!(refused(&other).contains("another backend"));
+    assert!(refused(&other).contains("a backend other than"));
 }
 
-/// A snapshot of a running node is checked and restored by the program.
+/// The CLI checks and restores a snapshot of a running node.
 #[test]
 fn live_snapshot_is_checked_and_restored() {
     let place = tempfile::tempdir().unwrap();
@@ -111,7 +111,7 @@ fn live_snapshot_is_checked_and_restored() {
     assert!(refused.err.contains("--cluster"), "it would ask the default address: {refused:?}");
     let refused = run(command(&["snapshot", "--listen", &address, "first"]));
     assert_eq!(refused.status.code(), Some(1), "{refused:?}");
-    assert!(refused.err.starts_with("gridkv: the node refuses: NOAUTH"), "{refused:?}");
+    assert!(refused.err.starts_with("gridkv: the node refused the request: NOAUTH"), "{refused:?}");
     let mut snapshot = command(&["snapshot", "--listen", &address, "first"]);
     snapshot.env("GRIDKV_PASSWORD", "secret");
     let taken = run(snapshot);
@@ -120,7 +120,7 @@ fn live_snapshot_is_checked_and_restored() {
     assert_eq!(taken.out.trim(), path.to_str().unwrap());
     assert_eq!(client.ask("FLUSHALL"), ok());
 
-    // While the node runs.
+    // The snapshot can be checked while the node is running.
     assert_eq!(check(&path, &[]).status.code(), Some(0));
     let (from, to) = (path.to_str().unwrap(), place.path().join("restored"));
     let restore = || {
@@ -132,7 +132,7 @@ fn live_snapshot_is_checked_and_restored() {
     assert!(restored.out.contains("restored 100 keys"), "{restored:?}");
     let again = restore();
     assert_eq!(again.status.code(), Some(1), "{again:?}");
-    assert!(again.err.contains("not empty: restore into a new one"), "{again:?}");
+    assert!(again.err.contains("not empty; restore into a new directory"), "{again:?}");
     assert_eq!(program.terminate().code(), Some(0));
 
     let mut program = start(&to, &[]);
@@ -169,7 +169,7 @@ fn restore_that_fails_leaves_no_directory() {
     assert!(restore(&snapshot, &["--shards", "none"]).contains("--shards"));
     std::fs::remove_file(&log_files(&snapshot)[0]).unwrap();
     assert!(restore(&snapshot, &[]).contains("it is missing"));
-    // A node cannot run on it either.
+    // A node cannot run on a snapshot directory either.
     let mut node = command(&["--storage", "file", "--data", snapshot.to_str().unwrap()]);
     node.args(["--listen", "127.0.0.1:0", "--admin", "off"]);
     let refused = run(node);
@@ -192,7 +192,7 @@ fn identity_is_made_once_shown_and_certified() {
     let made = keygen(&[data], 0).out;
     assert!(made.starts_with("public key "), "{made}");
     assert_eq!(keygen(&[data, "--show"], 0).out, made);
-    assert!(keygen(&[data], 1).err.contains("a key is not replaced"));
+    assert!(keygen(&[data], 1).err.contains("a key is never overwritten"));
     assert!(keygen(&["--new-cluster-key", cluster_key], 0).out.starts_with("cluster key "));
     let certify = ["--cluster-key", cluster_key, "--cluster-name", "blue"];
     let certified = keygen(&[&[data], &certify[..]].concat(), 0).out;

@@ -1,4 +1,4 @@
-//! A disk node's figures about its logs, and its data after it stops.
+//! The WAL metrics and readiness of a disk-backed node.
 
 use gridkv_tests::client::{ok, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
@@ -6,7 +6,7 @@ use gridkv_tests::program::page;
 use gridkv_tests::slow::Control;
 use gridkv_tests::until;
 
-/// The value of a line of INFO or of the metrics.
+/// Returns the value of a field in `INFO` output or on the metrics page.
 fn figure(report: &str, name: &str) -> f64 {
     let mut lines = report.lines().filter_map(|line| line.split_once([':', ' ']));
     let found = lines.find(|(known, _)| *known == name);
@@ -14,7 +14,7 @@ fn figure(report: &str, name: &str) -> f64 {
     value.parse().unwrap_or_else(|_| panic!("{name} is {value}"))
 }
 
-/// A node whose log has failed is not ready and says why.
+/// A node whose WAL has failed is not ready, and reports why.
 #[test]
 fn failed_log_makes_the_node_unready() {
     let control = Control::default();
@@ -29,12 +29,13 @@ fn failed_log_makes_the_node_unready() {
     control.fail_log();
     until("it is not ready", || page(admin, "/readyz").0 == 503);
     let (_, said) = page(admin, "/readyz");
-    assert!(said.contains("have failed") && said.contains("no writes"), "{said}");
+    assert!(said.contains("has failed") && said.contains("reject writes"), "{said}");
     assert_eq!(page(admin, "/healthz").0, 200, "it serves reads");
     assert_eq!(node.engine.shutdown(), Ok(()));
 }
 
-/// Without it nobody could read, or delete to make room. Clients that write have a probe of their own.
+/// Otherwise no client could read, or delete keys to free space. Writers have a separate readiness
+/// probe.
 #[test]
 fn node_with_full_disk_is_ready_for_reads() {
     let control = Control::default();
@@ -50,7 +51,7 @@ fn node_with_full_disk_is_ready_for_reads() {
     node.stop();
 }
 
-/// The figures of the logs are in info and in the metrics.
+/// The WAL metrics appear in `INFO` and on the metrics page.
 #[test]
 fn log_figures_are_in_info_and_metrics() {
     let data = tempfile::tempdir().unwrap();

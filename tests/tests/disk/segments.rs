@@ -1,4 +1,4 @@
-//! The size of log files: the allowed values, and the message for others.
+//! WAL segment sizes: the allowed values, and the error message for other values.
 
 use gridkv::{Config, ConfigError, OpenError};
 use gridkv_tests::client::{ok, text};
@@ -8,10 +8,10 @@ use gridkv_tests::program::{Program, command, run};
 /// Sizes that are not allowed.
 const REFUSED: [&str; 5] = ["128MiB", "256MiB", "4GiB", "512KiB", "3MiB"];
 
-/// The message for them.
-const ALLOWED: &str = "1MiB, 2MiB, 4MiB, 8MiB, 16MiB, 32MiB or 64MiB is needed";
+/// The expected error message.
+const ALLOWED: &str = "expected 1MiB, 2MiB, 4MiB, 8MiB, 16MiB, 32MiB or 64MiB";
 
-/// The program refuses segments that the format has no room for.
+/// The server rejects segment sizes that the format cannot represent.
 #[test]
 fn program_refuses_oversized_segments() {
     let place = tempfile::tempdir().unwrap();
@@ -30,7 +30,7 @@ fn program_refuses_oversized_segments() {
     assert!(help.contains("a power of two, 1MiB to 64MiB"), "{help}");
 }
 
-/// Restore refuses them too and takes the largest there is.
+/// `restore` also rejects them, and accepts the largest allowed size.
 #[test]
 fn restore_refuses_oversized_segments() {
     let place = tempfile::tempdir().unwrap();

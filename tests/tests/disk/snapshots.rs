@@ -12,14 +12,15 @@ use gridkv_tests::node::{Node, SHAPES, with};
 use gridkv_tests::program::{command, run};
 use gridkv_tests::until;
 
-/// Number of keys that one thread increments, one after the other, in rounds.
+/// Number of keys that each writer thread increments round-robin.
 const COUNTER_COUNT: usize = 40;
 
 fn counter(writer: usize, index: usize) -> String {
     format!("counter:{writer}:{index}")
 }
 
-/// Increments until told to stop. Each write begins when the one before was answered.
+/// Increments the counters until `is_over` is set. Each write starts after the previous one was
+/// acknowledged.
 fn count_up(store: &Blocking, writer: usize, is_over: &AtomicBool) {
     while !is_over.load(Ordering::Relaxed) {
         for index in 0..COUNTER_COUNT {
@@ -38,7 +39,7 @@ fn counters(store: &Blocking, writer: usize) -> Vec<i64> {
     (0..COUNTER_COUNT).map(value).collect()
 }
 
-/// A snapshot taken while writes go on is the state of one moment.
+/// A snapshot taken during writes reflects a single point in time.
 #[test]
 fn snapshot_beside_writes_shows_one_moment() {
     for (shape, restored_shards) in [(SHAPES[0], 3), (SHAPES[2], 1), (SHAPES[2], 5)] {
@@ -59,7 +60,7 @@ fn snapshot_beside_writes_shows_one_moment() {
             until("the counters have begun", || counters(&store, 1)[COUNTER_COUNT - 1] > 1);
             let before = [counters(&store, 0), counters(&store, 1)];
             let info = store.snapshot(Some("moment"));
-            // Changes, new keys and deletions after the snapshot are not in it.
+            // Updates, new keys and deletions after the snapshot are not included.
             store.set("steady:0", "changed").unwrap();
             store.delete("steady:1").unwrap();
             store.set("late", "x").unwrap();
@@ -86,18 +87,18 @@ fn snapshot_beside_writes_shows_one_moment() {
             for (index, value) in found.iter().enumerate() {
                 assert!((before[writer][index]..=after[writer][index]).contains(value));
             }
-            // If a write is there, so are all earlier ones.
+            // If a write is present, all earlier writes are also present.
             assert!(found.is_sorted_by(|one, next| one >= next), "{found:?}");
             assert!(found[0] - found[COUNTER_COUNT - 1] <= 1, "{found:?}");
         }
-        // It accepts writes, and they win over the restored ones.
+        // The restored node accepts writes, which supersede the restored values.
         store.set("steady:5", "newer").unwrap();
         assert_eq!(store.get("steady:5").unwrap(), Some(b"newer".to_vec()));
         node.stop();
     }
 }
 
-/// A snapshot stays as it was while the log is compacted.
+/// WAL compaction does not modify an existing snapshot.
 #[test]
 fn snapshot_is_unchanged_by_compaction() {
     let place = tempfile::tempdir().unwrap();
@@ -127,7 +128,7 @@ fn snapshot_is_unchanged_by_compaction() {
     node.stop();
 }
 
-/// A line of `INFO persistence`.
+/// Returns a field of `INFO persistence`.
 fn info(client: &mut gridkv_tests::client::Client, name: &str) -> String {
     let report = client.ask("INFO persistence");
     let report = text(&report);
@@ -161,7 +162,7 @@ fn bgsave_save_lastsave_and_info_tell_of_snapshots() {
     assert_eq!(client.ask("SAVE"), ok());
     assert_eq!(std::fs::read_dir(data.join("snapshots")).unwrap().count(), 2);
 
-    until("a second one is refused while one is under way", || {
+    until("a second one is refused while one is in progress", || {
         client.send(&["BGSAVE"]);
         client.send(&["BGSAVE"]);
         let _ = client.reply();
@@ -172,10 +173,13 @@ fn bgsave_save_lastsave_and_info_tell_of_snapshots() {
     let path = data.join("snapshots").join("by-name");
     assert_eq!(client.ask("GRIDKV SNAPSHOT by-name"), bulk(path.to_str().unwrap()));
     let refused = client.ask("GRIDKV SNAPSHOT by-name");
-    assert!(text(&refused).contains("is there already: choose another name"), "{refused:?}");
+    assert!(text(&refused).contains("already exists: choose another name"), "{refused:?}");
     assert_eq!(info(&mut client, "rdb_last_bgsave_status"), "err");
     let refused = client.ask("GRIDKV SNAPSHOT ../elsewhere");
-    assert!(text(&refused).starts_with("ERR a snapshot's name has letters"), "{refused:?}");
+    assert!(
+        text(&refused).starts_with("ERR a snapshot name may contain only letters"),
+        "{refused:?}"
+    );
     assert_eq!(client.ask("SAVE"), ok());
     assert_eq!(info(&mut client, "rdb_last_bgsave_status"), "ok");
     node.stop();
@@ -188,7 +192,7 @@ fn store_in_memory_refuses_snapshots_and_says_why() {
     for command in ["BGSAVE", "SAVE", "GRIDKV SNAPSHOT"] {
         let refused = client.ask(command);
         let said = text(&refused);
-        assert!(said.starts_with("ERR snapshots need a store on disk"), "{said}");
+        assert!(said.starts_with("ERR snapshots require on-disk storage"), "{said}");
     }
     let store = node.engine.handle().blocking();
     let refused = store.snapshot(None).unwrap_err();
@@ -198,7 +202,7 @@ fn store_in_memory_refuses_snapshots_and_says_why() {
     assert!(matches!(closed, SnapshotError::Shard(Error::Closed)), "{closed}");
 }
 
-/// Number of keys that are overwritten in rounds, each with the number of its round and a long
+/// Number of keys that are overwritten in rounds. Each value is the round number followed by a long
 /// filler.
 const OVERWRITTEN: usize = 100;
 
@@ -206,7 +210,7 @@ fn overwritten(index: usize) -> String {
     format!("overwritten:{index}")
 }
 
-/// Overwrites all keys in rounds, and counts the acknowledged writes of each.
+/// Overwrites all keys in rounds, and counts the acknowledged writes to each.
 fn overwrite(store: &Blocking, acknowledged: &[AtomicU64], is_over: &AtomicBool) {
     let filler = "x".repeat(20_000);
     for round in 1_u64.. {
@@ -220,8 +224,8 @@ fn overwrite(store: &Blocking, acknowledged: &[AtomicU64], is_over: &AtomicBool)
     }
 }
 
-/// Restores a snapshot with the program, and checks that each key was overwritten at least as often
-/// as was acknowledged before the snapshot was requested.
+/// Restores a snapshot with the CLI, and checks that each key has at least the round that was
+/// acknowledged before the snapshot was requested.
 fn assert_restored(snapshot: &Path, data: &Path, acknowledged: &[u64]) {
     let text = |path: &Path| path.to_str().expect("a path that is a text").to_owned();
     let (from, to) = (text(snapshot), text(data));
@@ -240,7 +244,8 @@ fn assert_restored(snapshot: &Path, data: &Path, acknowledged: &[u64]) {
     node.stop();
 }
 
-/// Snapshots beside files that are freed and deleted all succeed and hold what was acknowledged.
+/// Snapshots taken while segments are being freed and deleted all succeed and contain every
+/// acknowledged write.
 #[test]
 fn snapshots_beside_file_removal_keep_acknowledged_writes() {
     const SNAPSHOTS: u64 = 20;
@@ -255,7 +260,8 @@ fn snapshots_beside_file_removal_keep_acknowledged_writes() {
         let (rounds, is_over) = (&acknowledged, &is_over);
         scope.spawn(move || overwrite(&writer, rounds, is_over));
         let take = |number: u64| {
-            // So that the snapshot comes at different points of the files' life.
+            // Vary the delay, so that snapshots occur at different points of a segment's life
+            // cycle.
             let before = written();
             for step in 1..=number {
                 until("files are emptied", || written() > before + (step << 19));
@@ -292,7 +298,7 @@ fn scheduled_snapshots_are_taken_and_their_oldest_go() {
         names.sort_unstable();
         names
     };
-    until("no other is under way", || {
+    until("no other is in progress", || {
         node.engine.handle().blocking().snapshot(Some("mine")).is_ok()
     });
     until("one is taken", || names().len() > 1);

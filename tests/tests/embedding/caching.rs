@@ -1,4 +1,4 @@
-//! What a cache needs: one load for many callers, and news of values that go.
+//! Cache features: one load shared by concurrent callers, and notifications of removed values.
 
 use std::collections::BTreeSet;
 use std::sync::mpsc::channel;
@@ -12,7 +12,8 @@ use gridkv_tests::node::{Node, SHAPES, builder};
 fn one_caller_loads_while_others_wait() {
     let node = Node::on_one_core();
     let store = node.engine.handle();
-    // From here on the key is read at once, so one poll takes a caller to its load.
+    // After this read, lookups of the key complete immediately, so one poll takes a caller to its
+    // load.
     assert_eq!(store.blocking().get("key"), Ok(None));
     let mut dropped = Box::pin(store.get_or_try_insert_with::<Error>(
         "key",
@@ -58,7 +59,7 @@ fn listener_hears_of_each_evicted_key() {
     node.stop();
 }
 
-/// The index of `file` has no keys, and after a restart no record is in memory.
+/// The index of the `file` backend stores no keys, and no record is in memory after a restart.
 #[test]
 fn listener_hears_of_expiries_also_after_restarts() {
     for storage in ["memory", "file", "lsm"] {

@@ -1,4 +1,4 @@
-//! Following the changes that an engine applies, while clients write.
+//! The change stream: following an engine's changes while clients write.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use gridkv::{Change, ChangeCursor, Engine, Error, Expiry, SetOptions};
 use gridkv_tests::client::ok;
 use gridkv_tests::node::{Node, SHAPES, builder};
 
-/// The store's contents according to the changes that a follower has read.
+/// The store's contents, reconstructed from the changes that a follower has read.
 #[derive(Default)]
 struct Mirror(BTreeMap<Vec<u8>, Vec<u8>>);
 
@@ -23,8 +23,8 @@ impl Mirror {
     }
 }
 
-/// The follower gets every change once, in the order of its key, for any writers and any number of
-/// cores.
+/// The follower receives every change exactly once, in per-key order, for any mix of writers and
+/// any number of cores.
 #[test]
 fn follower_has_what_the_store_has() {
     for shape in SHAPES {
@@ -69,7 +69,7 @@ fn follower_has_what_the_store_has() {
     }
 }
 
-/// A follower goes on where it was and is told what it has missed.
+/// A follower can resume from a cursor, and is notified if it missed changes.
 #[test]
 fn follower_resumes_and_learns_of_gaps() {
     let engine = Engine::builder().storage("memory").cores(1).change_log(64 << 10).open().unwrap();
@@ -94,7 +94,7 @@ fn follower_resumes_and_learns_of_gaps() {
 
     store.clear().unwrap();
     assert_eq!(some.next(), Some(Change::Cleared { shard: 0 }));
-    // More changes than are kept.
+    // Write more changes than the change log retains.
     (0..5_000).for_each(|number| set(&format!("other:{number}")));
     assert_eq!(some.next(), Some(Change::Lagged { shard: 0 }));
     let mut rest = vec![key_of(some.next())];
@@ -106,7 +106,7 @@ fn follower_resumes_and_learns_of_gaps() {
     assert!(rest.iter().eq(&kept.map(|number| format!("other:{number}")).collect::<Vec<_>>()));
     engine.shutdown().unwrap();
 
-    // Another run of the engine, which knows nothing of the changes in between.
+    // A new engine instance has no record of the changes in between.
     let engine = Engine::builder().storage("memory").cores(1).change_log(64 << 10).open().unwrap();
     let mut changes = engine.handle().blocking().changes_since(&place).unwrap();
     assert_eq!((changes.next(), changes.try_next()), (Some(Change::Lagged { shard: 0 }), None));
@@ -135,7 +135,7 @@ fn durable_changes_are_shown_at_any_durability() {
     }
 }
 
-/// The loop of the core stands still while tasks run.
+/// The core's event loop is suspended while tasks run.
 #[test]
 fn running_tasks_writes_reach_followers() {
     let engine = Engine::builder().storage("memory").cores(1).change_log(1 << 20).open().unwrap();

@@ -1,4 +1,4 @@
-//! Closures of the service: what they see, and what their mistakes cost.
+//! Application closures: what they see, and the consequences of their panics and misuse.
 
 use std::time::Duration;
 
@@ -45,7 +45,8 @@ fn future_polled_in_a_closure_fails_at_once() {
     node.stop();
 }
 
-/// With one shard all keys would be at hand, so that the mistake would only show on a larger machine.
+/// With one shard, all keys would be local, so the mistake would otherwise only show up on a larger
+/// machine.
 #[test]
 fn transaction_refuses_other_tags_on_any_layout() {
     for shape in SHAPES {
@@ -113,12 +114,13 @@ fn forked_child_fails_and_spares_the_parent() {
     let engine = open().unwrap();
     let store = engine.handle().blocking();
     store.set("key", "value").unwrap();
-    // SAFETY: the child takes no lock but the allocator's, which the C library hands over in order.
+    // SAFETY: the child takes no lock except the allocator's, which the C library leaves in a
+    // consistent state across `fork`.
     let child = unsafe { libc::fork() };
     if child == 0 {
         let errors = [store.get("key").err(), store.delete("key").err()];
         let is_right = errors == [const { Some(Error::Forked) }; 2] && engine.shutdown().is_ok();
-        // SAFETY: it ends the child, without the handlers of the parent.
+        // SAFETY: `_exit` terminates the child without running the parent's exit handlers.
         unsafe { libc::_exit(i32::from(!is_right)) };
     }
     let mut status = -1;

@@ -1,5 +1,5 @@
-//! Several cores are one store: commands with keys on different cores, clients spread over the
-//! cores, and the remaining service after a core has panicked.
+//! Multiple cores act as one store: commands with keys on different cores, the distribution of
+//! clients across cores, and continued service after a core panics.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -12,7 +12,7 @@ use gridkv_tests::fragile::{POISON, fragile};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::until;
 
-/// Clients that connect one after the other, so that each core has as many as the others.
+/// Connects clients sequentially, so that each core gets the same number.
 fn evenly_spread(node: &Node, count: usize) -> Vec<Client> {
     let connect = |_| {
         let mut client = node.connect();
@@ -52,16 +52,17 @@ fn commands_on_many_keys_reach_all_cores() {
     }
 }
 
-/// A command on more keys than are waited for at once is answered without more input.
+/// A command with more keys than the outstanding-request window completes without further input
+/// from the client.
 #[test]
 fn very_wide_command_needs_no_more_input() {
     let node = Node::on_two_cores();
     for shard in [0, 1] {
-        // More than the 16 outstanding requests that a connection begins with, and fewer than a
-        // long command has.
+        // Use more keys than a connection's initial window of 16 outstanding requests, but fewer
+        // than a long command has.
         let mut words = vec!["MGET".to_owned()];
         words.extend(node.keys_of(shard, 100));
-        // A new connection each time, as the window of an old one has grown.
+        // Use a new connection each time, because an old connection's window has grown.
         assert_eq!(node.connect().call(&words), Value::Array(vec![Value::Null; 100]));
     }
     node.stop();
@@ -94,9 +95,9 @@ fn rename_across_cores_keeps_value_and_expiry() {
     node.stop();
 }
 
-/// Many clients set the same keys, which are on both cores, each to its own number. In each round
-/// at most one may win. When all have their answers, either all keys have the winner's number or
-/// none exists.
+/// Several clients set the same keys, which span both cores, each to its own value. At most one
+/// client may win each round. After all replies have arrived, either all keys hold the winner's
+/// value or none of them exists.
 #[test]
 fn msetnx_sets_all_keys_or_none() {
     const WRITERS: usize = 4;
@@ -180,7 +181,7 @@ fn clients_are_spread_over_the_cores_evenly() {
     node.stop();
 }
 
-/// Ends the core that owns `key`.
+/// Makes the core that owns `key` panic.
 fn panic_on(node: &Node, key: &str) {
     let store = node.engine.handle().blocking();
     let result = store.set(key, POISON);
@@ -201,7 +202,7 @@ fn panic_ends_its_core_and_other_serves_on() {
         assert_eq!(client.call(&["SET", alive, "value"]), ok());
     }
     panic_on(&node, dead);
-    // The stopped core's clients are disconnected, those of the other are not.
+    // The stopped core's clients are disconnected, but the other core's are not.
     clients.iter_mut().for_each(|client| client.send(&["GET", alive]));
     let replies: Vec<_> = clients.iter_mut().map(Client::try_reply_bytes).collect();
     let served = replies.iter().filter(|reply| reply.is_ok()).count();
@@ -238,7 +239,7 @@ fn panic_ends_its_core_and_other_serves_on() {
     assert!(node.engine.shutdown().is_err(), "a core has panicked, and that is said");
 }
 
-/// Clients of a dead core do not count against the limit.
+/// Clients of a dead core do not count towards the connection limit.
 #[test]
 fn dead_cores_clients_free_the_limit() {
     let node = Node::open(with(fragile(builder(SHAPES[1])), "max_clients", "4"));
@@ -249,7 +250,7 @@ fn dead_cores_clients_free_the_limit() {
     let mut clients = evenly_spread(&node, 4);
     clients.iter_mut().for_each(|client| assert_eq!(client.call(&["SET", alive, "value"]), ok()));
     panic_on(&node, dead);
-    // Two of the four clients are gone, so there is room for two.
+    // Two of the four clients are gone, so two new ones can connect.
     for _ in 0..2 {
         let mut client = node.connect();
         assert_eq!(client.call(&["GET", alive]), bulk("value"));
@@ -258,7 +259,7 @@ fn dead_cores_clients_free_the_limit() {
     assert_eq!(node.engine.shutdown().unwrap_err().panicked, [1]);
 }
 
-/// Requests to a core, and calls of the embedded API, that are not finished when it ends.
+/// Covers client requests and embedded API calls that are in flight when a core stops.
 #[test]
 fn requests_to_a_stopping_core_are_answered() {
     for round in 0..10 {
@@ -275,7 +276,7 @@ fn requests_to_a_stopping_core_are_answered() {
                 let handle = node.engine.handle();
                 let dead = dead.clone();
                 std::thread::spawn(move || {
-                    // Far more calls at a time than the mailbox holds.
+                    // Issue far more concurrent calls than the mailbox holds.
                     while !is_over.load(Ordering::Acquire) {
                         let calls = (0..400).map(|_| handle.set(&dead, format!("{caller}")));
                         let results = futures_lite::future::block_on(join_all(calls));
@@ -293,7 +294,7 @@ fn requests_to_a_stopping_core_are_answered() {
             block.iter().flat_map(|it| encode(&it.split(' ').collect::<Vec<_>>())).collect();
         let mut in_blocks: Vec<Client> = (0..4).map(|_| node.connect()).collect();
         in_blocks.iter_mut().for_each(|client| client.send_raw(&block.repeat(100)));
-        // They are served, too, if the mailbox of the core that they are meant for is full.
+        // These clients must also be served while the target core's mailbox is full.
         let mut clients = evenly_spread(&node, 4);
         for client in &mut clients {
             let incr = encode(&["INCR", "counter"]).repeat(200);
@@ -301,8 +302,8 @@ fn requests_to_a_stopping_core_are_answered() {
         }
         panic_on(&node, &dead);
         for client in &mut clients {
-            // Each request is answered, or the connection is closed because it belonged to the
-            // stopped core.
+            // Each request gets a reply, unless its connection belonged to the stopped core and is
+            // closed.
             let all = (0..400).map_while(|_| client.try_reply_bytes().ok()).count();
             let is_closed = all < 400;
             assert!(is_closed || all == 400);
@@ -311,7 +312,7 @@ fn requests_to_a_stopping_core_are_answered() {
             let all = (0..400).map_while(|_| client.try_reply_bytes().ok()).count();
             assert!(all <= 400);
         }
-        // Claims on the other core of blocks that were lost with this one do not block anything.
+        // Transactions that were lost with the stopped core must not leave locks on the other core.
         assert_eq!(node.connect().call(&["SET", &alive, "after"]), ok());
         until("every caller has heard", || failed_count.load(Ordering::Acquire) == 8);
         is_over.store(true, Ordering::Release);
@@ -320,7 +321,7 @@ fn requests_to_a_stopping_core_are_answered() {
     }
 }
 
-/// Polls all futures until all are done.
+/// Polls all futures concurrently until all have completed.
 async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
     let mut waiting: Vec<_> = futures.map(Box::pin).map(Some).collect();
     let mut results = Vec::new();
@@ -343,7 +344,7 @@ async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> 
     results
 }
 
-/// A core that is behind holds up those who ask it and nobody else.
+/// A slow core delays only the clients that depend on it.
 #[test]
 fn slow_core_delays_only_its_callers() {
     let node = Node::on_two_cores();
@@ -363,12 +364,12 @@ fn slow_core_delays_only_its_callers() {
     let blocker = std::thread::spawn(move || {
         store.run_on(key, move |_| {
             blocked.send(()).expect("somebody waits");
-            // An error means the same: go on.
+            // A closed channel also means "continue".
             let _ = released.recv();
         })
     });
     is_blocked.recv().unwrap();
-    // Exactly the clients of the remaining core are answered.
+    // Only the clients of the unblocked core get replies.
     clients.iter_mut().for_each(|client| client.send(&["PING"]));
     let mut served = Vec::new();
     until("two are answered", || {
@@ -379,7 +380,7 @@ fn slow_core_delays_only_its_callers() {
     for client in [&mut greedy, &mut other] {
         assert_eq!(client.reply(), Value::Simple(b"PONG".to_vec()));
     }
-    // More bytes than may be outstanding to a core.
+    // Send more bytes than may be outstanding to one core.
     let value = "v".repeat(8 << 20);
     let mut send = greedy.sender();
     let requests = encode(&["SET", far, &value]).repeat(6);
@@ -394,8 +395,8 @@ fn slow_core_delays_only_its_callers() {
     node.stop();
 }
 
-/// A thread that becomes a core belongs to its owner: if it were pinned, the threads that it starts
-/// would be, too.
+/// A thread that becomes a core still belongs to the application, and is not pinned. If it were,
+/// any threads that it spawned would inherit the pinning.
 #[test]
 fn cores_are_pinned_unless_told_otherwise() {
     let processors =

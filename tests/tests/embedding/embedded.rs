@@ -1,4 +1,5 @@
-//! The engine inside a program: with any executor or none, many calls at a time, and typed errors.
+//! The engine embedded in an application: with any executor or none, with many concurrent calls,
+//! and with typed errors.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use gridkv::{
 use gridkv_tests::fragile::{POISON, fragile};
 use gridkv_tests::until;
 
-/// Options for an engine that leaves no files.
+/// Returns a builder for an engine that creates no files.
 fn memory() -> Builder {
     Engine::builder().storage("memory").set("cores", "all").expect("a valid option")
 }
@@ -20,7 +21,7 @@ fn open() -> Engine {
     memory().shards(5).open().expect("an engine opens")
 }
 
-/// Calls that combine two operations in one step.
+/// Exercises the calls that combine two operations atomically.
 async fn use_together(store: &Handle, key: &str) {
     assert_eq!(store.append(key, "one").await, Ok(3));
     assert_eq!(store.append(key, " more").await, Ok(8));
@@ -42,7 +43,7 @@ async fn use_together(store: &Handle, key: &str) {
     assert_eq!(store.get(key).await, Ok(None));
 }
 
-/// Uses the whole API, with any executor.
+/// Exercises the whole API. It runs on any executor.
 async fn use_all(store: Handle, prefix: &'static str) {
     let key = |name: &str| format!("{prefix}:{name}");
     assert_eq!(store.get(key("a")).await, Ok(None));
@@ -122,12 +123,12 @@ fn any_executor_and_plain_threads_use_one_engine() {
     block_on(use_all(engine.handle(), "here"));
     in_tokio.join().unwrap();
     in_smol.join().unwrap();
-    // For each of the three prefixes: n and max.
+    // Each of the three prefixes leaves two keys: `n` and `max`.
     assert_eq!(store.stats().unwrap().key_count, 500 + 6);
     assert_eq!(engine.shutdown(), Ok(()));
 }
 
-/// This holds for any writes meanwhile, and however often the table grows.
+/// This holds regardless of concurrent writes and of how often the hash table grows.
 #[test]
 fn walk_finds_each_key_that_stays_once() {
     let engine = open();
@@ -145,7 +146,7 @@ fn walk_finds_each_key_that_stays_once() {
     assert_eq!(found.into_iter().map(text).collect::<BTreeSet<_>>(), names("stays"));
     writer.join().unwrap();
 
-    // The same step by step, with the cursor kept as text.
+    // Repeat the scan page by page, round-tripping the cursor through text.
     let (mut place, mut found) = (Some(Cursor::START), Vec::new());
     while let Some(from) = place {
         let page = block_on(store.scan(from, "new:")).unwrap();
@@ -207,7 +208,7 @@ fn call_that_is_given_up_harms_nobody() {
     let engine = open();
     let store = engine.handle();
     for number in 0..2_000 {
-        // Polled once, then dropped: the write may or may not have been sent.
+        // Poll once and then drop the future. The write may or may not have been sent.
         let call = std::pin::pin!(store.set(format!("key:{number}"), "value"));
         block_on(futures_lite::future::poll_once(call));
     }
@@ -217,7 +218,7 @@ fn call_that_is_given_up_harms_nobody() {
     assert_eq!(engine.shutdown(), Ok(()));
 }
 
-/// A call takes no longer than it may and a read has changed nothing.
+/// A call returns within its timeout. A read that timed out is reported as not applied.
 #[test]
 fn call_keeps_its_timeout() {
     let engine = memory().cores(1).open().expect("an engine opens");
@@ -240,11 +241,11 @@ fn call_keeps_its_timeout() {
         release.send(()).expect("the core waits for it");
         assert_eq!(held.join().expect("it was lent a shard"), Ok(Ok(())));
     });
-    // The core runs the write that timed out before a later one.
+    // The core executes the timed-out write before any later operation.
     assert_eq!(store.take("key"), Ok(Some(b"second".to_vec())));
 }
 
-/// Every call after the end fails with an error that says so.
+/// Every call after shutdown fails with `Error::Closed`.
 #[test]
 fn calls_after_shutdown_fail_clearly() {
     let engine = open();
@@ -261,7 +262,7 @@ fn calls_after_shutdown_fail_clearly() {
     assert_eq!(Error::Closed.outcome(), Outcome::NotApplied);
 }
 
-/// Calls that are not finished when the engine is shut down all return.
+/// All calls that are in flight during shutdown return.
 #[test]
 fn no_call_is_left_waiting_when_engine_ends() {
     for _ in 0..20 {
@@ -329,7 +330,7 @@ fn full_store_refuses_or_evicts_as_configured() {
     assert!(matches!(refused, Some(Error::OutOfMemory { .. })), "{refused:?}");
     assert_eq!(refused.unwrap().outcome(), Outcome::NotApplied);
     assert_eq!(store.get("key:0"), Ok(Some(value.clone())));
-    // Deletions make room.
+    // Deletions free memory.
     (0..100).for_each(|it| assert_eq!(store.delete(format!("key:{it}")), Ok(true)));
     assert_eq!(store.set("key:0", value.clone()), Ok(()));
     assert!(store.stats().unwrap().memory_bytes <= 1 << 20);
@@ -343,7 +344,7 @@ fn full_store_refuses_or_evicts_as_configured() {
     assert_eq!(engine.shutdown(), Ok(()));
 }
 
-/// An engine that cannot open says why and leaves nothing behind.
+/// An engine that fails to open reports the reason and leaves nothing behind.
 #[test]
 fn failed_open_explains_and_leaves_nothing() {
     let error = Engine::builder().storage("tape").open().unwrap_err();
@@ -356,17 +357,17 @@ fn failed_open_explains_and_leaves_nothing() {
         let tasks = std::fs::read_dir("/proc/self/task").unwrap();
         let names =
             tasks.filter_map(|it| std::fs::read_to_string(it.ok()?.path().join("comm")).ok());
-        // Other tests of this process have their own engines.
+        // Other tests in this process run their own engines, so only admin threads are checked.
         names.filter(|name| name.starts_with("gridkv-admin")).count() == 0
     });
 }
 
-/// A cache forgets what does not fit and needs a bound.
+/// A cache evicts entries that do not fit, and requires a memory limit.
 #[test]
 fn cache_evicts_and_needs_a_bound() {
     let error = Engine::builder().storage("cache").open().unwrap_err();
     assert!(matches!(error, OpenError::Option { option: "max_memory", .. }), "{error}");
-    // The answer to a write beyond the bound is no option of a cache.
+    // A cache always evicts, even if it is configured to reject writes.
     let bounded = Engine::builder().storage("cache").cores(1).max_memory(1 << 20, Eviction::Refuse);
     let engine = bounded.open().unwrap();
     let store = engine.handle().blocking();

@@ -1,4 +1,4 @@
-//! Keyspaces: kept apart, listed, and dropped at once.
+//! Keyspaces: isolation, listing, and instant drop.
 
 use gridkv::{Engine, Error, Eviction, Handle, Keyspace};
 use gridkv_tests::until;
@@ -26,7 +26,7 @@ fn dropped_keyspace_is_empty_at_once() {
     assert_eq!(store.wait(old.get("7")), Ok(None));
     assert_eq!(store.wait(handle.keyspaces()).unwrap(), ["kept"]);
     assert_eq!(store.wait(handle.drop_keyspace("old")), Ok(false));
-    // The sweep of its former keys is under way.
+    // The sweep of its former keys is still in progress.
     assert_eq!(store.wait(old.increment("7", 2)), Ok(2));
     until("the dropped keys are freed", || store.stats().unwrap().key_count == 1_002);
     let mut entries = store.wait(old.entries("")).unwrap();
@@ -52,7 +52,8 @@ fn sweep_goes_on_after_a_restart() {
     until("the dropped keys are freed", || store.stats().unwrap().key_count == 11);
 }
 
-/// Neither eviction nor a flush may leave later writes under an id that nobody knows.
+/// Neither eviction nor a flush may cause later writes to use a keyspace ID that is no longer in
+/// the catalog.
 #[test]
 fn keyspace_outlasts_the_loss_of_its_catalog() {
     let builder = Engine::builder().storage("cache").max_memory(8 << 20, Eviction::Random);

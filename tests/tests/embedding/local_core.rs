@@ -1,4 +1,4 @@
-//! A thread of the embedding service that is also a core of the store.
+//! An application thread that also acts as one of the store's cores.
 
 use std::os::fd::AsFd;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use gridkv_tests::fragile::{POISON, fragile};
 use gridkv_tests::node::{SHAPES, builder, with};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// Whether the core wants a turn before this time has passed.
+/// Returns `true` if the core asks to be polled within `limit`.
 fn is_called(core: &LocalCore, limit: Duration) -> bool {
     let limit = Timespec::try_from(limit).expect("a short time");
     let alarm = core.as_fd();
@@ -26,7 +26,7 @@ fn length(shard: &mut Shard, key: &str) -> Result<Option<usize>, Error> {
     shard.get(key.as_bytes()).map(|value| value.map(<[u8]>::len))
 }
 
-/// Clients other threads and the core's own use the same keys.
+/// Clients, other threads and the core's own thread share the same keys.
 #[test]
 fn local_core_shares_keys_with_other_threads() {
     for shape in SHAPES {
@@ -57,7 +57,7 @@ fn local_core_shares_keys_with_other_threads() {
     }
 }
 
-/// What it has written is there when the store is opened again.
+/// The local core's writes are present after the store is reopened.
 #[test]
 fn local_cores_writes_survive_reopening() {
     let directory = tempfile::tempdir().unwrap();
@@ -70,7 +70,7 @@ fn local_cores_writes_survive_reopening() {
     let local = core.local().clone();
     let written = core.block_on(async {
         for number in 0..2_000 {
-            // Most of them are only on disk in the end.
+            // Most of these end up only on disk.
             local.set(format!("{{{key}}}:{number}"), [7; 4_000]).await?;
         }
         let sum = (0..2_000).map(|number| format!("{{{key}}}:{number}"));
@@ -81,7 +81,7 @@ fn local_cores_writes_survive_reopening() {
         Ok::<_, Error>(found)
     });
     assert_eq!(written, Ok(2_000));
-    // This write is not waited for.
+    // Do not wait for this write to become durable.
     assert_eq!(local.with(&key, |shard| shard.set(key.as_bytes(), b"last")), Ok(Ok(())));
     drop((local, core));
     let engine = open().open().unwrap();
@@ -91,7 +91,7 @@ fn local_cores_writes_survive_reopening() {
     engine.shutdown().unwrap();
 }
 
-/// Tasks of the service run on it too while it has turns.
+/// Application tasks also run on the local core, as long as it is polled.
 #[test]
 fn local_core_runs_the_services_tasks() {
     let mut core = builder(SHAPES[0])
@@ -137,7 +137,7 @@ fn local_cores_panic_spares_the_others() {
     assert!(core.shutdown().is_err());
 }
 
-/// A thread can be a core again after one that could not start.
+/// A thread can become a core after an earlier attempt failed to start.
 #[test]
 fn thread_can_retry_after_a_failed_start() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

@@ -1,4 +1,4 @@
-//! The engine within a program: called from threads, from tasks, and from its own cores.
+//! Embedding tests: the engine called from threads, from async tasks, and from its own cores.
 
 mod caching;
 mod changes;

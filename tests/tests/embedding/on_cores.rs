@@ -1,5 +1,5 @@
-//! The service's own work on the cores: tasks that use the keys of their core directly, while clients use the same
-//! keys.
+//! Application tasks on the cores. They access their core's keys directly while clients use the
+//! same keys.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -12,7 +12,7 @@ use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::until;
 
-/// A task sees what clients write and they see what it writes.
+/// A task sees the clients' writes, and the clients see the task's.
 #[test]
 fn tasks_and_clients_see_each_others_writes() {
     for shape in SHAPES {
@@ -30,7 +30,7 @@ fn tasks_and_clients_see_each_others_writes() {
                 }
                 let len = local
                     .with(&name, |shard| shard.get(name.as_bytes()).map(|it| it.map(<[u8]>::len)));
-                // A key of another core is reached through the handle.
+                // Keys of other cores are accessed through the handle.
                 local.set("elsewhere", "too").await?;
                 len?
             });
@@ -42,7 +42,7 @@ fn tasks_and_clients_see_each_others_writes() {
     }
 }
 
-/// Clients are served while tasks wait and a key of another core is refused at once.
+/// Clients are served while a task waits. Direct access to another core's key fails immediately.
 #[test]
 fn waiting_task_neither_blocks_nor_crosses_cores() {
     let node = Node::on_two_cores();
@@ -66,7 +66,7 @@ fn waiting_task_neither_blocks_nor_crosses_cores() {
     node.stop();
 }
 
-/// A task that panics ends alone and one whose handle is dropped goes on.
+/// A panic stops only the task itself, and a task keeps running after its handle is dropped.
 #[test]
 fn task_panics_alone_and_survives_dropped_handle() {
     let node = Node::on_one_core();
@@ -83,7 +83,7 @@ fn task_panics_alone_and_survives_dropped_handle() {
     node.stop();
 }
 
-/// The core would wait for itself.
+/// A blocking call on a core would deadlock, because the core would wait for itself.
 #[test]
 fn call_that_blocks_is_refused_on_a_core() {
     let node = Node::on_one_core();
@@ -95,7 +95,7 @@ fn call_that_blocks_is_refused_on_a_core() {
     node.stop();
 }
 
-/// What a task has written is on disk when it is told so.
+/// A task's writes are on disk by the time they are acknowledged.
 #[test]
 fn tasks_writes_are_durable_when_reported() {
     let directory = tempfile::tempdir().unwrap();
@@ -112,7 +112,7 @@ fn tasks_writes_are_durable_when_reported() {
             let set = local.set_with(&name, &value, SetOptions::default()).await?;
             assert!(matches!(set, SetOutcome::Written(_)));
         }
-        // Most of them are only on disk by now.
+        // By now, most of the values are only on disk.
         let mut found = 0;
         for number in 0..1_000 {
             let name = format!("key:{number}");
@@ -141,7 +141,7 @@ fn service_runs_on_each_core_until_engine_stops() {
             let name = format!("core {}", local.core());
             local.set(&name, "runs").await.unwrap();
             local.stopping().await;
-            // Writes of a task during the shutdown are kept, too.
+            // A task's writes during shutdown are also persisted.
             local.set(&name, "has ended").await.unwrap();
             count.fetch_add(1, Ordering::Release);
         }
@@ -159,7 +159,7 @@ fn service_runs_on_each_core_until_engine_stops() {
     engine.shutdown().unwrap();
 }
 
-/// This includes operations that it had not finished.
+/// This includes the staged writes of an unfinished transaction.
 #[test]
 fn panicking_task_leaves_the_shard_unchanged() {
     let node = Node::on_one_core();
@@ -184,7 +184,7 @@ fn panicking_task_leaves_the_shard_unchanged() {
     node.stop();
 }
 
-/// The core runs the task, so it could never answer.
+/// The core is busy running the task, so it could never reply.
 #[test]
 fn block_on_in_a_task_is_refused() {
     let engine = Engine::builder().storage("memory").open().unwrap();

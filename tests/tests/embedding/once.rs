@@ -1,4 +1,4 @@
-//! Calls with an id, and who must not see their answers.
+//! Idempotent calls with a request ID, and the visibility of their stored replies.
 
 use gridkv::{Change, Condition, Error, Expiry, OnceRefusal, SetOptions, Update};
 use gridkv_tests::client::ok;
@@ -12,7 +12,7 @@ fn calls_are_done_once_across_a_restart() {
         for builder in [on_disk(SHAPES[1], place.path()), reopened(2, place.path())] {
             let engine = builder.storage(storage).open().unwrap();
             let (store, once) = (engine.handle().blocking(), engine.handle().once("id"));
-            // After the restart this is the first that the shard sees of any answer.
+            // After the restart, this is the shard's first access to a key with a stored reply.
             let sum = store.increment("n", 0).unwrap();
             assert!(sum == 0 || sum == 5);
             assert_eq!(store.wait(once.increment("n", 5)), Ok(5));
@@ -32,7 +32,7 @@ fn calls_are_done_once_across_a_restart() {
     }
 }
 
-/// To forget an answer for a new one would let its request count twice.
+/// Evicting a stored reply to make space for a new one would let its request take effect twice.
 #[test]
 fn full_key_refuses_ids_but_takes_sequences() {
     let engine = builder(SHAPES[0]).open().unwrap();

@@ -1,4 +1,4 @@
-//! Walks over ranges of keys.
+//! Range scans.
 
 use gridkv::{Engine, Error, Expiry};
 
@@ -6,8 +6,8 @@ fn key(number: u32) -> Vec<u8> {
     format!("key:{number:05}").into_bytes()
 }
 
-/// With a storage that keeps the order of keys a walk over all shards is in this order, whatever is written meanwhile;
-/// with others it finds the same keys.
+/// With an ordered backend, a scan over all shards returns keys in order, regardless of concurrent
+/// writes. Other backends return the same keys in any order.
 #[test]
 fn range_has_the_same_keys_on_every_storage() {
     for (storage, is_ordered) in
@@ -46,7 +46,7 @@ fn range_has_the_same_keys_on_every_storage() {
         };
         let found = store.keys().unwrap().range(key(2_000)..=key(7_000)).map(|key| {
             let key = key.unwrap();
-            // New keys come before, behind and between.
+            // Insert new keys before, after and between the scanned ones.
             if key.ends_with(b"00") {
                 store.set([&key[..], b":new"].concat(), "v").unwrap();
                 store.set([b"key:", &key[..]].concat(), "v").unwrap();
@@ -69,7 +69,7 @@ fn range_has_the_same_keys_on_every_storage() {
 fn typed_entries_come_in_the_order_of_numbers() {
     let engine = Engine::builder().storage("memory").shards(3).ordered_index(true).open().unwrap();
     let (store, names) = (engine.handle(), engine.handle().typed::<i64, String>("name:"));
-    // On a worker, so that the futures must be `Send`.
+    // Run on a worker thread, which requires the futures to be `Send`.
     smol::block_on(smol::spawn(async move {
         for number in -100..100 {
             names.set(&number, &number.to_string()).await.unwrap();

@@ -1,4 +1,4 @@
-//! A directory of the library on a larger machine.
+//! Reopening an embedded store's directory with more cores.
 
 use std::time::Duration;
 
@@ -31,7 +31,8 @@ fn directory_gets_a_shard_for_each_core() {
     }
 }
 
-/// Without an ordered index it reads the keys from disk. It once did so for ever.
+/// Without an ordered index, a prefix scan reads the keys from disk. Regression test: it used to do
+/// so forever.
 #[test]
 fn prefix_walk_ends_after_a_restart() {
     let place = tempfile::tempdir().unwrap();
@@ -46,7 +47,7 @@ fn prefix_walk_ends_after_a_restart() {
     assert_eq!(found.map(Result::unwrap).count(), 10);
 }
 
-/// The backend `file` would find no records to copy.
+/// Resharding with the `file` backend would find no records to copy.
 #[test]
 fn directory_of_another_backend_keeps_its_shards() {
     let place = tempfile::tempdir().unwrap();

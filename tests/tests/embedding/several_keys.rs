@@ -1,4 +1,4 @@
-//! Calls of the embedded API that write several keys as one.
+//! Embedded API calls that write several keys atomically.
 
 use futures_lite::future::block_on;
 use gridkv::{Engine, Error, Shard};
@@ -6,7 +6,7 @@ use gridkv_tests::node::{SHAPES, builder, with};
 
 const ACCOUNT_COUNT: usize = 400;
 const OPENING_SUM: i64 = 100;
-/// Bytes before an account's sum, so that most accounts are only on disk.
+/// Padding before an account's balance, so that most accounts are only on disk.
 const NOTE: [u8; 8_000] = [b'.'; 8_000];
 
 #[derive(Debug, PartialEq)]
@@ -32,7 +32,8 @@ fn add(shard: &mut Shard, account: usize, amount: i64) -> Result<i64, Error> {
     })
 }
 
-/// Transfers money, unless the result is a debt. The receiver is credited before that is known.
+/// Transfers money unless the sender would be overdrawn. The receiver is credited before that
+/// check.
 fn pay(rng: &mut fastrand::Rng) -> impl FnMut(&mut Shard) -> Result<(), Refused> + Send + use<> {
     let (from, to) = (rng.usize(..ACCOUNT_COUNT), rng.usize(..ACCOUNT_COUNT));
     let amount = rng.i64(1..60);
@@ -46,7 +47,7 @@ fn total(shard: &mut Shard) -> Result<i64, Error> {
     (0..ACCOUNT_COUNT).map(|account| add(shard, account, 0)).sum()
 }
 
-/// Money that is moved is neither made nor lost.
+/// Transfers neither create nor destroy money.
 #[test]
 fn transfers_conserve_the_total() {
     const MOVE_COUNT: usize = 500;
@@ -94,7 +95,7 @@ fn transfers_conserve_the_total() {
     engine.shutdown().unwrap();
 }
 
-/// A transaction within another is a part of it and may fail alone.
+/// A nested transaction is part of the outer one, but can fail independently.
 #[test]
 fn nested_transaction_may_fail_alone() {
     let engine = builder(SHAPES[0]).open().unwrap();

@@ -1,4 +1,4 @@
-//! Reads in the caller's thread. Crashes, locks and moves are in the simulator.
+//! Reads in the caller's thread. The simulator covers crashes, locks and slot migration.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::channel;
@@ -10,7 +10,7 @@ use gridkv_core::resp::Value;
 use gridkv_tests::node::{Node, SHAPES, builder};
 use gridkv_tests::until;
 
-/// Runs `work` while the only core stands still.
+/// Runs `work` while the only core is blocked.
 fn beside_held_core(store: &Handle, work: impl FnOnce()) {
     let ((held, is_held), (release, released)) = (channel(), channel::<()>());
     std::thread::scope(|scope| {
@@ -67,7 +67,8 @@ fn reader_judges_the_expiry_itself() {
     node.stop();
 }
 
-/// The table of rights has a request for each command; its keys are these.
+/// The permissions table has a request for every command. `KEYS` lists the keys that those requests
+/// use.
 #[test]
 fn every_command_withdraws_what_it_changes() {
     const KEYS: [&str; 5] = ["k", "k1", "k2", "k3", "x"];
@@ -105,10 +106,10 @@ fn eviction_counts_samples_as_uses() {
     node.stop();
 }
 
-/// The states of a key count up; the odd ones have a value.
+/// The states of a key are numbered in increasing order. In odd states, the key has a value.
 #[derive(Default)]
 struct Register {
-    /// The latest state whose write has begun.
+    /// The latest state whose write has started.
     begun: AtomicU64,
     /// The latest state that was acknowledged or read.
     seen: AtomicU64,
@@ -118,8 +119,9 @@ fn value_of(state: u64) -> Vec<u8> {
     state.to_le_bytes().repeat(1 + (state % 37) as usize)
 }
 
-/// With one writer a key is linearizable if each read returns a state between the latest one that was seen before it,
-/// and the latest one that was begun (Lamport, "On interprocess communication", 1986). `SHARED_READS` sets their number.
+/// With a single writer, a key is linearizable if each read returns a state between the latest one
+/// observed before the read and the latest one started (Lamport, "On interprocess communication",
+/// 1986). `SHARED_READS` sets the number of reads.
 #[expect(clippy::unwrap_used, reason = "it is the body of two tests")]
 fn check_registers(node: Node, evicts: bool) {
     let read_count = std::env::var("SHARED_READS").map_or(600_000, |it| it.parse().unwrap());
@@ -136,7 +138,7 @@ fn check_registers(node: Node, evicts: bool) {
                 state
             },
         );
-        // An eviction ends a value as the next state would.
+        // An eviction removes a value just as the next state would.
         let most = begun.load(Ordering::SeqCst).next_multiple_of(if evicts { 2 } else { 1 });
         assert!((least..=most).contains(&state), "{state} after {least}");
         seen.fetch_max(state, Ordering::SeqCst);
@@ -144,7 +146,7 @@ fn check_registers(node: Node, evicts: bool) {
     std::thread::scope(|scope| {
         let readers = [(); 3]
             .map(|()| scope.spawn(|| (0..read_count / 3).for_each(|_| read(fastrand::u8(..16)))));
-        // A store that is emptied too soon would evict nothing.
+        // Keep going until something is evicted, since frequent flushes can prevent eviction.
         let has_to_evict = || evicts && store.stats().unwrap().evicted_count == 0;
         while !readers.iter().all(|reader| reader.is_finished()) || has_to_evict() {
             if evicts {

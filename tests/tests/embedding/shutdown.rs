@@ -1,4 +1,4 @@
-//! Work that has begun is finished when a node stops.
+//! Work in progress is completed when a node shuts down.
 
 use std::sync::mpsc::channel;
 
@@ -9,7 +9,7 @@ use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::page;
 use gridkv_tests::until;
 
-/// The core that serves the only client.
+/// Returns the core that serves the only client.
 fn core_of_client(node: &Node) -> u16 {
     let admin = node.engine.admin_address().expect("it was asked for");
     let mut core = None;
@@ -22,7 +22,7 @@ fn core_of_client(node: &Node) -> u16 {
     u16::try_from(core.expect("found")).expect("few cores")
 }
 
-/// Blocks a core with a closure, until the returned sender sends or is dropped.
+/// Blocks a core with a closure until the returned sender sends or is dropped.
 fn hold_up(node: &Node, key: String) -> std::sync::mpsc::Sender<()> {
     let store = node.engine.handle().blocking();
     let (blocked, is_blocked) = channel();
@@ -30,7 +30,7 @@ fn hold_up(node: &Node, key: String) -> std::sync::mpsc::Sender<()> {
     std::thread::spawn(move || {
         store.run_on(key, move |_| {
             blocked.send(()).expect("somebody waits");
-            // An error means the same: go on.
+            // A closed channel also means "continue".
             let _ = released.recv();
         })
     });
@@ -38,7 +38,7 @@ fn hold_up(node: &Node, key: String) -> std::sync::mpsc::Sender<()> {
     release
 }
 
-/// The other core ends, and the program would exit with an error.
+/// The other core still stops, and the server would exit with an error.
 #[test]
 fn shutdown_names_a_hung_core_and_ends() {
     let node = Node::on_two_cores();
@@ -49,7 +49,7 @@ fn shutdown_names_a_hung_core_and_ends() {
     let (hung, well) = (node.keys_of(0, 1).remove(0), node.keys_of(1, 1).remove(0));
     futures_lite::future::block_on(store.set(&well, "value")).unwrap();
     let release = hold_up(&node, hung.clone());
-    // Its mailbox is full, so that it cannot even be told to stop.
+    // Fill the core's mailbox, so that even the stop request cannot be delivered.
     let mut calls: Vec<_> = (0..2_000).map(|_| Box::pin(store.get(&hung))).collect();
     for call in &mut calls {
         let polled = futures_lite::future::block_on(futures_lite::future::poll_once(call));
@@ -57,16 +57,16 @@ fn shutdown_names_a_hung_core_and_ends() {
     }
     let error = node.engine.shutdown().unwrap_err();
     assert_eq!(error, ShutdownError { panicked: Vec::new(), hung: vec![0] });
-    assert_eq!(error.to_string(), "did not end in time: core 0");
+    assert_eq!(error.to_string(), "did not stop in time: core 0");
     drop(release);
-    // Although it is left behind, it still ends when it can, and no caller waits for ever.
+    // The abandoned core still stops once it is unblocked, and no caller waits forever.
     for call in calls {
         let told = futures_lite::future::block_on(call);
         assert!(matches!(told, Ok(None) | Err(Error::Closed | Error::Interrupted)), "{told:?}");
     }
 }
 
-/// RENAME across cores takes three steps; the node is told to stop after the first.
+/// A cross-core `RENAME` takes three steps. Shutdown starts after the first one.
 #[test]
 fn shutdown_cuts_no_command_in_two() {
     let node = Node::open(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
@@ -76,7 +76,7 @@ fn shutdown_cuts_no_command_in_two() {
     let mut client = node.connect();
     let here = core_of_client(&node);
     let (from, to) = (node.keys_of(here, 1).remove(0), node.keys_of(1 - here, 1).remove(0));
-    // Requests for a key that is being renamed wait.
+    // Use another key for probing, because requests for a key that is being renamed must wait.
     let other = node.keys_of(here, 2).remove(1);
     assert_eq!(client.call(&["SET", &from, "value"]), ok());
 

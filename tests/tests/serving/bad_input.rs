@@ -1,5 +1,6 @@
-//! Invalid requests, and requests that announce more than is allowed: they get Redis' error, the
-//! connection is closed, and memory is only used for bytes that have arrived.
+//! Malformed requests, and requests that declare more than the limits allow. They get Redis's error
+//! reply, the connection is closed, and memory is only allocated for bytes that have actually
+//! arrived.
 
 use std::sync::mpsc;
 use std::thread;
@@ -12,7 +13,7 @@ use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::Program;
 use gridkv_tests::seed;
 
-/// Sends bytes and returns the reply, until the node closes the connection.
+/// Sends bytes and returns everything that the node replies before it closes the connection.
 fn refusal(mut client: Client, bytes: &[u8]) -> String {
     client.send_raw(bytes);
     let (reply, end) = client.rest();
@@ -47,20 +48,20 @@ fn malformed_request_gets_an_error_and_close() {
         let shown = bytes[..bytes.len().min(60)].escape_ascii().to_string();
         let reply = refusal(node.connect(), &bytes);
         assert_eq!(reply, format!("-ERR Protocol error: {error}\r\n"), "{shown}");
-        // Earlier requests are answered first, later ones are not parsed.
+        // Earlier requests still get their replies. Later ones are not parsed.
         let more = [b"PING\r\n", &bytes[..], b"\r\nPING\r\n"].concat();
         let reply = refusal(node.connect(), &more);
         assert!(reply.starts_with("+PONG\r\n-ERR Protocol error: "), "{shown}: {reply}");
         assert_eq!(reply.matches("PONG").count(), 1, "{shown}");
     }
-    // None of these is an error: they are empty requests.
+    // These are empty requests, not errors.
     let mut client = node.connect();
     client.send_raw(b"\r\n   \r\n*0\r\n*-1\r\n*-5\r\nPING\r\n");
     assert_eq!(client.reply(), Value::Simple(b"PONG".to_vec()));
     node.stop();
 }
 
-/// A web page can have a browser send any text to any address.
+/// A web page can make a browser send arbitrary text to any address.
 #[test]
 fn http_request_ends_before_its_body() {
     let node = Node::on_one_core();
@@ -113,7 +114,7 @@ fn noise_never_stops_the_node() {
     node.stop();
 }
 
-/// A key or value that is too long is refused by its header.
+/// An oversized key or value is rejected based on its length header alone.
 #[test]
 fn oversized_argument_is_refused_by_its_header() {
     let node = Node::open(with(builder(SHAPES[1]), "max_value", "1MiB"));
@@ -125,7 +126,7 @@ fn oversized_argument_is_refused_by_its_header() {
         "*4\r\n$3\r\nDEL\r\n$1\r\na\r\n$1\r\nb\r\n$65537\r\n",
         "*5\r\n$4\r\nMSET\r\n$1\r\na\r\n$1\r\nb\r\n$65537\r\n",
     ] {
-        // Only the header is sent, so the answer cannot have waited for the rest.
+        // Only the header is sent, so the reply cannot have waited for the rest.
         assert_eq!(refusal(node.connect(), header.as_bytes()), key_error, "{header:?}");
     }
     let value = "*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1048577\r\n";
@@ -166,7 +167,7 @@ fn stranger_may_say_little_before_the_password() {
         refusal(node.connect(), b"*2\r\n$4\r\nAUTH\r\n$16385\r\n"),
         "-ERR Protocol error: unauthenticated bulk length\r\n"
     );
-    // In one packet: the request after AUTH is parsed with the wider limits.
+    // Send both in one packet: the request after `AUTH` must be parsed with the wider limits.
     let value = "v".repeat(20_000);
     let mut bytes = gridkv_tests::client::encode(&["AUTH", "secret"]);
     bytes.extend(gridkv_tests::client::encode(&["SET", "k", &value]));
@@ -198,7 +199,7 @@ fn memory_follows_arrived_not_announced_bytes() {
         client.send_raw(&[b'x'; 100]);
         clients.push(client);
     }
-    // A reply on each later connection shows that the earlier bytes were read.
+    // A reply on a later connection shows that the earlier bytes have been read.
     assert_eq!(program.connect().ask("DBSIZE"), Value::Integer(0));
     let grown = program.resident_bytes().saturating_sub(before);
     assert!(grown < 32 << 20, "{grown} bytes for 300 headers");
@@ -206,7 +207,7 @@ fn memory_follows_arrived_not_announced_bytes() {
 
 #[test]
 fn many_half_written_requests_hold_up_nobody() {
-    // Each takes a descriptor of this process, too, so their number depends on its limit.
+    // Each connection also uses a descriptor in this process, so the count depends on its limit.
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let count = usize::try_from(limit.unwrap_or(u64::MAX) / 3).unwrap_or(usize::MAX).min(2_000);
     gridkv_tests::process::say(&format!("{count} half-written requests"));
@@ -250,7 +251,7 @@ fn unfinished_requests_of_all_clients_together_are_bounded() {
                 sender.send(String::from_utf8_lossy(&reply).contains("input_limit")).unwrap();
             });
         }
-        // Three of them fit: each of the others is one too many while they are held.
+        // Three requests fit. While they are buffered, each of the other five exceeds the limit.
         for _ in 0..5 {
             assert!(refusals.recv_timeout(Duration::from_secs(20)).unwrap());
         }
@@ -260,7 +261,8 @@ fn unfinished_requests_of_all_clients_together_are_bounded() {
     });
 }
 
-/// A connection with the first byte of a request holds little, whatever the request before it was.
+/// A connection that has received only the first byte of a request holds little memory, however
+/// large its previous request was.
 #[test]
 fn long_requests_leave_no_memory_behind() {
     let program = Program::start(&["--storage", "memory", "--cores", "1"]);

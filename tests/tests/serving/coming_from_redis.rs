@@ -1,4 +1,4 @@
-//! Data of Redis and Valkey is imported, and written for them: files and single values.
+//! Import from and export to Redis and Valkey, both as files and as single values.
 
 use std::path::{Path, PathBuf};
 
@@ -19,12 +19,12 @@ fn data(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/serving/data").join(name)
 }
 
-/// The bytes of an append-only file with these commands.
+/// Encodes commands as an append-only file.
 fn log(commands: &str) -> Vec<u8> {
     commands.split("; ").flat_map(|line| encode(&line.split(' ').collect::<Vec<_>>())).collect()
 }
 
-/// The keys that an import has named as skipped, sorted.
+/// Returns the keys that an import reported as skipped, sorted.
 fn skipped_keys(ended: &Ended) -> String {
     let names =
         ended.err.lines().filter_map(|line| line.strip_prefix("skipped key \"")?.split('"').next());
@@ -33,7 +33,7 @@ fn skipped_keys(ended: &Ended) -> String {
     names.join(" ")
 }
 
-/// A file of redis is imported and what is left out is named.
+/// A Redis file is imported, and everything that is skipped is reported.
 #[test]
 fn import_names_what_it_leaves_out() {
     let node = Node::on_two_cores();
@@ -97,8 +97,8 @@ fn file_of_valkey_9_is_imported() {
     node.stop();
 }
 
-/// The file has a stream with idempotent producers and a released entry, an array with each kind of element, and a
-/// vector set.
+/// The file contains a stream with idempotent producers and a released entry, an array with every
+/// kind of element, and a vector set.
 #[test]
 fn dump_of_redis_8_8_is_imported() {
     let node = Node::on_one_core();
@@ -106,7 +106,7 @@ fn dump_of_redis_8_8_is_imported() {
     assert_eq!(skipped_keys(&ended), "array set stream vectors", "{ended:?}");
     let mut client = node.connect();
     assert_eq!([client.say("DBSIZE"), client.say("HLEN large")], ["6", "3"]);
-    // The result of `DUMP small` on that server.
+    // The output of `DUMP small` on that server.
     let payload = b"\x19\x00\xd8\xc3,\xbb\x03\x00\x00\x17\x17\x00\x00\x00\x03\x00\x81f\x02\x81v\x02\xf4\x00\xd8\xc3,\xbb\x03\x00\x00\t\xff\x0e\x00\x80\x03\xc5\x0c\xfd\x83\xe5S";
     assert_eq!(client.call(&[&b"RESTORE"[..], b"restored", b"0", payload]), ok());
     for (key, field) in [("small", "f"), ("restored", "f"), ("large", "b")] {
@@ -119,7 +119,7 @@ fn far_expiry() -> Value {
     Value::Array(vec![Value::Integer(4_102_444_800_000)])
 }
 
-/// Both directories were written by the same commands. `counter` is 100 in the base file.
+/// Both directories were produced by the same commands. `counter` is 100 in the base file.
 #[test]
 fn appendonlydir_is_imported_exactly() {
     for (directory, skipped) in [
@@ -133,7 +133,7 @@ fn appendonlydir_is_imported_exactly() {
             assert!(!ended.status.success() && ended.err.contains("only a part"), "{ended:?}");
         }
         assert_eq!(client.say("DBSIZE"), "0");
-        // The second import must not apply an increment again.
+        // The second import must not apply an increment twice.
         for path in [directory.clone(), directory.join("appendonly.aof.manifest")] {
             let ended = import(&node, &path);
             assert_eq!(
@@ -198,7 +198,8 @@ fn damaged_file_imports_nothing() {
     node.stop();
 }
 
-/// Redis writes the latest commands behind a dump. A flush among them must not touch what the node has had before.
+/// Redis appends the latest commands after an RDB preamble. A flush among them must not affect the
+/// node's existing keys.
 #[test]
 fn commands_behind_a_dump_are_imported() {
     let node = Node::on_two_cores();
@@ -217,12 +218,12 @@ fn commands_behind_a_dump_are_imported() {
         assert_eq!(client.ask("GET number"), bulk("12346"));
         assert_eq!(client.ask("EXISTS greeting own"), Value::Integer(1));
     }
-    // Without a dump, and with a flush.
+    // A file without an RDB preamble, and with a flush.
     std::fs::write(&path, log("SELECT 0; SET early 1; FLUSHALL; SELECT 0; SET late 2")).unwrap();
     let ended = import(&node, &path);
     assert!(ended.status.success(), "{ended:?}");
     assert_eq!(client.ask("EXISTS early late own"), Value::Integer(2));
-    // Two sessions whose first expiry has passed by now; one was prolonged in time.
+    // Two sessions whose first expiry time has passed. One of them was extended in time.
     let [over, kept] =
         ["over", "kept"].map(|key| format!("HSET {key} a 1; PEXPIREAT {key} 9; HSET {key} b 2"));
     let rest = "PEXPIREAT kept 4102444800000 GT; SET n 0 PXAT 9; INCR n";
@@ -253,7 +254,7 @@ fn oversized_values_are_named_and_skipped() {
     std::fs::write(&path, file).unwrap();
     let ended = import(&node, &path);
     assert_eq!(ended.out, "1998 keys were written; skipped: too large (2)\n", "{ended:?}");
-    // A user who may not ask for the bound finds it out.
+    // If the user may not query the size limit, the import still discovers it.
     let mut client = node.connect();
     assert_eq!(client.ask("ACL SETUSER default -config"), ok());
     for ended in [ended, import(&node, &path)] {
@@ -262,7 +263,7 @@ fn oversized_values_are_named_and_skipped() {
     node.stop();
 }
 
-/// What a node writes is what it reads, and what Redis loads, if that is installed.
+/// An exported file can be imported again, and can be loaded by Redis if it is installed.
 #[test]
 fn exported_file_has_all_keys() {
     for shape in SHAPES {

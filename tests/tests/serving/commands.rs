@@ -1,5 +1,5 @@
-//! Every command, with the replies and error texts of Redis 7.2, on nodes of several shapes; and
-//! the same requests sent to Redis itself, if it is installed.
+//! Checks every command against the replies and error texts of Redis 7.2, on nodes of several
+//! shapes. If Redis is installed, the same requests are also sent to it.
 
 use std::net::SocketAddr;
 
@@ -27,7 +27,7 @@ fn start(shape: Shape) -> Node {
     Node::open(with(builder(shape), "debug_commands", "true"))
 }
 
-/// A new connection to an empty store, and the only one.
+/// Returns a new connection to an empty store, once it is the only connection.
 fn fresh(address: SocketAddr) -> Client {
     let mut client = Client::connect(address);
     until("earlier clients are gone", || text(&client.ask("CLIENT LIST")).lines().count() == 1);
@@ -35,7 +35,7 @@ fn fresh(address: SocketAddr) -> Client {
     client
 }
 
-/// The replies to one step, or a description of the connection's end.
+/// Returns the replies to one step. A missing reply is replaced by how the connection ended.
 fn replies(client: &mut Client, step: &Step) -> Vec<String> {
     client.send(&step.words);
     let reply = |client: &mut Client| match client.try_reply_bytes() {
@@ -45,20 +45,21 @@ fn replies(client: &mut Client, step: &Step) -> Vec<String> {
     step.replies.iter().map(|_| reply(client)).collect()
 }
 
-/// Runs a scenario again if time has passed in it: a second may end between any two requests.
+/// Reruns a scenario if its differences may be due to elapsed time, since a second boundary can
+/// fall between any two requests.
 fn in_no_time(mut differences: impl FnMut() -> Vec<String>) -> Vec<String> {
     let is_of_time = |it: &String| it.contains("TTL") || it.contains("IDLETIME");
     let timeless = (0..3).map(|_| differences()).find(|found| !found.iter().any(is_of_time));
     timeless.unwrap_or_else(differences)
 }
 
-/// A step as a difference names it.
+/// Formats a step's location and arguments for a failure message.
 fn place(file: &str, step: &Step) -> String {
     let words: Vec<_> = step.words.iter().map(|word| word.escape_ascii().to_string()).collect();
     format!("{file}:{}: {}", step.line, words.join(" "))
 }
 
-/// The differences from the table, one paragraph each.
+/// Runs a scenario and returns its differences from the table, one paragraph each.
 fn differences(file: &str, scenario: &Scenario, address: SocketAddr) -> Vec<String> {
     let mut client = fresh(address);
     let mut found = Vec::new();
@@ -92,10 +93,11 @@ fn every_command_answers_as_the_tables_say() {
     assert!(found.is_empty(), "{} differences:\n{}", found.len(), found.join("\n"));
 }
 
-/// Requests whose replies in the tables only hold for a store in memory.
+/// Requests whose replies in the tables only apply to the memory backend.
 const IN_MEMORY_ONLY: [&str; 2] = ["OBJECT FREQ s", "CONFIG GET appendonly"];
 
-/// Answers wait for the disk, and some commands run twice; and with one shard, one core has none.
+/// On disk, replies wait for durability and some commands execute twice. With one shard, one of the
+/// two cores owns no shard.
 #[test]
 fn every_command_answers_the_same_on_disk() {
     let mut found = Vec::new();
@@ -115,7 +117,7 @@ fn every_command_answers_the_same_on_disk() {
     assert!(found.is_empty(), "{} differences:\n{}", found.len(), found.join("\n"));
 }
 
-/// The differences between our replies and those of Redis, one paragraph each.
+/// Returns the differences between GridKV's replies and Redis's, one paragraph each.
 fn disagreements(file: &str, scenario: &Scenario, addresses: [SocketAddr; 2]) -> Vec<String> {
     let [mut ours, mut theirs] = addresses.map(fresh);
     let mut found = Vec::new();
@@ -149,7 +151,7 @@ fn redis_itself_answers_the_same() {
     assert!(found.is_empty(), "{} differences:\n{}", found.len(), found.join("\n"));
 }
 
-/// Info tells the settings as config set has left them.
+/// `INFO` reflects settings changed with `CONFIG SET`.
 #[test]
 fn info_follows_config_set() {
     let node = start(SHAPES[1]);

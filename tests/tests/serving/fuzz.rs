@@ -1,7 +1,8 @@
-//! For any requests in any order, each connection gets an end, and no core panics.
+//! For any requests in any order, every connection terminates and no core panics.
 //!
-//! Commands are drawn from the node's own list, with as many arguments as they take or a few more. The arguments are
-//! words with a meaning for some command. For longer runs: `FUZZ=1000 cargo test --release -p gridkv-tests fuzz`.
+//! Commands are drawn from the node's own command list, with the required number of arguments or a
+//! few more. The arguments are tokens that are meaningful to some command. For longer runs:
+//! `FUZZ=1000 cargo test --release -p gridkv-tests fuzz`.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -12,7 +13,7 @@ use gridkv_tests::client::{Client, encode, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::Program;
 
-/// Commands that end the node, block it, or wait for as long as they are told.
+/// Commands that stop the node, block it, or wait for a caller-specified time.
 const LEFT_OUT: [&str; 7] =
     ["shutdown", "debug|panic", "debug|sleep", "wait", "waitaof", "client|pause", "monitor"];
 
@@ -97,7 +98,8 @@ const WORDS: [&[u8]; 78] = [
     b"return redis.call('get', KEYS[1])",
 ];
 
-/// A command: its name in words, and its number of words; negative for a minimum.
+/// A command's name, split into command and subcommand, and its arity. A negative arity is a
+/// minimum.
 type Known = (Vec<String>, i64);
 
 /// Collects the commands that a node lists.
@@ -122,13 +124,13 @@ fn request(rng: &mut Rng, known: &[Known]) -> Vec<Vec<u8>> {
     let more = if *arity < 0 || rng.u8(..20) == 0 { rng.usize(..5) } else { 0 };
     while words.len() < least + more {
         let word = rng.choice(WORDS).expect("there are some");
-        // Sometimes a long one.
+        // Occasionally use a very long argument.
         words.push(if rng.u8(..200) == 0 { word.repeat(10_000) } else { word.to_vec() });
     }
     words
 }
 
-/// Sends random requests on one connection, and waits until it has ended.
+/// Sends random requests on one connection and waits until it closes.
 fn ask(node: &Node, rng: &mut Rng, known: &[Known]) -> Result<(), String> {
     let requests: Vec<_> = (0..rng.usize(1..60)).map(|_| request(rng, known)).collect();
     let mut asked = Vec::new();
@@ -138,7 +140,7 @@ fn ask(node: &Node, rng: &mut Rng, known: &[Known]) -> Result<(), String> {
     }
     let connection = Client::connect(node.address);
     let (mut socket, mut said) = (connection.stream(), Vec::new());
-    // The connection may end before all is sent: QUIT is among the requests.
+    // The connection may close before everything is sent, because `QUIT` is among the commands.
     let _ = socket.write_all(&asked).and_then(|()| socket.shutdown(Shutdown::Write));
     let ended = socket.read_to_end(&mut said);
     let is_silent = ended.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock);
@@ -154,7 +156,7 @@ fn ask(node: &Node, rng: &mut Rng, known: &[Known]) -> Result<(), String> {
     Err(shown.collect::<Vec<_>>().join("\n"))
 }
 
-/// Pieces of requests to the admin port, valid and invalid.
+/// Valid and invalid fragments of admin port requests.
 const PIECES: [&str; 20] = [
     "GET ",
     "POST ",
@@ -185,7 +187,7 @@ fn fuzz_admin_port_keeps_serving() {
     for _ in 0..400 {
         let pieces = (0..rng.usize(1..12)).map(|_| rng.choice(PIECES).expect("there are some"));
         let mut socket = TcpStream::connect(program.admin).expect("it listens");
-        // It may be refused before it is complete.
+        // The request may be rejected before it is complete.
         let _ = socket.write_all(pieces.collect::<String>().as_bytes());
         let _ = socket.shutdown(Shutdown::Write);
         let _ = socket.read_to_end(&mut Vec::new());

@@ -1,5 +1,5 @@
-//! Requests with very many keys or very large values: each is answered whatever the bounds are, and others are served
-//! in between.
+//! Requests with very many keys or very large values. Each gets a reply regardless of the
+//! configured limits, and other clients are served in the meantime.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -12,10 +12,10 @@ use gridkv_tests::{despite_stalls, until};
 /// More keys than a command handles in one step.
 const KEY_COUNT: usize = 257;
 
-/// Number of values that a command combines, with repetitions.
+/// Number of source values that a command combines, including repetitions.
 const SOURCE_COUNT: usize = 80;
 
-/// Sends each command that takes any number of keys, with that many.
+/// Sends each variadic command with `KEY_COUNT` keys.
 fn ask_all(client: &mut Client) {
     let keys: Vec<String> = (0..KEY_COUNT).map(|number| format!("key:{number}")).collect();
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
@@ -45,7 +45,7 @@ fn ask_all(client: &mut Client) {
     }
     client.send(&[&["MGET"][..], &keys].concat());
     assert_eq!(client.reply(), Value::Array(vec![Value::Null; KEY_COUNT]));
-    // The same in one block.
+    // Repeat within a transaction.
     let block = [&["MSET"][..], &pairs].concat();
     let replies = client.exec(&[&block, &[&["DEL"][..], &keys].concat()]);
     assert_eq!(replies, Some(vec![ok(), all]));
@@ -58,7 +58,7 @@ fn many_keys_are_answered_at_lowest_bounds() {
         for (name, lowest) in bounds {
             let node = Node::open(with(builder(shape), name, lowest));
             let mut client = node.connect();
-            // A bound must not count one large value for ever, or one that was refused.
+            // A limit must not keep accounting for a large value, or for one that was rejected.
             let large = "v".repeat(700_000);
             assert_eq!(client.call(&["SET", "large", &large]), ok());
             assert_eq!(client.ask("DEL large"), Value::Integer(1));
@@ -68,7 +68,7 @@ fn many_keys_are_answered_at_lowest_bounds() {
     }
 }
 
-/// Counts how often another client is answered while `work` runs.
+/// Returns how many replies another client receives while `work` runs.
 fn served_beside(node: &Node, work: impl FnOnce()) -> usize {
     let (is_over, count) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
@@ -87,8 +87,8 @@ fn served_beside(node: &Node, work: impl FnOnce()) -> usize {
     count.into_inner()
 }
 
-/// Blocks and commands over much data take several steps, in each of which they handle some megabytes, and no client
-/// sees a part of them.
+/// Transactions and commands on large amounts of data run in several steps of a few megabytes each,
+/// and no client sees a partial result.
 #[test]
 fn others_are_served_during_long_blocks() {
     despite_stalls(|| {
@@ -128,7 +128,7 @@ fn atomic_commands_have_a_bound_on_words() {
     let mut client = node.connect();
     let mut ask = |first: &[&str], count| client.call(&[first, &vec!["k"; count]].concat());
     assert_eq!(ask(&["BITOP", "OR"], 32_766), Value::Integer(0));
-    let refusal = Value::Error(b"ERR an atomic command has at most 32768 words".to_vec());
+    let refusal = Value::Error(b"ERR an atomic command has at most 32768 arguments".to_vec());
     assert_eq!(ask(&["BITOP", "OR"], 32_767), refusal);
     assert_eq!(ask(&["DEL"], 40_000), Value::Integer(0));
     node.stop();
@@ -148,7 +148,7 @@ fn hash_commands_take_many_fields() {
         Value::Array(vec![Value::Bulk(b"v".to_vec()); 131_071])
     );
     assert_eq!(ask(&["GRIDKV", "ONCE", "id", "HDEL", "h"], &names[1..]), Value::Integer(131_070));
-    let refusal = Value::Error(b"ERR a hash command has at most 262144 words".to_vec());
+    let refusal = Value::Error(b"ERR a hash command has at most 262144 arguments".to_vec());
     assert_eq!(ask(&["HSET", "h", "f", "v"], &pairs), refusal);
     assert_eq!(ask(&["GRIDKV", "ONCE", "id2", "HSET", "h", "f", "v"], &pairs), refusal);
     node.stop();
@@ -170,7 +170,7 @@ fn transactions_have_a_bound_on_keys() {
     node.stop();
 }
 
-/// Together they would take minutes, and gigabytes for their replies.
+/// Without a limit, these requests would take minutes, and their replies gigabytes.
 #[test]
 fn slow_keyless_requests_of_transactions_are_bounded() {
     let node = Node::start(SHAPES[0]);

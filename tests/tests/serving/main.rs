@@ -1,4 +1,4 @@
-//! A node as its clients see it, with valid and invalid requests.
+//! Server tests: a node as its clients see it, with valid and invalid requests.
 
 mod bad_input;
 mod coming_from_redis;

@@ -1,4 +1,4 @@
-//! A node at its memory limit, and one that was emptied.
+//! A node at its memory limit, and a node after a flush.
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, ok};
@@ -46,11 +46,11 @@ fn idle_node_gives_flushed_memory_back() {
 fn cache_still_evicts_after_a_reload() {
     let mut program = Program::start(&["--storage", "cache", "--max-memory", "1MiB"]);
     program.signal(rustix::process::Signal::HUP);
-    program.wait_for_line("the configuration was read again");
+    program.wait_for_line("configuration reloaded");
     fill(&mut program.connect(), 3, &"v".repeat(1_000));
 }
 
-/// The value takes more than half of the store.
+/// The value occupies more than half of the store.
 #[test]
 fn block_evicts_none_of_its_keys() {
     let program = Program::start(&["--cores", "1", "--max-memory", "2MiB", "--eviction", "lru"]);
@@ -64,7 +64,7 @@ fn block_evicts_none_of_its_keys() {
     assert_eq!((client.ask("STRLEN b"), client.ask("DBSIZE")), (Value::Integer(1_150_000), count));
 }
 
-/// Only the expiry of the key itself makes it a candidate, not that of its fields.
+/// Only an expiry on the key itself makes it an eviction candidate. Field expiries do not.
 #[test]
 fn volatile_eviction_spares_hashes_without_a_ttl() {
     for policy in ["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"] {
@@ -80,7 +80,7 @@ fn volatile_eviction_spares_hashes_without_a_ttl() {
         for number in 0..500 {
             assert_eq!(client.ask(&format!("SET s{number} {value} EX 1000")), ok());
         }
-        // Once no candidate is left, a write is refused. It must not wait for one.
+        // Once no candidate is left, a write must be rejected instead of waiting for one.
         let refused = (0..500).map(|it| client.say(&format!("SET p{it} {value}"))).last();
         assert!(refused.is_some_and(|it| it.starts_with("OOM ")), "{policy}");
         assert!((0..=20).all(|it| client.say(&format!("TTL keep{it}")) == "-1"), "{policy}");
@@ -89,7 +89,8 @@ fn volatile_eviction_spares_hashes_without_a_ttl() {
     }
 }
 
-/// Each request is short, but creates or copies a long value. The cache could make room for all of them.
+/// Each request is short but creates or copies a large value. The cache could evict enough to fit
+/// all of them.
 #[test]
 fn transaction_memory_is_bounded() {
     for shape in SHAPES {
@@ -121,7 +122,7 @@ fn transaction_memory_is_bounded() {
     }
 }
 
-/// Only the last value of a key counts, in a transaction and in a script.
+/// Only the last value of a key counts towards the limit, in both transactions and scripts.
 #[test]
 fn rewritten_values_count_once() {
     let bounded = with(with(builder(SHAPES[0]), "storage", "memory"), "max_memory", "2MiB");
@@ -130,7 +131,7 @@ fn rewritten_values_count_once() {
     assert!(client.exec(&[&["SETRANGE", "k", "60000", "x"][..]; 100]).is_some());
     let rewrite = "for i = 1, 40 do redis.call('SETRANGE', KEYS[1], 60000, i % 10) end";
     assert_eq!(client.call(&["EVAL", &format!("{rewrite} return 1"), "1", "k"]), Value::Integer(1));
-    // A failed script goes back to the value that the transaction wrote before it.
+    // A failed script rolls back to the value that the transaction wrote before it.
     let failing = format!("{rewrite} error('stop')");
     let append: &[&str] = &["EVAL", "return redis.call('APPEND', KEYS[1], 'b')", "1", "k"];
     client.exec(&[&["SET", "k", "a"], append, &["EVAL", &failing, "1", "k"]]);

@@ -1,4 +1,4 @@
-//! Clients that publish and subscribe.
+//! Pub/sub on a single node.
 
 use gridkv_tests::client::{Client, End, encode, ok, text};
 use gridkv_tests::data::on_disk;
@@ -60,7 +60,8 @@ fn channels_patterns_and_shard_channels_are_apart() {
     node.stop();
 }
 
-/// The keys are on several cores, and a script may be run again: each message comes once, after the writes.
+/// The keys span several cores and a script may be re-executed, but each message is delivered
+/// exactly once, after the writes.
 #[test]
 fn transactions_and_scripts_publish_once() {
     let place = tempfile::tempdir().unwrap();
@@ -151,8 +152,8 @@ fn users_have_only_their_channels() {
     node.stop();
 }
 
-/// The subscribers of `a` read nothing until the end. Their backlogs add up to many times `waiting_limit`, and are
-/// stored once.
+/// The subscribers of `a` read nothing until the end. Their backlogs add up to many times
+/// `waiting_limit`, but are stored only once.
 #[test]
 fn slow_subscribers_delay_no_other_channel() {
     for (subscribe, publish) in

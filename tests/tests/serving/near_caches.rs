@@ -1,4 +1,5 @@
-//! Clients that keep what they have read, and are told when it changes.
+//! Client-side caching: clients cache the values that they read, and receive invalidations when
+//! those change.
 
 use std::collections::BTreeSet;
 
@@ -77,7 +78,8 @@ fn eviction_invalidates() {
     node.stop();
 }
 
-/// All keys have one tag, so their invalidations keep their order: the last one shows that no other was sent.
+/// All keys share one hash tag, so their invalidations arrive in order. Receiving the last one
+/// proves that no other was sent.
 #[test]
 fn options_choose_the_keys() {
     let node = Node::on_two_cores();
@@ -133,7 +135,8 @@ fn invalidations_are_redirected_until_the_target_leaves() {
     node.stop();
 }
 
-/// A client that keeps each value until it is told otherwise ends with the last one, however reads and writes cross.
+/// A client that caches each value until it is invalidated ends up with the last value, however
+/// reads and writes interleave.
 #[test]
 fn racing_reads_leave_no_stale_value() {
     let node = Node::on_two_cores();

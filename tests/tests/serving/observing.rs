@@ -1,4 +1,4 @@
-//! A node's figures about its requests match the requests of its clients.
+//! A node's request metrics match the requests that its clients made.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -11,7 +11,7 @@ use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::{command, page, run};
 use gridkv_tests::until;
 
-/// The rows of a reply that is an array of arrays.
+/// Returns the rows of a reply that is an array of arrays.
 fn rows(value: &Value) -> Vec<Vec<String>> {
     let Value::Array(rows) = value else { panic!("rows are expected, not {value:?}") };
     let row = |row: &Value| match row {
@@ -44,7 +44,7 @@ fn requests_are_counted_once_across_cores() {
                 std::iter::once("MGET").chain(keys.iter().map(String::as_str)).collect();
             assert!(matches!(client.call(&all), Value::Array(_)));
         }
-        // A request that is refused before it begins does not count.
+        // A request that is rejected before it starts is not counted.
         assert!(client.ask_error("GET").contains("wrong number"));
         let expected = 10 * keys.len();
         for (name, calls) in [("set", expected), ("get", expected), ("mget", 10)] {
@@ -66,7 +66,7 @@ fn requests_are_counted_once_across_cores() {
     }
 }
 
-/// Whoever waits for a core that is held up is in the slow log.
+/// Requests that wait for a stalled core appear in the slow log.
 #[test]
 fn slow_log_shows_waits_for_stalled_core() {
     let node = Node::on_two_cores();
@@ -74,8 +74,9 @@ fn slow_log_shows_waits_for_stalled_core() {
         return;
     }
     let (long, keys) = (Duration::from_millis(100), node.key_of_each_shard());
-    // A node gives a new client to the core that has the fewest: each core gets some of these. They serve for all keys,
-    // since a core counts closed ones for a while, and the next three might all go to the other.
+    // A node assigns each new client to the core with the fewest clients, so every core gets some
+    // of these. They are reused for all keys, because a core keeps counting closed connections for
+    // a while and three new ones might all go to the other core.
     let mut clients = [node.connect(), node.connect(), node.connect()];
     for key in &keys {
         assert_eq!(clients[0].ask("SLOWLOG RESET"), ok());
@@ -84,7 +85,8 @@ fn slow_log_shows_waits_for_stalled_core() {
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 let store = node.engine.handle().blocking();
-                // A failure below is reported only when this thread has ended.
+                // A failure below is only reported once this thread has exited, so bound its run
+                // time.
                 let deadline = std::time::Instant::now() + 2 * gridkv_tests::DEADLINE;
                 while !is_over.load(Ordering::Relaxed) && std::time::Instant::now() < deadline {
                     store.run_on(key, move |_| std::thread::sleep(long)).expect("it runs");
@@ -169,14 +171,14 @@ fn hot_and_large_keys_are_named() {
     }
 }
 
-/// The next event for a status page.
+/// Returns the next server-sent event of the status page.
 fn next_event(lines: &mut impl Iterator<Item = std::io::Result<String>>) -> serde_json::Value {
     let mut data = lines.by_ref().map(|line| line.expect("the stream goes on"));
     let data = data.find_map(|line| line.strip_prefix("data: ").map(str::to_owned));
     serde_json::from_str(&data.expect("an event")).expect("it is JSON")
 }
 
-/// The status page is whole by itself and is told what happens.
+/// The status page loads no external resources and receives live updates.
 #[test]
 fn status_page_is_self_contained_and_live() {
     let node = Node::open(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
@@ -201,7 +203,7 @@ fn status_page_is_self_contained_and_live() {
     until("samples are told", || !next_event(&mut lines)["samples"].as_array().unwrap().is_empty());
     let ended = run(command(&["status", "--admin", &admin.to_string()]));
     assert!(ended.status.success() && ended.out.starts_with("OK\n"), "{ended:?}");
-    // An open page does not delay the end.
+    // An open status page does not delay shutdown.
     node.stop();
     let ended = run(command(&["status", "--admin", &admin.to_string()]));
     assert_eq!(ended.status.code(), Some(2), "{ended:?}");

@@ -1,5 +1,5 @@
-//! Many requests on one connection, cut into any packets, are answered in order, as by a single
-//! store.
+//! Pipelined requests, split into arbitrary packets, get their replies in order and behave as if
+//! executed by a single store.
 
 use fastrand::Rng;
 use gridkv_core::resp::Value;
@@ -8,7 +8,8 @@ use gridkv_tests::model::{Model, any_value, request};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::seed;
 
-/// Sends requests in pieces of random length while another thread reads, and compares each reply.
+/// Sends random requests in chunks of random length from another thread, and compares each reply
+/// with the model.
 fn run_pipeline(node: &Node, rng: &mut Rng, model: &mut Model, count: usize) {
     let requests: Vec<_> = (0..count).map(|_| request(rng, 60)).collect();
     let bytes: Vec<u8> = requests.iter().flat_map(|words| encode(words)).collect();
@@ -84,7 +85,7 @@ fn request_may_be_cut_anywhere() {
         let mut client = node.connect();
         client.send_raw(&bytes[..cut]);
         if cut % 3 == 0 {
-            // So that the node certainly receives the first part alone.
+            // Make sure that the node receives the first part on its own.
             client.stream().set_nodelay(true).unwrap();
             std::thread::yield_now();
         }
@@ -103,7 +104,7 @@ fn request_may_be_cut_anywhere() {
     node.stop();
 }
 
-/// A client that has finished sending gets all replies and then the end.
+/// A client that has shut down its sending side receives all replies, followed by end of stream.
 #[test]
 fn half_closed_client_gets_all_replies() {
     let node = Node::open(with(builder(SHAPES[1]), "debug_commands", "true"));
@@ -117,8 +118,8 @@ fn half_closed_client_gets_all_replies() {
     client.send(&[&["MSET"][..], &pairs].concat());
     assert_eq!(client.reply(), ok());
 
-    // Commands over many keys, tasks, and more output than is held at a time, each followed by
-    // other requests.
+    // Cover multi-key commands, background tasks, and more output than is buffered at a time, each
+    // followed by further requests.
     let cases: [(&str, Vec<u8>, usize); 5] = [
         ("requests behind few", [encode(&["GET", "key:1"]), encode(&["PING"])].concat(), 2),
         ("behind a task", [encode(&["DEBUG", "SLEEP", "0.05"]), encode(&["PING"])].concat(), 2),
@@ -237,7 +238,7 @@ fn walk(client: &mut Client, options: &str) -> Vec<Vec<u8>> {
     }
 }
 
-/// Values of all bytes and sizes come back as they were.
+/// Values with arbitrary bytes and sizes are returned unchanged.
 #[test]
 fn values_of_any_size_round_trip() {
     let seed = seed(0x5151);

@@ -1,4 +1,4 @@
-//! The program `gridkv`: its options, its exit, its admin pages.
+//! Tests of the `gridkv` binary: options, shutdown and admin endpoints.
 
 use std::io::Write;
 use std::net::{Ipv4Addr, TcpListener};
@@ -12,7 +12,7 @@ use gridkv_tests::program::{Ended, Program, command, page, path, run};
 use gridkv_tests::until;
 use rustix::process::Signal;
 
-/// The only line of a program that could not start.
+/// Returns the single error line printed by a server that failed to start.
 fn refusal(ended: &Ended) -> String {
     assert_eq!(ended.status.code(), Some(1), "{ended:?}");
     let said: Vec<&str> = ended.err.lines().filter(|it| it.starts_with("gridkv: ")).collect();
@@ -35,7 +35,10 @@ fn node_is_asked_without_redis_cli() {
     assert_eq!(ask(&["--level", "one", "GET", "a"]).out, "\"x y\"\n");
     let refused = ask(&["INCR", "a"]);
     assert_eq!((refused.status.code(), refused.out.starts_with("(error) ERR")), (Some(1), true));
-    assert!(refusal(&run(command(&["cli", "--to", "127.0.0.1:1", "PING"]))).contains("cannot ask"));
+    assert!(
+        refusal(&run(command(&["cli", "--to", "127.0.0.1:1", "PING"])))
+            .contains("cannot connect to")
+    );
 }
 
 #[test]
@@ -52,7 +55,8 @@ fn flags_win_over_variables_and_these_over_file() {
     assert_eq!(table["client_timeout"].as_str(), Some("1s"));
     assert_eq!(table["listen"].as_str(), Some("127.0.0.1:7379"));
 
-    // A variable may name the file, too, and the printed configuration is a valid file.
+    // An environment variable can also name the file, and the printed configuration is itself a
+    // valid file.
     let printed = config_file(&ended.out);
     let mut config = command(&["config"]);
     config.env("GRIDKV_CONFIG", printed.path());
@@ -103,7 +107,7 @@ fn port_that_is_taken_is_named_with_remedy() {
     assert!(said.contains(&address) && said.contains("`admin`"), "{said}");
 }
 
-/// A client whose `DEBUG SLEEP` the node has read.
+/// Returns a client whose `DEBUG SLEEP` the node has already read.
 fn sleeper(program: &Program, seconds: &str) -> Client {
     let mut client = program.connect();
     client.send_raw(&[encode(&["ECHO", "read"]), encode(&["DEBUG", "SLEEP", seconds])].concat());
@@ -117,15 +121,15 @@ fn sigterm_gives_clients_the_replies_they_are_owed() {
     let mut client = program.connect();
     let value = "v".repeat(1_000);
     assert_eq!(client.call(&["SET", "key", &value]), ok());
-    // More than the kernel's buffers hold, so that in the end some of it waits for the reader.
+    // The replies exceed the kernel's buffers, so some of them stay queued in the node.
     client.send_raw(&encode(&["GET", "key"]).repeat(20_000));
     client.receive().expect("the first replies have come");
-    // A command that began before the signal, and is not finished.
+    // This command starts before the signal and is still running when it arrives.
     let mut waiting = sleeper(&program, "0.5");
     let mut idle = program.connect();
     assert_eq!(idle.ask("PING"), Value::Simple(b"PONG".to_vec()));
     program.signal(Signal::TERM);
-    program.wait_for_line("stopping: clients get the replies they are owed");
+    program.wait_for_line("stopping: sending outstanding replies to clients");
     let mut count = 0;
     let end = loop {
         match client.try_reply_bytes() {
@@ -146,10 +150,10 @@ fn sigterm_gives_clients_the_replies_they_are_owed() {
 #[test]
 fn second_signal_ends_the_program_at_once() {
     let mut program = Program::start(&["--debug-commands", "true"]);
-    // Prolongs the drain to its limit of five seconds.
+    // This client prolongs the drain to its limit of five seconds.
     let _waiting = sleeper(&program, "3600");
     program.signal(Signal::TERM);
-    program.wait_for_line("stopping: clients get the replies they are owed");
+    program.wait_for_line("stopping: sending outstanding replies to clients");
     program.signal(Signal::TERM);
     assert_eq!(program.wait().code(), Some(1));
 }
@@ -198,13 +202,13 @@ fn admin_port_tells_health_readiness_and_figures() {
         assert!(metrics.lines().any(|line| line == name), "{name}: {metrics}");
     }
     assert!(!metrics.contains("core=\""), "no series of each core unless asked for");
-    // Every sample is a name and a number, and each name is described before it, once.
+    // Every sample is a name and a number, each name has a type line, and no series is repeated.
     let mut names = Vec::new();
     for line in metrics.lines().filter(|line| !line.starts_with('#')) {
         let (series, value) = line.split_once(' ').unwrap();
         assert!(value.parse::<f64>().is_ok(), "{line}");
         let name = series.split('{').next().unwrap();
-        // A histogram is described once.
+        // All series of a histogram share one type line.
         let name = ["_bucket", "_sum", "_count"].iter().find_map(|it| name.strip_suffix(it));
         let name = name.unwrap_or_else(|| series.split('{').next().unwrap());
         assert!(metrics.contains(&format!("# TYPE {name} ")), "{line}");
@@ -216,16 +220,16 @@ fn admin_port_tells_health_readiness_and_figures() {
     assert_eq!(program.terminate().code(), Some(0));
 }
 
-/// A reader of metrics that does not read holds up neither others nor the end.
+/// A metrics client that does not read its responses delays neither other clients nor the shutdown.
 #[test]
 fn stalled_metrics_reader_delays_nothing() {
     let mut program = Program::start(&[]);
     let mut stuck = std::net::TcpStream::connect(program.admin).unwrap();
     stuck.set_write_timeout(Some(std::time::Duration::from_millis(500))).unwrap();
     let request = b"GET /metrics HTTP/1.1\r\nHost: gridkv\r\n\r\n".repeat(5_000);
-    // As much as the node accepts; then its replies fill all buffers.
+    // Send as much as the node accepts. Its responses then fill all buffers.
     let _ = stuck.write_all(&request);
-    // Other clients are served meanwhile, and after.
+    // Other clients are still served.
     for _ in 0..3 {
         assert_eq!(program.page("/healthz").0, 200);
     }
@@ -245,7 +249,7 @@ fn every_line_of_json_log_is_object() {
     assert!(program.lines.len() >= 3, "{:#?}", program.lines);
 }
 
-/// A standard error that is full: writes to it block until somebody reads, which never happens.
+/// Returns a full pipe for use as standard error. Nothing reads from it, so writes block forever.
 fn unread_pipe() -> (OwnedFd, OwnedFd) {
     let (reader, writer) = rustix::pipe::pipe().expect("a pipe");
     rustix::io::ioctl_fionbio(&writer, true).expect("a pipe");
@@ -260,13 +264,13 @@ struct Killed(std::process::Child);
 
 impl Drop for Killed {
     fn drop(&mut self) {
-        // Both only fail if it has ended.
+        // Both calls fail only if the process has already exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// A log that nobody reads holds up no core and no end.
+/// A blocked log output stalls neither the cores nor the shutdown.
 #[test]
 fn unread_log_blocks_neither_cores_nor_shutdown() {
     let (_reader, writer) = unread_pipe();
@@ -303,24 +307,25 @@ fn unread_log_blocks_neither_cores_nor_shutdown() {
     assert_eq!(ended.unwrap().code(), Some(0));
 }
 
-/// Too little of what the kernel grants is said in one line or makes do.
+/// A resource limit that is too low is either reported in one line or tolerated.
 #[test]
 fn low_kernel_limits_are_reported_or_tolerated() {
     if std::process::Command::new("prlimit").arg("--version").output().is_err() {
         gridkv_tests::process::say("SKIPPED: prlimit is not installed");
         return;
     }
-    // Too few descriptors even for the cores.
+    // The limit on file descriptors is too low even to start the cores.
     let mut few = std::process::Command::new("prlimit");
     few.arg("--nofile=12:12").arg(path()).args(["--listen", "127.0.0.1:0", "--admin", "off"]);
     few.env("GRIDKV_STORAGE", "memory");
     let said = refusal(&run(few));
     assert!(said.to_lowercase().contains("open files") || said.contains("RLIMIT"), "{said}");
-    // Descriptors for some clients, but not for max_clients: the node warns and serves.
+    // The limit allows some clients, but fewer than `max_clients`: the node logs a warning and
+    // serves.
     let mut some = std::process::Command::new("prlimit");
     some.arg("--nofile=200:200").arg(path());
     let mut program = Program::spawn(some, &[]);
-    let warning = "too few descriptors for max_clients: raise RLIMIT_NOFILE (ulimit -n)";
+    let warning = "too few file descriptors for max_clients; raise RLIMIT_NOFILE (ulimit -n)";
     assert!(program.lines.iter().any(|line| line.contains(warning)), "{:#?}", program.lines);
     let mut clients: Vec<_> =
         (0..200).filter_map(|_| Client::try_connect(program.address).ok()).collect();
@@ -337,7 +342,7 @@ fn low_kernel_limits_are_reported_or_tolerated() {
     assert_eq!(program.terminate().code(), Some(0));
 }
 
-/// Users other than root often have 64 KiB of it.
+/// Users other than root are often limited to 64 KiB of locked memory.
 #[test]
 fn node_serves_without_locked_memory() {
     let limited = |program: &std::ffi::OsStr| {
@@ -357,7 +362,7 @@ fn node_serves_without_locked_memory() {
     assert_eq!(program.terminate().code(), Some(0));
 }
 
-/// What clients have set is there after a restart once it was written.
+/// Settings changed with `CONFIG SET` survive a restart after `CONFIG REWRITE`.
 #[test]
 fn rewritten_settings_survive_a_restart() {
     let place = tempfile::tempdir().unwrap();
@@ -393,23 +398,23 @@ fn sighup_has_the_configuration_read_again() {
     };
     std::fs::write(&file, "slowlog_len = 9\nlog = \"debug\"\nidle = \"park\"\n").unwrap();
     program.signal(Signal::HUP);
-    let line = program.wait_for_line("the configuration was read again");
+    let line = program.wait_for_line("configuration reloaded");
     assert_eq!(line["fields"]["changed"], "[\"max_memory\", \"slowlog_len\", \"log\"]", "{line}");
     assert_eq!(line["fields"]["needs_restart"], "[\"idle\"]", "{line}");
     assert_eq!((value_of("slowlog-max-len"), value_of("maxmemory")), ("9".into(), "0".into()));
     assert_eq!(value_of("loglevel"), "verbose");
-    program.wait_for_line("the log has changed");
-    // An invalid file changes nothing, and the node goes on.
+    program.wait_for_line("log filter changed");
+    // An invalid file changes nothing, and the node keeps running.
     std::fs::write(&file, "slowlog_len = 11\nmax_memory = \"much\"\n").unwrap();
     program.signal(Signal::HUP);
-    let line = program.wait_for_line("the configuration was read again, and nothing changed");
+    let line = program.wait_for_line("configuration reload failed; nothing was changed");
     assert!(line["fields"]["error"].as_str().unwrap().contains("max_memory"), "{line}");
     assert_eq!(value_of("slowlog-max-len"), "9");
     assert_eq!(client.ask("CONFIG SET loglevel warning"), ok());
     assert_eq!(program.terminate().code(), Some(0));
 }
 
-/// Tested like systemd supervises a service of `Type=notify` (`sd_notify(3)`).
+/// The test plays the role of systemd supervising a service of `Type=notify` (`sd_notify(3)`).
 #[test]
 fn supervisor_is_notified_of_the_state() {
     let place = tempfile::tempdir().unwrap();
@@ -506,7 +511,8 @@ fn figures_of_memory_are_there_for_alerts() {
     assert!(text(&client.ask("CLIENT LIST")).contains(" omem="));
 }
 
-/// Cluster clients ask for the keys of such commands, and refuse them otherwise.
+/// Cluster clients query the keys of commands flagged `movablekeys`, and reject such commands if
+/// the flag is missing.
 #[test]
 fn commands_with_counted_keys_say_so() {
     let program = Program::start(&[]);
@@ -530,7 +536,7 @@ fn config_check_reads_the_file_of_users() {
     assert!(!refused.status.success() && refused.err.contains("users.acl"), "{refused:?}");
 }
 
-/// The program sees made-up files of a control group, in a mount namespace of its own.
+/// The server runs in its own mount namespace, where it sees fake cgroup files.
 #[test]
 fn all_cores_means_the_control_groups_quota() {
     let in_namespace = |script: &str| {

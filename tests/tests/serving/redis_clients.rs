@@ -1,4 +1,4 @@
-//! A common client library works without changes.
+//! Tests that a common client library works unmodified.
 
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use redis::{Commands, Connection, ConnectionLike, ExistenceCheck, SetExpiry, SetOptions, Value};

@@ -1,4 +1,4 @@
-//! Planned restarts of the program while clients write.
+//! Tests of planned server restarts while clients are writing.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -8,7 +8,7 @@ use gridkv_tests::client::bulk;
 use gridkv_tests::program::Program;
 use gridkv_tests::until;
 
-/// Counts up until the connection ends.
+/// Increments a counter until the connection is closed, and counts the replies.
 fn increment(stream: &TcpStream, answered: &AtomicU64) {
     let (mut requests, mut replies) = (stream, BufReader::new(stream).lines());
     while requests.write_all(b"INCR n\r\n").is_ok()
@@ -19,7 +19,7 @@ fn increment(stream: &TcpStream, answered: &AtomicU64) {
     }
 }
 
-/// An increment that was executed and not answered would count twice with a client that repeats it.
+/// If an increment were executed without a reply, a client that retries would apply it twice.
 #[test]
 fn planned_restart_loses_no_reply() {
     let data = tempfile::tempdir().unwrap();

@@ -1,4 +1,5 @@
-//! Rights hold on every way on which a request can come. The table of requests covers all commands.
+//! Tests that permissions are enforced on every path that a request can take. The table of requests
+//! covers all commands.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +14,7 @@ const TABLE: &str = include_str!("../../tables/rights.txt");
 const USERS: [(char, &str); 3] =
     [('r', "%R~k* &* +@all"), ('w', "%W~k* &* +@all"), ('d', "~k* &* +@all -@dangerous")];
 
-/// Commands that any client may send, whatever its rights are.
+/// Commands that any client may send, regardless of its permissions.
 const FOR_ALL: [&str; 4] = ["AUTH", "HELLO", "QUIT", "RESET"];
 
 /// A line of the table.
@@ -22,7 +23,7 @@ struct Line {
     /// The letters of the users that may send the request.
     allowed: &'static str,
     request: &'static str,
-    /// Redis' categories.
+    /// The ACL categories of the command in Redis.
     categories: BTreeSet<String>,
 }
 
@@ -42,7 +43,7 @@ impl Line {
         self.request.split(' ').collect()
     }
 
-    /// The name of its command in rules: `config|set`.
+    /// Returns the name of the command as used in ACL rules, such as `config|set`.
     fn command(&self, containers: &BTreeSet<String>) -> String {
         let words = self.words();
         let name = words[0].to_lowercase();
@@ -57,7 +58,7 @@ fn node() -> Node {
     Node::open(builder(SHAPES[1]).change_log(1 << 20))
 }
 
-/// The names of all commands, and of those that have subcommands.
+/// Returns the names of all commands, and the names of the commands that have subcommands.
 fn commands(client: &mut Client) -> (BTreeSet<String>, BTreeSet<String>) {
     let Value::Array(infos) = client.ask("COMMAND") else { panic!("an array") };
     let (mut all, mut containers) = (BTreeSet::new(), BTreeSet::new());
@@ -84,7 +85,7 @@ fn is_denied(reply: &Value) -> bool {
     matches!(reply, Value::Error(text) if text.starts_with(b"NOPERM "))
 }
 
-/// The letters of the users that may send a request, and the categories of its command.
+/// Returns the letters of the users that may send a request, and the ACL categories of its command.
 fn found(client: &mut Client, line: &Line, command: &str) -> (String, BTreeSet<String>) {
     let may = |(user, _): &(char, &str)| {
         let reply = client.ask(&format!("ACL DRYRUN {user} {}", line.request));
@@ -125,7 +126,7 @@ fn rights_of_commands_are_those_of_redis() {
         if line.is_own {
             continue;
         }
-        // Redis has no names for these.
+        // These categories do not exist in Redis.
         categories.retain(|name| !["@server", "@cluster"].contains(&name.as_str()));
         assert_eq!(categories, line.categories, "{command}");
         if let Some(theirs) = &mut theirs {
@@ -136,7 +137,8 @@ fn rights_of_commands_are_those_of_redis() {
     node.stop();
 }
 
-/// Queues a request, takes rights away, and runs it. `None` if it cannot be queued.
+/// Queues a request in a transaction, revokes permissions, and executes the transaction. Returns
+/// `None` if the request cannot be queued.
 fn run_queued(
     admin: &mut Client,
     client: &mut Client,
@@ -154,7 +156,7 @@ fn run_queued(
     Some(replies.remove(0))
 }
 
-/// The reply to a request that a script sends.
+/// Sends a request from a script and returns the reply.
 fn run_scripted(client: &mut Client, words: &[&str], by_digest: bool) -> Value {
     let script = "return redis.call(unpack(ARGV))";
     let digest = text(&client.call(&["SCRIPT", "LOAD", script]));
@@ -176,7 +178,7 @@ fn removed_command_is_refused_on_every_way() {
             continue;
         }
         let rules = format!("~* +@all -{command}");
-        // Only these ways cannot be closed to test the others.
+        // These commands are needed to run the transaction, so they cannot be revoked here.
         if !["acl", "multi", "exec", "discard"].contains(&command.as_str())
             && let Some(reply) = run_queued(&mut admin, &mut client, &words, &rules)
         {
@@ -233,7 +235,7 @@ fn key_rights_hold_on_every_way() {
             }
         }
     }
-    // A script may use its keys in any way, so its user must have all rights on them.
+    // A script may access its keys in any way, so its user needs all permissions on them.
     set_user(&mut admin, "it", "%R~k* +@all");
     assert!(is_denied(&run_scripted(&mut client, &["GET", "k"], false)));
     assert!(is_denied(&run_scripted(&mut client, &["GET", "k"], true)));

@@ -1,4 +1,5 @@
-//! What scripts get from the node. The language and its libraries are tested in `engine/core/src/scripts/lua`.
+//! Tests of the interface between scripts and the node. The language and its libraries are tested
+//! in `engine/core/src/scripts/lua`.
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{ok, text};

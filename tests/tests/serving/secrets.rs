@@ -1,4 +1,4 @@
-//! Passwords and values are shown nowhere.
+//! Tests that passwords and values do not appear in any diagnostic output.
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, ok, text};
@@ -7,7 +7,7 @@ use gridkv_tests::until;
 
 const SECRET: &str = "s3cr3t-of-a-client";
 
-/// Sends the secret in every way in which a client can give one: as a password, a value, or a mistake.
+/// Sends the secret in every way that a client can: as a password, as a value, and by mistake.
 fn give(client: &mut Client) {
     let script = format!("return '{SECRET}'");
     let padding = "x".repeat(2_000);
@@ -17,7 +17,7 @@ fn give(client: &mut Client) {
         &["CONFIG", "SET", "requirepass", SECRET],
         &["AUTH", SECRET],
         &["AUTH", "bob", SECRET],
-        // A password in the place of a name.
+        // A password in place of the user name.
         &["AUTH", SECRET, "bob"],
         &["HELLO", "2", "AUTH", "default", SECRET],
         &["GRIDKV", "WITH", "one", "AUTH", "default", SECRET],
@@ -43,7 +43,7 @@ fn give(client: &mut Client) {
 
 #[test]
 fn secrets_are_in_no_log_or_page() {
-    // Whoever may read the admin port sees no secret either.
+    // The admin port must not reveal secrets either.
     let open = ["--storage", "memory", "--log", "debug", "--admin-auth", "false"];
     let mut program = Program::start(&[&open[..], &["--password", SECRET]].concat());
     let mut client = program.connect();
@@ -83,7 +83,7 @@ fn secrets_are_in_no_log_or_page() {
     }
 }
 
-/// All texts of a reply.
+/// Returns all strings and numbers of a reply as one string.
 fn printed(value: &Value) -> String {
     match value {
         Value::Array(values) => values.iter().map(printed).collect::<Vec<_>>().join(" "),
@@ -93,7 +93,7 @@ fn printed(value: &Value) -> String {
     }
 }
 
-/// The first event of the status page, which has the slow requests.
+/// Returns the first event of the live status page, which lists the slow requests.
 fn live(program: &Program) -> String {
     use std::io::{Read as _, Write as _};
     let mut stream = std::net::TcpStream::connect(program.admin).expect("the port is open");

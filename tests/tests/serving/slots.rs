@@ -1,4 +1,4 @@
-//! The keys of slots: CLUSTER KEYSLOT, COUNTKEYSINSLOT and GETKEYSINSLOT, on a single node and in a
+//! Tests of `CLUSTER KEYSLOT`, `COUNTKEYSINSLOT` and `GETKEYSINSLOT`, on a single node and in a
 //! cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,7 @@ use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::until;
 
-/// Keys by their slots.
+/// Keys grouped by slot.
 type Slots = BTreeMap<u16, BTreeSet<String>>;
 
 fn slot_of(key: &str) -> u16 {
@@ -36,7 +36,7 @@ fn keys(client: &mut Client, slot: u16, count_max: u64) -> Vec<String> {
     }
 }
 
-/// All slots with keys, their neighbours, and the first and last slot.
+/// Returns all slots that have keys, their neighbours, and the first and last slot.
 fn interesting(slots: &Slots) -> BTreeSet<u16> {
     let near = |slot: &u16| [slot.saturating_sub(1), *slot, (*slot + 1).min(16_383)];
     slots.keys().flat_map(near).chain([0, 16_383]).collect()
@@ -69,12 +69,12 @@ fn key_has_slot_that_redis_cluster_gives_it() {
     ] {
         assert_eq!(key_slot(&mut client, key), key_slot(&mut client, same), "{key}");
     }
-    // There is nothing between the first two braces, so the whole key counts.
+    // The first pair of braces is empty, so the whole key is hashed.
     assert_ne!(key_slot(&mut client, "foo{}{bar}"), key_slot(&mut client, "bar"));
     node.stop();
 }
 
-/// Slots hold the keys that are live on nodes of any shape.
+/// A slot lists exactly its live keys, for any number of cores and shards.
 #[test]
 fn slots_list_live_keys_in_any_layout() {
     for shape in SHAPES {
@@ -112,7 +112,7 @@ fn slots_list_live_keys_in_any_layout() {
     }
 }
 
-/// A slot of many keys is counted in steps and shown as far as asked for.
+/// A slot with many keys is counted incrementally, and its listing honours the requested count.
 #[test]
 fn large_slot_is_counted_in_steps() {
     for shape in SHAPES {
@@ -135,7 +135,7 @@ fn large_slot_is_counted_in_steps() {
     }
 }
 
-/// What is no slot or no number is refused in the words of redis.
+/// An invalid slot or count is rejected with the same error message as in Redis.
 #[test]
 fn invalid_slot_gets_the_error_of_redis() {
     let node = Node::on_two_cores();

@@ -1,5 +1,5 @@
-//! Clients that read slowly or not at all, are silent, or are too many: their cost is bounded, and
-//! no other client waits for them.
+//! Tests of slow readers, non-readers, idle clients and excess clients. Their cost is bounded, and
+//! they delay no other client.
 
 use std::time::{Duration, Instant};
 
@@ -13,14 +13,14 @@ fn pong() -> Value {
     Value::Simple(b"PONG".to_vec())
 }
 
-/// The value of a line of INFO.
+/// Returns the value of an `INFO` field.
 fn info(client: &mut Client, name: &str) -> u64 {
     let report = text(&client.ask("INFO"));
     let line = report.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     line.and_then(|value| value.parse().ok()).expect("a figure of that name")
 }
 
-/// A client that asks for gigabytes and reads nothing costs little.
+/// A client that requests gigabytes and reads nothing uses little memory on the server.
 #[test]
 fn unread_gigabytes_cost_little_memory() {
     // Beyond `waiting_limit`, a client that reads nothing for two seconds would be disconnected.
@@ -38,7 +38,7 @@ fn unread_gigabytes_cost_little_memory() {
         assert_eq!(client.ask("PING"), pong(), "it is counted from now on");
         let mut words = vec!["MGET"];
         words.extend((0..1_000).map(|it| keys[it % keys.len()].as_str()));
-        // Half of them request one reply of 4 GB, half a thousand of 4 MB.
+        // Half of the clients request one reply of 4 GB, and the others a thousand replies of 4 MB.
         let bytes: Vec<u8> = if number % 2 == 0 {
             encode(&words)
         } else {
@@ -52,9 +52,9 @@ fn unread_gigabytes_cost_little_memory() {
         assert_eq!(other.call(&["SET", "other", &number.to_string()]), ok());
         most = most.max(program.resident_bytes().saturating_sub(before));
     }
-    // For each client at most the output limit, and as much between the cores.
+    // Each client may hold the output limit, plus the same amount in transit between the cores.
     assert!(most < 6 * 2 * (64 << 20), "{} MiB more", most >> 20);
-    // They wait and are not disconnected: a client that reads later still gets all of it.
+    // The clients stay connected, so one that starts reading later still gets its replies.
     assert_eq!(info(&mut other, "connected_clients"), 7);
     let mut late = greedy.swap_remove(0);
     let header = late.receive();
@@ -91,7 +91,8 @@ fn slow_reader_gets_everything_in_the_end() {
         let requests: Vec<u8> =
             (0..8).flat_map(|it| encode(&["GET", &keys[it % keys.len()]])).collect();
         client.send_raw(&requests);
-        // Reads a little at a time, for longer than the time-out: it is slow, but it reads.
+        // Read a little at a time for longer than the timeout. The client is slow, but makes
+        // progress.
         let mut left = 8 * (value.len() + "$8388608\r\n\r\n".len());
         let begin = Instant::now();
         while begin.elapsed() < Duration::from_millis(2_500) {
@@ -107,7 +108,7 @@ fn slow_reader_gets_everything_in_the_end() {
     });
 }
 
-/// A client that stops reading is cut off after the output timeout.
+/// A client that stops reading is disconnected after the output timeout.
 #[test]
 fn output_timeout_cuts_off_a_stalled_client() {
     let node = Node::open(with(builder(SHAPES[1]), "output_timeout", "300ms"));
@@ -125,7 +126,7 @@ fn output_timeout_cuts_off_a_stalled_client() {
     node.stop();
 }
 
-/// A silent client is cut off after the client timeout and a busy one is not.
+/// The client timeout disconnects idle clients, but not busy ones.
 #[test]
 fn client_timeout_cuts_off_only_silent_clients() {
     despite_stalls(|| {
@@ -183,8 +184,8 @@ fn client_that_waits_holds_up_nobody() {
         };
         (0..20).map(sleeper).collect()
     };
-    // These sleep for longer than the test: a client that had to wait for them would never be
-    // answered.
+    // These clients sleep for longer than the test runs, so a client blocked behind them would
+    // never get a reply.
     let _waiting = sleepers("3600");
     let mut client = node.connect();
     for number in 0..100 {

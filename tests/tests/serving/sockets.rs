@@ -1,4 +1,4 @@
-//! Unix-domain sockets: clients on the node's machine that need no network.
+//! Tests of Unix domain sockets, which serve clients on the node's own machine.
 
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;
@@ -8,13 +8,14 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, ok, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 
-/// Text of the option for a node that also listens at these paths.
+/// Returns the `listen` option for a node that also listens on these paths.
 fn listen_at(paths: &[&Path]) -> String {
     let paths = paths.iter().map(|path| format!(",unix:{}", path.display()));
     format!("127.0.0.1:0{}", paths.collect::<String>())
 }
 
-/// Clients of a socket are served like others and its file goes with the node.
+/// Clients of a Unix socket are served like any others, and the socket file is removed when the
+/// node stops.
 #[test]
 fn unix_socket_serves_and_is_removed_afterwards() {
     let directory = tempfile::tempdir().unwrap();
@@ -39,7 +40,7 @@ fn unix_socket_serves_and_is_removed_afterwards() {
     }
 }
 
-/// A socket that was left over is replaced and nothing else.
+/// A stale socket file is replaced. A socket in use and a regular file are left alone.
 #[test]
 fn only_a_stale_socket_is_replaced() {
     let directory = tempfile::tempdir().unwrap();
@@ -48,7 +49,7 @@ fn only_a_stale_socket_is_replaced() {
     let refusal = || open().open().expect_err("the path is taken").to_string();
 
     let other = UnixListener::bind(&path).unwrap();
-    // It accepts nobody, and has room for one: whoever asks whether it is there must not wait for it.
+    // This listener never accepts and has a backlog of one connection. Probing it must not block.
     rustix::net::listen(&other, 0).unwrap();
     let in_use = refusal();
     assert!(in_use.contains("in use") && in_use.contains("unix:/"), "{in_use}");
@@ -60,6 +61,6 @@ fn only_a_stale_socket_is_replaced() {
 
     std::fs::write(&path, "mine").unwrap();
     let no_socket = refusal();
-    assert!(no_socket.contains("no socket"), "{no_socket}");
+    assert!(no_socket.contains("is not a socket"), "{no_socket}");
     assert_eq!(std::fs::read(&path).unwrap(), b"mine");
 }

@@ -1,4 +1,4 @@
-//! Clients that have not logged in, and requests to the admin port that prove nothing.
+//! Tests of unauthenticated clients and unauthenticated requests to the admin port.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -12,7 +12,7 @@ use gridkv_tests::program::{Program, command, run};
 
 use crate::users::own_address;
 
-/// The status of the answer to a request with these headers.
+/// Returns the status code of the response to a request with these headers.
 fn status(admin: SocketAddr, line: &str, headers: &str) -> String {
     let mut stream = TcpStream::connect(admin).expect("the admin port is open");
     stream.set_read_timeout(Some(DEADLINE)).expect("a time");
@@ -37,7 +37,7 @@ fn admin_port_asks_for_the_password_of_clients() {
     let mut allowed = command(&["status", "--admin", &admin]);
     allowed.env("GRIDKV_PASSWORD", "secret");
     assert!(run(allowed).status.success());
-    // The node may get a password at any time.
+    // A password can be set at run time.
     let program = Program::start(&[]);
     assert_eq!(status(program.admin, "GET /metrics", ""), "200");
     assert_eq!(program.connect().ask("CONFIG SET requirepass word"), ok());
@@ -51,7 +51,7 @@ fn web_pages_of_other_sites_give_no_orders() {
     for foreign in [
         "Host: 127.0.0.1\r\nOrigin: https://example.com\r\n",
         "Host: 127.0.0.1\r\nOrigin: null\r\n",
-        // The site's name leads to this machine.
+        // DNS rebinding: the site's name resolves to this machine.
         "Host: example.com:7381\r\n",
         "Host: example.com:7381\r\nOrigin: http://example.com:7381\r\n",
     ] {
@@ -77,7 +77,7 @@ fn log_names_the_user_of_an_order() {
     status(program.admin, "POST /repair", credentials);
     gridkv_tests::until("the order is logged", || {
         program.read_log();
-        program.lines.iter().any(|line| line.contains("default at 127.0.0.1 has ordered repair"))
+        program.lines.iter().any(|line| line.contains("default at 127.0.0.1 requested repair"))
     });
 }
 
@@ -99,7 +99,7 @@ fn open_admin_port_answers_local_clients_only() {
     assert_eq!(status(program.admin, far, ""), "200");
 }
 
-/// One byte now and then keeps no connection to the admin port.
+/// Sending an occasional byte does not keep a connection to the admin port open.
 #[test]
 fn slow_request_to_admin_port_is_cut_off() {
     let program = Program::start(&[]);
@@ -114,7 +114,8 @@ fn slow_request_to_admin_port_is_cut_off() {
     assert!(sent > 1, "it may take its time");
 }
 
-/// The bytes that strangers hold are not those of clients.
+/// Input buffered for unauthenticated connections is accounted separately from that of
+/// authenticated clients.
 #[test]
 fn unfinished_requests_of_strangers_cut_no_client() {
     let options = with(builder(SHAPES[0]), "input_limit", "4MiB");
@@ -129,7 +130,7 @@ fn unfinished_requests_of_strangers_cut_no_client() {
     let request = encode(&["SET", "key", &value]);
     let (first, second) = request.split_at(request.len() / 2);
     clients.iter_mut().for_each(|client| client.send_raw(first));
-    // The most that a client may send before it has logged in: ten words, each as long as it may be.
+    // The largest request allowed before authentication has ten arguments of the maximum length.
     let mut part = b"*10\r\n".to_vec();
     for _ in 0..9 {
         part.extend(b"$16384\r\n");
@@ -138,7 +139,7 @@ fn unfinished_requests_of_strangers_cut_no_client() {
     }
     let mut strangers: Vec<Client> = (0..60).map(|_| node.connect()).collect();
     for stranger in &mut strangers {
-        // It may be cut off meanwhile.
+        // The connection may be closed during the write.
         let _ = stranger.stream().write_all(&part);
     }
     let cut = strangers.iter_mut().find_map(|stranger| {
@@ -146,7 +147,7 @@ fn unfinished_requests_of_strangers_cut_no_client() {
         stranger.try_reply_bytes().ok()
     });
     let cut = String::from_utf8(cut.expect("some of them are cut off")).unwrap();
-    assert!(cut.contains("clients that have not logged in"), "{cut}");
+    assert!(cut.contains("unauthenticated clients"), "{cut}");
     for client in &mut clients {
         client.send_raw(second);
         assert_eq!(client.reply(), ok());

@@ -1,4 +1,4 @@
-//! Clients that subscribe to changes of keys.
+//! Tests of clients that subscribe to keyspace notifications.
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, End, bulk, ok, text};
@@ -9,7 +9,7 @@ fn node(shape: Shape) -> Node {
     Node::open(builder(shape).change_log(1 << 20))
 }
 
-/// The words of a message, in either protocol.
+/// Returns the elements of a message in either protocol version.
 fn words(value: &Value) -> Vec<String> {
     let (Value::Array(words) | Value::Push(words)) = value else { panic!("{value:?}") };
     let word = |it: &Value| match it {
@@ -46,7 +46,7 @@ fn subscribers_hear_changes_on_all_cores() {
             assert_eq!(heard(&mut of_events), expected);
             assert_eq!(heard(&mut of_keys).last().map(String::as_str), Some("del"));
         }
-        // With RESP3 a connection can do both.
+        // With RESP3, a subscribed connection can also send ordinary commands.
         assert_eq!(of_events.ask("GET other:1"), bulk("v"));
         let listed = text(&client.ask("CLIENT LIST"));
         assert!(listed.contains("flags=P db=0 sub=0 psub=1"), "{listed}");
@@ -54,7 +54,7 @@ fn subscribers_hear_changes_on_all_cores() {
     }
 }
 
-/// Who only listens is told so until it does no more.
+/// A RESP2 subscriber is refused ordinary commands until its last subscription ends.
 #[test]
 fn subscriber_is_restricted_until_it_unsubscribes() {
     let node = node(SHAPES[1]);
@@ -83,7 +83,7 @@ fn subscribing_without_a_source_is_refused() {
     silent.stop();
     let node = node(SHAPES[0]);
     let mut client = node.connect();
-    // Each change is compared with all patterns of a client, so they are bounded.
+    // Each change is matched against all patterns of a client, so their number is limited.
     let mut greedy = node.connect();
     greedy.ask("HELLO 3");
     for number in 0..1_024 {
@@ -111,7 +111,8 @@ fn user_hears_of_keys_that_it_may_read() {
     node.stop();
 }
 
-/// Both would cost the node too much.
+/// A subscriber is disconnected if it falls behind the change log or stops reading. Either would
+/// cost the node too much.
 #[test]
 fn lagging_subscriber_is_cut_off() {
     let node = Node::open(with(builder(SHAPES[0]).change_log(64 << 10), "output_limit", "1MiB"));
@@ -123,7 +124,10 @@ fn lagging_subscriber_is_cut_off() {
     pairs.extend((0..50).flat_map(|key| [format!("k{key}"), value.clone()]));
     assert_eq!(client.call(&pairs), ok());
     let (said, end) = late.rest();
-    assert!(String::from_utf8_lossy(&said).contains("-ERR changes were missed"), "{said:?}");
+    assert!(
+        String::from_utf8_lossy(&said).contains("-ERR keyspace events were missed"),
+        "{said:?}"
+    );
     assert_eq!(end, End::Closed);
     slow.ask("PSUBSCRIBE __keyspace@0__:*");
     let key = "k".repeat(20_000);
@@ -134,7 +138,7 @@ fn lagging_subscriber_is_cut_off() {
     node.stop();
 }
 
-/// Comparisons with hard patterns would hold up the core, and with it all subscribers.
+/// Matching expensive patterns would stall the core, and with it all subscribers.
 #[test]
 fn hard_patterns_end_only_their_subscription() {
     let node = Node::open(builder(SHAPES[0]).change_log(8 << 20));
@@ -152,17 +156,15 @@ fn hard_patterns_end_only_their_subscription() {
         assert_eq!(heard(&mut app).last().map(String::as_str), Some("set"));
     }
     let (said, end) = greedy.rest();
-    assert!(String::from_utf8_lossy(&said).contains("-ERR it takes too long to compare"));
+    assert!(String::from_utf8_lossy(&said).contains("-ERR matching messages against"));
     assert_eq!(end, End::Closed);
-    // The same for patterns that a client asks for once.
+    // The same limit applies to the patterns of `KEYS` and `SCAN`.
     assert_eq!(client.call(&["SET", &"a".repeat(20_000), "v"]), ok());
     for pattern in [format!("*{}b", "a".repeat(1_000)), "*".repeat(6_000_000) + "b"] {
         for request in [&["KEYS", &pattern][..], &["SCAN", "0", "MATCH", &pattern, "COUNT", "9999"]]
         {
-            let Value::Error(refusal) = client.call(request) else {
-                panic!("the ballot is above the promise")
-            };
-            assert!(refusal.starts_with(b"ERR it takes too long to compare keys"));
+            let Value::Error(refusal) = client.call(request) else { panic!("an error") };
+            assert!(refusal.starts_with(b"ERR matching the keys against this pattern"));
         }
     }
     node.stop();

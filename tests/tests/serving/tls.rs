@@ -1,4 +1,5 @@
-//! Clients with TLS are served like others, and clients without a valid certificate are refused.
+//! Tests that TLS clients are served like any others, and that clients without a valid certificate
+//! are refused.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -19,7 +20,7 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 type Stream = StreamOwned<ClientConnection, TcpStream>;
 
-/// A certificate authority, with the files of its certificates.
+/// A certificate authority, with a directory for the certificates that it issues.
 struct Office {
     place: tempfile::TempDir,
     issuer: CertifiedIssuer<'static, KeyPair>,
@@ -67,7 +68,8 @@ impl Office {
         Node::open(more.iter().fold(options, |options, (name, value)| with(options, name, value)))
     }
 
-    /// A client that trusts the certificates of this authority, and presents its own if it has one.
+    /// Returns a client that trusts this authority and presents the certificate named `own`, if
+    /// given.
     fn client(&self, node: &Node, own: Option<&str>) -> Stream {
         let certificate = |path: &Path| CertificateDer::from_pem_file(path).expect("a certificate");
         let mut roots = RootCertStore::empty();
@@ -109,16 +111,16 @@ fn tls_replies_of_any_length_keep_order() {
     office.sign("node");
     let node = office.node(1, "off");
     let keys = node.key_of_each_shard();
-    // The least busy core serves each client, so every core serves some.
+    // Each client is assigned to the least busy core, so every core serves some of them.
     let mut clients: Vec<Stream> = (0..6).map(|_| office.client(&node, None)).collect();
-    // The node waits only so long for a handshake.
+    // Complete the handshakes now, before they time out.
     clients.iter_mut().for_each(|client| ask(client, &["PING"], "+PONG\r\n"));
     for (number, client) in clients.iter_mut().enumerate() {
         let value = "v".repeat([1, 20_000, 3_000_000][number % 3]);
         for key in &keys {
             let mut pipeline = encode(&["SET", key, &value]);
             (0..20).for_each(|_| pipeline.extend(encode(&["GET", key])));
-            // A client that writes more than the sockets take has to read, too.
+            // A client that writes more than the socket buffers hold must also read.
             let half = pipeline.len() / 2;
             client.write_all(&pipeline[..half]).expect("it is sent");
             client.write_all(&pipeline[half..]).expect("it is sent");
@@ -127,10 +129,10 @@ fn tls_replies_of_any_length_keep_order() {
             (0..20).for_each(|_| expect(client, reply.as_bytes()));
         }
     }
-    // Clients without TLS are served beside them, and see the same data.
+    // Plaintext clients are served concurrently, and see the same data.
     assert_eq!(node.connect().ask("SET k plain"), ok());
     ask(&mut clients[0], &["GET", "k"], "$5\r\nplain\r\n");
-    // A client that leaves is told that nothing was cut off.
+    // The node sends `close_notify`, so the client knows that the stream was not truncated.
     ask(&mut clients[0], &["QUIT"], "+OK\r\n");
     assert_eq!(clients[0].read(&mut [0]).expect("it was said that this is all"), 0);
     node.stop();
@@ -146,7 +148,7 @@ fn plain_client_is_refused_on_tls_port() {
     plain.send(&["SET", "k", "v"]);
     let (heard, _) = plain.rest();
     assert!(!heard.starts_with(b"+"), "{}", heard.escape_ascii());
-    // A client that sends more than any handshake needs.
+    // This client sends more data than any handshake needs.
     let mut flood = TcpStream::connect(address).expect("it is accepted");
     let mut hello = vec![22, 3, 1, 0x40, 0];
     hello.extend(vec![1; 1 << 20]);
@@ -229,7 +231,7 @@ fn end_of_certificate_is_told_before_it_comes() {
     node.stop();
 }
 
-/// Operators are served through tls where the admin port speaks it.
+/// With `admin_tls`, the admin port is served over TLS only.
 #[test]
 fn admin_port_serves_over_tls() {
     let office = Office::open();
@@ -246,8 +248,8 @@ fn admin_port_serves_over_tls() {
     let told = status(format!("https://{}", program.admin), "ca.pem");
     assert!(told.status.success(), "{told:?}");
     let stranger = Office::open();
-    std::fs::copy(stranger.file("ca.pem"), office.file("stranger.pem")).expect("it is written");
-    let refused = status(format!("https://{}", program.admin), "stranger.pem");
+    std::fs::copy(stranger.file("ca.pem"), office.file("untrusted.pem")).expect("it is written");
+    let refused = status(format!("https://{}", program.admin), "untrusted.pem");
     assert!(!refused.status.success() && refused.err.contains("certificate"), "{refused:?}");
     let plain = status(program.admin.to_string(), "ca.pem");
     assert!(!plain.status.success(), "{plain:?}");

@@ -1,5 +1,5 @@
-//! The requests between MULTI and EXEC run as one: no client sees a part of their changes, on however many cores
-//! the keys are.
+//! Tests that transactions are isolated: no client sees a part of the changes between `MULTI` and
+//! `EXEC`, however many cores own the keys.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -17,7 +17,8 @@ fn number(value: &Value) -> i64 {
     }
 }
 
-/// Money is moved between accounts on all shards; every read of all accounts finds the same sum.
+/// Transfers money between accounts on all shards, and checks that every read of all accounts finds
+/// the same sum.
 fn move_money(node: &Node) {
     const MOVE_COUNT: usize = 500;
     let keys: Vec<String> =
@@ -73,13 +74,13 @@ fn transaction_is_isolated() {
     }
 }
 
-/// Nobody sees a part of a transaction that waits for the disk.
+/// No client sees a part of a transaction that is waiting for the disk.
 #[test]
 fn transaction_waiting_for_disk_is_isolated() {
     let place = tempfile::tempdir().unwrap();
     let node = Node::open(with(on_disk(SHAPES[1], &place.path().join("data")), "cache", "1MiB"));
     let mut client = node.connect();
-    // The accounts do not stay in memory.
+    // Fill the cache, so that the accounts do not stay in memory.
     let filler = "f".repeat(60_000);
     for number in 0..100 {
         assert_eq!(client.call(&["SET", &format!("filler:{number}"), &filler]), ok());
@@ -88,7 +89,7 @@ fn transaction_waiting_for_disk_is_isolated() {
     node.stop();
 }
 
-/// The usual use of WATCH: read, compute, and write unless another client was faster.
+/// The typical use of `WATCH`: read, compute, and write unless another client wrote first.
 #[test]
 fn increments_by_watching_add_up() {
     for shape in SHAPES {
@@ -157,7 +158,7 @@ fn blocks_that_are_never_run_cost_bounded_amount() {
         match client.call(&["SET", "key", &value]) {
             Value::Simple(_) => queued_count += 1,
             Value::Error(text) => {
-                assert!(text.starts_with(b"ERR too many bytes wait for EXEC"), "{text:?}");
+                assert!(text.starts_with(b"ERR too many bytes are queued for EXEC"), "{text:?}");
                 break;
             }
             other => panic!("{other:?}"),
@@ -178,7 +179,7 @@ fn blocks_that_are_never_run_cost_bounded_amount() {
     node.stop();
 }
 
-/// Any script ends soon, and leaves nothing behind if it fails.
+/// Every script terminates quickly, and a script that fails has no effect.
 #[test]
 fn endless_script_is_aborted_without_effect() {
     let node = Node::on_two_cores();
@@ -186,12 +187,15 @@ fn endless_script_is_aborted_without_effect() {
     let keys = node.key_of_each_shard();
     let begin = "redis.call('set', KEYS[1], 'x') redis.call('set', KEYS[2], 'x') ";
     for (end, error) in [
-        ("while true do end", "ERR the script takes too long"),
+        ("while true do end", "ERR the script exceeded its time limit"),
         (
             "pcall(function() for i = 1, 1e8 do end end) for i = 1, 1e8 do end",
-            "ERR the script takes too long",
+            "ERR the script exceeded its time limit",
         ),
-        ("for i = 1, 1e7 do ('x'):rep(100):gsub('y', '') end", "ERR the script takes too long"),
+        (
+            "for i = 1, 1e7 do ('x'):rep(100):gsub('y', '') end",
+            "ERR the script exceeded its time limit",
+        ),
         ("local t = {} while true do t[#t + 1] = string.format('%s', #t) end", "ERR the script "),
         ("local s = 'x' while true do s = s .. s end", "ERR the script needs too much memory"),
         (
@@ -201,7 +205,7 @@ fn endless_script_is_aborted_without_effect() {
     ] {
         let script = format!("{begin}{end}");
         let mut found = String::new();
-        // On a busy machine its time may run out before its memory does.
+        // On a busy machine, the script may hit its time limit before its memory limit.
         let is_ended_so = (0..10).any(|_| {
             let Value::Error(text) = client.call(&["EVAL", &script, "2", &keys[0], &keys[1]])
             else {
@@ -213,13 +217,13 @@ fn endless_script_is_aborted_without_effect() {
         });
         assert!(is_ended_so, "{end}: {found}");
     }
-    // The next script finds Lua unchanged.
+    // The failed scripts have left the Lua state intact.
     let after = client.call(&["EVAL", "return redis.call('incr', KEYS[1])", "1", &keys[1]]);
     assert_eq!(after, Value::Integer(1));
     node.stop();
 }
 
-/// A few words can name a long value many times.
+/// A short request can name a large value many times.
 #[test]
 fn script_reads_no_more_than_fits() {
     let node = Node::on_one_core();
@@ -235,7 +239,7 @@ fn script_reads_no_more_than_fits() {
     node.stop();
 }
 
-/// What a tenant keeps back leaves room for the others.
+/// The queued requests of one tenant leave capacity for the others.
 #[test]
 fn queued_blocks_of_tenants_have_shares() {
     let node = Node::open(with(gridkv_tests::node::builder(SHAPES[0]), "input_limit", "8MiB"));
@@ -262,7 +266,8 @@ fn queued_blocks_of_tenants_have_shares() {
     let sets = [["SET", "key", value.as_str()], ["SET", "key", value.as_str()]];
     let sets: Vec<&[&str]> = sets.iter().map(|words| &words[..]).collect();
     assert_eq!(other.exec(&sets), Some(vec![ok(), ok()]));
-    // Watched keys are bounded, too, and are looked up, not compared one by one.
+    // The number of watched keys is also limited, and they are found by lookup instead of a linear
+    // search.
     let keys: Vec<String> = (0..10_001).map(|number| format!("k{number}")).collect();
     let watch = |keys: &[String]| [&["WATCH".to_owned()][..], keys].concat();
     assert_eq!(other.call(&watch(&keys[..10_000])), ok());
@@ -272,7 +277,8 @@ fn queued_blocks_of_tenants_have_shares() {
     node.stop();
 }
 
-/// Each transaction adds one to both keys, which a flush removes together. So both are always equal.
+/// Each transaction increments both keys, and a flush removes both together, so they are always
+/// equal.
 #[test]
 fn flush_never_splits_a_transaction() {
     const FLUSH_COUNT: usize = 200;
@@ -295,7 +301,7 @@ fn flush_never_splits_a_transaction() {
                     })
                 })
                 .collect();
-            // Closures of the service use any key, and wait for blocks, too.
+            // Closures of the embedded API can access any key, so they also wait for transactions.
             let closure = scope.spawn(|| {
                 let store = node.engine.handle().blocking();
                 while !is_over.load(Ordering::Relaxed) {
@@ -317,7 +323,8 @@ fn flush_never_splits_a_transaction() {
     }
 }
 
-/// The read is too large to be isolated and is served again, while the parser stands within the next request.
+/// The read is too large to be isolated and is executed again, while the parser is in the middle of
+/// the next request.
 #[test]
 fn declined_read_leaves_later_input_whole() {
     let node = Node::on_two_cores();

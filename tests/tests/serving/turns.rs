@@ -1,4 +1,4 @@
-//! Long turns of a core are reported by cause.
+//! Tests that long event loop iterations are reported by cause.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::page;
 use gridkv_tests::{despite_stalls, until};
 
-/// The longest turn of a cause, in seconds, as the metrics show it.
+/// Returns the longest event loop iteration for a cause, in seconds, as reported by the metrics.
 fn longest(node: &Node, cause: &str) -> f64 {
     let (_, metrics) = page(node.engine.admin_address().expect("it was asked for"), "/metrics");
     let name = format!("gridkv_turn_seconds_max{{cause=\"{cause}\"}} ");
@@ -16,7 +16,7 @@ fn longest(node: &Node, cause: &str) -> f64 {
     value.and_then(|value| value.parse().ok()).expect("a figure of that name")
 }
 
-/// A long turn is shown with its cause to all who look.
+/// A long iteration is reported with its cause, and reading the metric does not reset it.
 #[test]
 fn long_turn_is_shown_with_its_cause() {
     despite_stalls(|| {
@@ -25,7 +25,8 @@ fn long_turn_is_shown_with_its_cause() {
             let store = node.engine.handle().blocking();
             let long = Duration::from_millis(200);
             store.run_on("key", move |_| std::thread::sleep(long)).unwrap();
-            // The closure is answered within its turn, which is only counted at its end.
+            // The closure's result is returned during the iteration, which is recorded only when it
+            // ends.
             until("the turn has ended", || longest(&node, "turn") >= long.as_secs_f64());
             for _ in 0..3 {
                 assert!(longest(&node, "mailbox") >= long.as_secs_f64());
@@ -35,7 +36,7 @@ fn long_turn_is_shown_with_its_cause() {
             let line =
                 report.lines().find_map(|it| it.strip_prefix("gridkv_turn_usec_max_mailbox:"));
             assert!(line.expect("it is told").parse::<u128>().unwrap() >= long.as_micros());
-            // No other cause has taken that long: the turn is not counted for unrelated causes.
+            // The iteration is not attributed to unrelated causes.
             assert!(longest(&node, "timers") < long.as_secs_f64());
             node.stop();
         }
@@ -67,7 +68,7 @@ fn time_that_requests_wait_is_shown_with_reason() {
     for key in node.key_of_each_shard() {
         assert_eq!(client.call(&["SET", &key, "value"]), ok());
     }
-    // One of the keys is on the core of the client, if there are two.
+    // With two cores, one of the keys belongs to the client's core and one to the other core.
     until("a write has waited for its log", || waited("log") > 0.0);
     until("a request has waited for a core", || {
         node.engine.core_count() == 1 || waited("core") > 0.0

@@ -1,4 +1,4 @@
-//! Users: which clients can log in, and their rights.
+//! Tests of users: authentication and permissions.
 
 use gridkv::{Config, Engine};
 use gridkv_core::resp::Value;
@@ -6,7 +6,7 @@ use gridkv_tests::client::{End, ok, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::{Program, command, run};
 
-/// Users of a file are there and can be changed and kept.
+/// Users are loaded from the ACL file, and can be changed and saved.
 #[test]
 fn acl_file_is_loaded_changed_and_saved() {
     let place = tempfile::tempdir().unwrap();
@@ -25,14 +25,14 @@ fn acl_file_is_loaded_changed_and_saved() {
     assert_eq!(app.ask("AUTH app word"), ok());
     assert_eq!(app.ask("SET app:1 v"), ok());
     assert!(app.ask_error("FLUSHALL").starts_with("NOPERM "));
-    // A user that is removed is disconnected.
+    // The clients of a deleted user are disconnected.
     let mut client = node.connect();
     assert_eq!(client.ask("AUTH ops secret"), ok());
     assert!(text(&client.ask("CLIENT LIST")).contains("user=app"));
     let Value::Array(log) = client.ask("ACL LOG") else { panic!("an array") };
     assert_eq!(log.len(), 1);
     assert_eq!(client.ask("ACL DELUSER app"), Value::Integer(1));
-    assert_eq!(app.ask_error("GET app:1"), "ERR the user of this connection is gone");
+    assert_eq!(app.ask_error("GET app:1"), "ERR the user of this connection was removed");
     assert_eq!(app.rest(), (Vec::new(), End::Closed));
     node.stop();
 }
@@ -47,7 +47,7 @@ fn invalid_acl_file_names_its_line() {
     assert!(error.contains("line 2: +nosuch: Unknown command"), "{error}");
 }
 
-/// An address of this machine other than its loopback; `None` if it has none.
+/// Returns a non-loopback address of this machine, or `None` if it has none.
 pub(crate) fn own_address() -> Option<std::net::IpAddr> {
     let socket = std::net::UdpSocket::bind("0.0.0.0:0").ok()?;
     // Nothing is sent: this only looks up the route.
@@ -84,7 +84,7 @@ fn stranger_is_told_nothing_by_node_without_password() {
     node.stop();
 }
 
-/// The admin port serves users of the node where it asks who is there.
+/// With `admin_auth`, the admin port authenticates requests against the node's users.
 #[test]
 fn admin_port_authenticates_the_nodes_users() {
     let place = tempfile::tempdir().unwrap();
@@ -105,9 +105,9 @@ fn admin_port_authenticates_the_nodes_users() {
     assert!(ask("eye", "peek", &["status"]).0);
     assert!(ask("ops", "secret", &["status"]).0);
     let (_, refusal) = ask("eye", "secret", &["status"]);
-    assert!(refusal.contains("a user and a password of the node are needed"), "{refusal}");
+    assert!(refusal.contains("authentication required"), "{refusal}");
     let (_, refusal) = ask("eye", "peek", &["repair"]);
-    assert!(refusal.contains("a user who may send SHUTDOWN"), "{refusal}");
+    assert!(refusal.contains("a user with permission to run SHUTDOWN"), "{refusal}");
     let (_, refusal) = ask("ops", "secret", &["repair"]);
     assert!(refusal.contains("cluster"), "it is asked, and there is none: {refusal}");
     let mut client = program.connect();
@@ -116,7 +116,7 @@ fn admin_port_authenticates_the_nodes_users() {
     assert_eq!(log.len(), 3, "a page, a wrong password, and a command");
 }
 
-/// The users of a node: each with its rules, and whether strangers are served.
+/// Returns the users of a node with their rules, and whether unauthenticated clients are served.
 fn shown(node: &Node, password: &str) -> (Value, bool) {
     let mut client = node.connect();
     let is_open = client.ask("PING") == Value::Simple(b"PONG".to_vec());
@@ -126,7 +126,7 @@ fn shown(node: &Node, password: &str) -> (Value, bool) {
     (client.ask("ACL LIST"), is_open)
 }
 
-/// All ways to the users of a node end at the same ones, for each pair of options.
+/// Starting, reloading and `ACL LOAD` produce the same users for each combination of options.
 #[test]
 fn reload_and_start_give_same_users() {
     let place = tempfile::tempdir().unwrap();
@@ -166,10 +166,10 @@ fn reload_and_start_give_same_users() {
         let _ = client.ask(&format!("AUTH default {own}"));
         assert_eq!(client.ask("ACL LOAD"), ok(), "{case}");
         assert_eq!(shown(&node, own), first, "{case}: ACL LOAD");
-        // What SIGHUP does.
+        // This is what `SIGHUP` triggers.
         node.engine.reload(&options(password)).unwrap();
         assert_eq!(shown(&node, own), first, "{case}: reload");
-        // A new password is the one of the next start, too.
+        // Changing the password at run time gives the same users as starting with that password.
         assert_eq!(client.ask("CONFIG SET requirepass new"), ok());
         assert_eq!(client.ask("ACL LOAD"), ok());
         let own = if name == "without.acl" { "new" } else { own };
@@ -207,7 +207,7 @@ fn setuser_refuses_what_load_would_misread() {
     }
     let refusal = error(client.call(&[&b"ACL"[..], b"SETUSER", b"t", b"~\xff"]));
     assert!(refusal.ends_with("must be UTF-8"), "{refusal}");
-    // All else comes back as it was, whatever it looks like.
+    // All other names and rules survive a save and load unchanged, however unusual they are.
     for (name, rule) in
         [("#x", "~#x"), ("user", "~a\u{a0}b\u{2028}"), ("on", "~~%R~"), ("\u{1}", "~\u{1}")]
     {
@@ -226,7 +226,7 @@ fn setuser_refuses_what_load_would_misread() {
     node.stop();
 }
 
-/// Also clients that send nothing follow a change of their user.
+/// A change to a user also applies to its clients that send no requests.
 #[test]
 fn subscribers_follow_changes_of_their_user() {
     let node = Node::open(builder(SHAPES[1]).change_log(1 << 20));
@@ -244,7 +244,7 @@ fn subscribers_follow_changes_of_their_user() {
     assert_eq!(idle.ask("AUTH gone x"), ok());
     assert_eq!(admin.ask("ACL SETUSER kept resetkeys ~b*"), ok());
     assert_eq!(admin.ask("ACL DELUSER gone"), Value::Integer(1));
-    // Keys of one slot are told in order.
+    // Changes to the keys of one slot are delivered in order.
     for key in ["a{1}", "b{1}"] {
         assert_eq!(admin.ask(&format!("SET {key} v")), ok());
     }
@@ -252,7 +252,7 @@ fn subscribers_follow_changes_of_their_user() {
     assert_eq!(text(&words[2]), "b{1}");
     for client in [&mut gone, &mut idle] {
         let (said, end) = client.rest();
-        assert_eq!(said, b"-ERR the user of this connection is gone\r\n");
+        assert_eq!(said, b"-ERR the user of this connection was removed\r\n");
         assert_eq!(end, End::Closed);
     }
     node.stop();
@@ -269,7 +269,7 @@ fn refusals_cannot_flood_the_log() {
     for _ in 0..COUNT {
         assert!(matches!(client.call(&["GET", &key]), Value::Error(_)));
     }
-    // The first one has a line of its own.
+    // The first refusal is logged on its own line.
     let mut told = 1;
     while told < COUNT {
         told += program.wait_for_line("refused again")["fields"]["count"].as_u64().unwrap();

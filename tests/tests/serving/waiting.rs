@@ -1,5 +1,5 @@
-//! Requests that wait in a core for a disk, and replies that clients do not read, are bounded in
-//! bytes; work that has begun is finished.
+//! Tests that requests waiting for the disk and replies that clients do not read are bounded in
+//! bytes, and that work in progress is completed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,15 +12,14 @@ use gridkv_tests::until;
 
 const MIB: u64 = 1 << 20;
 
-/// The value of a line of INFO.
+/// Returns the value of an `INFO` field.
 fn info(client: &mut Client, name: &str) -> u64 {
     let report = text(&client.ask("INFO"));
     let line = report.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
     line.and_then(|value| value.parse().ok()).expect("a figure of that name")
 }
 
-/// Reads INFO until its values have stayed the same for a while, and returns the highest value of
-/// each name.
+/// Polls `INFO` until the maximum of each field has stopped growing, and returns the maxima.
 fn most(client: &mut Client, names: [&str; 2]) -> [u64; 2] {
     let (mut most, mut same) = ([0; 2], 0);
     while same < 200 {
@@ -32,7 +31,7 @@ fn most(client: &mut Client, names: [&str; 2]) -> [u64; 2] {
     most
 }
 
-/// Writes that wait for a disk stay within their bound and are all answered.
+/// Writes that wait for the disk stay within their limit, and all of them get a reply.
 #[test]
 fn writes_waiting_for_disk_stay_bounded() {
     for shape in SHAPES {
@@ -57,12 +56,12 @@ fn writes_waiting_for_disk_stay_bounded() {
             .collect();
         until("all that may wait does", || info(&mut watching, "gridkv_waiting_bytes") >= 16 * MIB);
         let [waiting, used] = most(&mut watching, ["gridkv_waiting_bytes", "used_memory"]);
-        // A core begins no more work after it has exceeded its bound, by one value. Requests to another
-        // core are counted on both cores.
+        // A core stops admitting work once it has exceeded its limit, which it does by at most one
+        // value. Forwarded requests are counted on both cores.
         let bound = cores * cores * (17 * MIB + 64 * 1_024);
         assert!(waiting <= bound, "{waiting} bytes wait");
-        // Requests that have arrived but were not begun are bounded by `input_limit`; their buffers
-        // have grown by doubling.
+        // Requests that were received but not started are bounded by `input_limit`. Their buffers
+        // grow by doubling.
         assert!(used - before < bound + 2 * 210 * MIB, "{used} after {before}");
         control.make_room();
         writers.into_iter().for_each(|writer| writer.join().unwrap());
@@ -97,7 +96,7 @@ fn large_request_waits_in_pieces() {
     }
 }
 
-/// Replies that nobody reads stay within their bound and hold up nobody.
+/// Unread replies stay within their limit and delay no other client.
 #[test]
 fn unread_replies_are_bounded_and_delay_nobody() {
     let node = Node::open(with(builder(SHAPES[1]), "waiting_limit", "16MiB"));
@@ -106,7 +105,7 @@ fn unread_replies_are_bounded_and_delay_nobody() {
     let value = "v".repeat(8 << 20);
     assert_eq!(client.call(&["SET", "key", &value]), ok());
     let requests = encode(&["GET", "key"]).repeat(10);
-    // A client that reads is not disconnected, whatever it requests while others are.
+    // Clients that read their replies stay connected while others are disconnected.
     let is_over = Arc::new(AtomicBool::new(false));
     let readers = [(); 4].map(|()| {
         let (mut reader, is_over) = (node.connect(), Arc::clone(&is_over));
@@ -126,7 +125,7 @@ fn unread_replies_are_bounded_and_delay_nobody() {
     }
     is_over.store(true, Ordering::Relaxed);
     readers.into_iter().for_each(|reader| reader.join().unwrap());
-    // Twice the bound, and the bytes that are added before the next check.
+    // Allow twice the limit, plus the bytes that are added before the next check.
     assert!(most < cores * (2 * 16 + 3 * 8) * MIB, "{most} bytes are unread");
     assert_eq!(client.call(&["GET", "key"]), bulk(&value));
     assert!(info(&mut client, "client_output_buffer_limit_disconnections") > 0);
@@ -136,7 +135,7 @@ fn unread_replies_are_bounded_and_delay_nobody() {
     node.stop();
 }
 
-/// A scan that asks for everything gets it in replies of bounded size.
+/// A `SCAN` with a huge `COUNT` returns all keys in replies of bounded size.
 #[test]
 fn scan_replies_are_bounded_in_size() {
     let node = Node::on_two_cores();
@@ -150,7 +149,7 @@ fn scan_replies_are_bounded_in_size() {
     loop {
         client.send(&["SCAN", &cursor, "COUNT", "1000000000"]);
         let reply = client.reply_bytes();
-        // A bound, and the keys that one step of the walk finds.
+        // Allow the size limit, plus the keys that one step of the scan finds.
         assert!(reply.len() < 4 << 20, "{} bytes", reply.len());
         let (Value::Array(parts), _) = gridkv_core::resp::parse_reply(&reply).unwrap().unwrap()
         else {
@@ -179,7 +178,7 @@ fn table_too_large_for_lcs_is_refused() {
     node.stop();
 }
 
-/// Clients wait while they are paused and are served then.
+/// Clients wait during `CLIENT PAUSE` and are served when it ends.
 #[test]
 fn paused_clients_are_served_afterwards() {
     for shape in SHAPES {
@@ -198,7 +197,7 @@ fn paused_clients_are_served_afterwards() {
         assert_eq!(operator.ask("CLIENT UNPAUSE"), ok());
         assert_eq!((writer.reply(), writer.reply()), (ok(), bulk("w")));
         assert!([bulk("v"), bulk("w")].contains(&reader.reply()), "either may be first");
-        // A pause that is not ended by a client ends by itself.
+        // A pause also ends when its timeout expires.
         assert_eq!(operator.ask("CLIENT PAUSE 1"), ok());
         assert_eq!(writer.ask("SET k x"), ok());
         assert!(operator.ask_error("CLIENT PAUSE -1").contains("out of range"));

@@ -1,5 +1,6 @@
-//! Clients that send all of their requests before they read a reply, as most libraries do with pipelines: the replies
-//! are kept for them, and those who never read hold up nobody.
+//! Tests of clients that send all their requests before reading any reply, as most libraries do
+//! with pipelines. The node buffers their replies, and clients that never read delay no other
+//! client.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,8 @@ use gridkv_tests::{despite_stalls, until};
 
 const VALUE_BYTES: usize = 20_000;
 
-/// Sends many requests with long replies, then reads. More is under way than all sockets hold.
+/// Sends many requests with long replies, and only then reads. More data is in flight than the
+/// socket buffers hold.
 fn write_first(client: &mut Client, keys: &[String]) {
     let value = "v".repeat(VALUE_BYTES);
     let set = |key: &String| encode(&["SET", key, &value]);
@@ -58,8 +60,8 @@ fn whole_pipeline_may_be_written_first_in_cluster() {
     write_first(&mut cluster.members[1].connect(), &keys);
 }
 
-/// Clients that read nothing take all the room that there is for unread replies. Another one still gets the replies to
-/// its whole pipeline, after some of them were disconnected.
+/// Clients that never read use up the limit for unread replies. Another client still gets all
+/// replies to its pipeline, after some of those clients have been disconnected.
 #[test]
 fn clients_that_never_read_hold_up_no_other() {
     despite_stalls(|| {
@@ -86,7 +88,7 @@ fn clients_that_never_read_hold_up_no_other() {
         };
         until("they have taken the room", || unread(&mut other) > 12 << 20);
         write_first(&mut node.connect(), &keys);
-        // Twice the limit on each core, and what each client is sent at the least.
+        // Allow twice the limit on each core, plus the minimum that is sent to each client.
         let most = unread(&mut other);
         assert!(most < (2 * (2 * 8 + 8)) << 20, "{most} bytes are unread");
         drop(deaf);
@@ -94,7 +96,7 @@ fn clients_that_never_read_hold_up_no_other() {
     });
 }
 
-/// A client that still sends is not taken for one that has gone.
+/// The output timeout does not disconnect a client that is still sending.
 #[test]
 fn long_sending_client_is_not_cut_off() {
     despite_stalls(|| {

@@ -1,7 +1,9 @@
-//! Modules that need one another in a circle: the strongly connected components of a package's imports.
+//! Checks the size of module dependency cycles, which are the strongly connected components of a
+//! package's import graph.
 //!
-//! A module needs another when its code, without tests and comments, has a path to it that begins with `crate`, `super`
-//! or `self`. A child that names its parent counts, too. For the figures:
+//! A module depends on another if its code, excluding tests and comments, contains a path to it
+//! that starts with `crate`, `super` or `self`. A reference from a child to its parent also counts.
+//! To print the sizes:
 //!
 //! ```text
 //! cargo test -p gridkv-tests --test tidy circles -- --nocapture
@@ -11,13 +13,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{code_lines, sources, without_tests};
 
-/// The most modules in one circle.
+/// The maximum number of modules in one cycle, by package.
 const BOUNDS: [(&str, usize); 5] =
     [("cluster", 10), ("storage", 33), ("net", 10), ("engine/core", 10), ("engine", 39)];
 
 type Module = Vec<String>;
 
-/// All paths in some code; `a::{b, c}` gives `a::b` and `a::c`.
+/// Returns all paths in `code`. `a::{b, c}` yields `a::b` and `a::c`.
 fn paths(code: &str) -> Vec<String> {
     let (mut found, mut prefixes) = (Vec::new(), Vec::<String>::new());
     let is_end = |sign: char| !sign.is_alphanumeric() && !"_:".contains(sign);
@@ -36,7 +38,8 @@ fn paths(code: &str) -> Vec<String> {
     found
 }
 
-/// A path in a module, from the root of its package; `None` for one that does not say that it stays in the package.
+/// Resolves a path in the module `within` relative to the package root. Returns `None` unless the
+/// path starts with `crate`, `super` or `self`.
 fn resolve(path: &str, within: &Module) -> Option<Module> {
     ["crate::", "super::", "self::"].iter().find(|first| path.starts_with(**first))?;
     let mut resolved = within.clone();
@@ -51,7 +54,7 @@ fn resolve(path: &str, within: &Module) -> Option<Module> {
     Some(resolved)
 }
 
-/// The lines of code of a package's modules.
+/// Returns the code lines of each module of a package.
 fn modules(package: &str) -> BTreeMap<Module, Vec<String>> {
     let module = |(name, text): (String, String)| {
         let path = name.strip_prefix(package)?.strip_prefix("/src/")?.strip_suffix(".rs")?;
@@ -90,7 +93,7 @@ fn circles_of_modules_stay_small() {
         let circle: Vec<String> = largest_circle(&modules).iter().map(|it| it.join("::")).collect();
         let line_count: usize = modules.values().map(Vec::len).sum();
         println!(
-            "{package}: {line_count} lines, {} of {} modules in a circle",
+            "{package}: {line_count} lines, {} of {} modules in a cycle",
             circle.len(),
             modules.len()
         );

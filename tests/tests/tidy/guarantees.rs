@@ -1,10 +1,10 @@
-//! The page of guarantees: each names tests, and these exist.
+//! Checks that every guarantee in `GUARANTEES.md` names tests, and that those tests exist.
 
 use super::{none, root};
 
 const PAGE: &str = "engine/docs/GUARANTEES.md";
 
-/// The files that may have a test of this place and name.
+/// Returns the files that may contain the test with this module path and name.
 fn files_of(place: &str, name: &str) -> [String; 3] {
     let path = place.replace("::", "/");
     let (package, file) = path.split_once('/').unwrap_or((&path, "lib"));
@@ -12,7 +12,7 @@ fn files_of(place: &str, name: &str) -> [String; 3] {
     [
         format!("tests/tests/{path}.rs"),
         format!("{package}/src/{file}.rs"),
-        // Each property of the simulator has a file of its own.
+        // Each simulator property has its own file.
         format!("{package}/src/{file}/{name}.rs"),
     ]
 }

@@ -1,10 +1,10 @@
-//! fjall: a log-structured merge tree with a journal, and its own threads for flushes and
-//! compaction.
+//! Adapter for fjall, a log-structured merge tree with a journal and background threads for flushes
+//! and compaction.
 //!
-//! The keyspace's handle is shared by all threads, as its documentation recommends. The journal is
-//! persisted explicitly: a single write is inserted and then persisted, and a group of writes is a
-//! batch that is persisted as one. Both use `PersistMode::SyncData`, which is `fdatasync`, as in
-//! redb and GridKV. Data is not compressed.
+//! All threads share one keyspace handle, as fjall's documentation recommends. The journal is
+//! persisted explicitly: a single write is inserted and then persisted, and a group of writes is
+//! committed as one batch. Both use `PersistMode::SyncData`, which is `fdatasync`, as in redb and
+//! GridKV. Compression is disabled.
 
 use fjall::config::CompressionPolicy;
 use fjall::{
@@ -14,7 +14,7 @@ use gridkv_bench::workload::Generator;
 
 use super::{Act, Durability, See, Session, Store, StoreOptions};
 
-/// Keys in a batch of the load phase.
+/// Keys per batch in the load phase.
 const LOADING_STRIDE: u64 = 1_000;
 
 /// Opens the database in the options' directory.
@@ -47,7 +47,7 @@ fn open_here(options: &StoreOptions) -> Result<Shared, Error> {
 struct Shared {
     database: Database,
     items: Keyspace,
-    /// How writes are made durable, if they are.
+    /// The sync mode for writes, or `None` if writes are not synced.
     persist: Option<PersistMode>,
 }
 
@@ -93,13 +93,15 @@ impl Shared {
         match *act {
             Act::Set(key, value) | Act::Change(key, value) => self.items.insert(key, value)?,
             Act::Delete(key) => self.items.remove(key)?,
-            Act::Get(_) | Act::Exists(_) | Act::Scan(..) => unreachable!("a read is no write"),
+            Act::Get(_) | Act::Exists(_) | Act::Scan(..) => {
+                unreachable!("expected a write operation")
+            }
         }
         self.persist.map_or(Ok(()), |mode| self.database.persist(mode))?;
         Ok(is_found)
     }
 
-    /// Reads do not see the group's own writes.
+    /// Runs `acts` as one batch. Reads do not see the writes of the same batch.
     fn write_all(&self, acts: &[Act<'_>], see: See<'_>) -> Result<Vec<bool>, Error> {
         let mut batch = self.database.batch().durability(self.persist);
         let found = acts.iter().map(|act| self.add(&mut batch, act, see)).collect();
@@ -123,8 +125,8 @@ impl Shared {
         }
     }
 
-    /// Reads the key before a write if the answer depends on it: a removal does not return whether
-    /// the key existed.
+    /// Reads the key before a write whose result depends on the old value. A delete needs this
+    /// because fjall's `remove` does not report whether the key existed.
     fn look_before(&self, act: &Act<'_>, see: See<'_>) -> Result<bool, Error> {
         match *act {
             Act::Change(key, _) => self.read(&Act::Get(key), see),
@@ -149,7 +151,9 @@ impl Shared {
                 }
                 Ok(is_found)
             }
-            Act::Set(..) | Act::Change(..) | Act::Delete(_) => unreachable!("a write is no read"),
+            Act::Set(..) | Act::Change(..) | Act::Delete(_) => {
+                unreachable!("expected a read operation")
+            }
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Other embedded stores, behind traits with only the operations of a workload.
+//! Adapters for other embedded stores, behind traits that expose only the workload's operations.
 //!
-//! A [`Session`] runs some [`Act`]s at a time. Those of one call belong together: if a store has
-//! transactions or batches, the writes among them are one.
+//! A [`Session`] runs a group of [`Act`]s per call. If the store has transactions or batches, the
+//! writes of a group are committed together.
 
 mod fjall_store;
 mod redb_store;
@@ -20,22 +20,22 @@ use gridkv_bench::workload::{Generator, Operation, Workload};
 pub(crate) use fjall_store::open as open_fjall;
 pub(crate) use redb_store::open as open_redb;
 
-/// When a write is answered.
+/// The point at which a write is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Durability {
-    /// When it is on disk.
+    /// Once it is on disk.
     Commit,
-    /// At once; the store keeps it in memory where it can.
+    /// Immediately; the store keeps it in memory where possible.
     None,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct StoreOptions {
-    /// The store's own directory, which exists.
+    /// An existing directory reserved for this store.
     pub(crate) directory: PathBuf,
-    /// When a write is answered.
+    /// The point at which a write is acknowledged.
     pub(crate) durability: Durability,
-    /// Memory for records on disk, in bytes.
+    /// Cache size for on-disk records, in bytes.
     pub(crate) cache_bytes: u64,
 }
 
@@ -47,7 +47,8 @@ pub(crate) enum Act<'a> {
     /// Reads a key, then writes it.
     Change(&'a [u8], &'a [u8]),
     Delete(&'a [u8]),
-    /// Reads this number of keys, from the first that is not before the given one.
+    /// Reads the given number of keys, starting at the first key that is not less than the given
+    /// one.
     Scan(&'a [u8], usize),
 }
 
@@ -57,36 +58,37 @@ impl Act<'_> {
     }
 }
 
-/// Is called with each value that was read, without a copy if the store does not make one.
+/// A callback for each value read. The value is borrowed, so it is copied only if the store copies
+/// it.
 pub(crate) type See<'a> = &'a mut dyn FnMut(&[u8]);
 
-/// An open store. Dropping it, and its sessions, closes it.
+/// An open store. It is closed when it and all its sessions are dropped.
 pub(crate) trait Store {
-    /// A session for one thread.
+    /// Creates a session for one thread.
     fn session(&self) -> Box<dyn Session>;
 
-    /// Writes the keys of `count` requests, in the fastest way.
+    /// Bulk-loads the keys of `count` requests by the store's fastest method.
     ///
     /// # Errors
     ///
-    /// The store's error text.
+    /// Returns the store's error message.
     fn load(&self, requests: &mut Generator, count: u64) -> Result<(), String>;
 }
 
-/// One thread's access to a store.
+/// A per-thread handle to a store.
 pub(crate) trait Session: Send {
-    /// Runs all `acts`, with the writes as one group. Returns for each whether the key existed;
-    /// `true` for a plain write.
+    /// Runs `acts`, committing the writes as one group. Returns, for each operation, whether the
+    /// key existed (always `true` for a plain write).
     ///
     /// # Errors
     ///
-    /// The store's error text.
+    /// Returns the store's error message.
     fn run(&mut self, acts: &[Act<'_>], see: See<'_>) -> Result<Vec<bool>, String>;
 }
 
 pub(crate) type OpenFn = fn(&StoreOptions) -> Result<Box<dyn Store>, String>;
 
-/// A store as a target.
+/// Adapts a store to the benchmark's `Target` interface.
 pub(crate) struct StoreTarget {
     name: &'static str,
     open: OpenFn,
@@ -97,7 +99,7 @@ pub(crate) struct StoreTarget {
 }
 
 impl StoreTarget {
-    /// A store to be opened by [`Target::prepare`].
+    /// Creates the target. The store is opened by [`Target::prepare`].
     pub(crate) fn new(
         name: &'static str,
         open: OpenFn,
@@ -115,10 +117,12 @@ impl StoreTarget {
     fn check(&self) -> Result<(), Failure> {
         let unfit = |why: String| Err(Failure::Unfit { target: self.name.to_owned(), why });
         if self.workload.time_to_live.is_some() {
-            return unfit("what it holds lives for ever: leave out --ttl".to_owned());
+            return unfit("it does not support expiry: omit --ttl".to_owned());
         }
         let refused = self.workload.mix.parts().iter().find(|it| !is_offered(it.0));
-        refused.map_or(Ok(()), |it| unfit(format!("it has no {}", self.workload.name_of(it.0))))
+        refused.map_or(Ok(()), |it| {
+            unfit(format!("it does not support {}", self.workload.name_of(it.0)))
+        })
     }
 }
 
@@ -145,7 +149,7 @@ impl Target for StoreTarget {
         let calls =
             |_| -> Box<dyn Calls> { Box::new(SessionCalls { session: store.session(), is_batch }) };
         let calls = (0..self.measure.threads).map(calls).collect();
-        // Without the option the callers may run anywhere: the store has no CPU of its own.
+        // The store has no dedicated CPU, so callers are unpinned unless `--client-cpus` is given.
         let cpus = self.measure.client_cpus.as_ref().map_or_else(BTreeSet::new, |it| it.0.clone());
         call(calls, &self.workload, &self.measure, &cpus)
     }
@@ -155,7 +159,7 @@ impl Target for StoreTarget {
     }
 }
 
-/// Whether all stores support `operation`.
+/// Returns true if all stores support `operation`.
 fn is_offered(operation: Operation) -> bool {
     match operation {
         Operation::Get
@@ -199,7 +203,7 @@ fn act(request: &OwnedRequest) -> Act<'_> {
         Operation::Delete => Act::Delete(key),
         Operation::Scan => Act::Scan(key, rows.len()),
         Operation::Increment | Operation::Append | Operation::Command(_) => {
-            unreachable!("refused when the target was prepared")
+            unreachable!("rejected when the target was prepared")
         }
     }
 }
@@ -208,7 +212,7 @@ fn answer(is_found: bool) -> Answer {
     if is_found { Answer::Done } else { Answer::Missing }
 }
 
-/// The least work that a caller does with a value.
+/// Touches a value, as the minimum work that a caller would do with it.
 fn look(value: &[u8]) {
     black_box(value.first().copied().unwrap_or(0) ^ value.last().copied().unwrap_or(0));
 }

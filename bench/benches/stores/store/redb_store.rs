@@ -1,8 +1,8 @@
-//! redb: a copy-on-write B+ tree, with one writer at a time.
+//! Adapter for redb, a single-writer copy-on-write B+ tree.
 //!
-//! Each call that writes is its own write transaction; others wait for it. A thread that reads
-//! keeps its view of the tree, a read transaction with the table open in it, until another commit.
-//! So reads cost as much as the tree's, and see every acknowledged write.
+//! Each call that writes runs in its own write transaction, which blocks other writers. Each reader
+//! caches a view (a read transaction with the table open) until the next commit. A read therefore
+//! costs only the tree lookup and still sees every acknowledged write.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,10 +20,10 @@ type Bytes = &'static [u8];
 
 const TABLE: TableDefinition<'static, Bytes, Bytes> = TableDefinition::new("items");
 
-/// Keys in a transaction of the load phase.
+/// Keys per transaction in the load phase.
 const LOADING_STRIDE: u64 = 100_000;
 
-/// Opens the database in the options' directory, or one in memory.
+/// Opens the database in the options' directory, or in memory for `Durability::None`.
 pub(crate) fn open(options: &StoreOptions) -> Result<Box<dyn Store>, String> {
     open_here(options).map(|it| -> Box<dyn Store> { Box::new(it) }).map_err(|it| it.to_string())
 }
@@ -40,7 +40,7 @@ fn open_here(options: &StoreOptions) -> Result<Shared, Error> {
         }
     };
     let shared = Shared { database: Arc::new(database), durability, commits: Arc::default() };
-    // A view of a table that was never opened for writing is an error.
+    // Create the table: opening a table for reading fails if it was never opened for writing.
     shared.write(|_| Ok(()))?;
     Ok(shared)
 }
@@ -50,7 +50,7 @@ fn open_here(options: &StoreOptions) -> Result<Shared, Error> {
 struct Shared {
     database: Arc<Database>,
     durability: RedbDurability,
-    /// The number of commits. A view that was taken at another number is old.
+    /// The commit counter. A view taken at a different count is stale.
     commits: Arc<AtomicU64>,
 }
 
@@ -93,7 +93,7 @@ impl Store for Shared {
 
 struct RedbSession {
     shared: Shared,
-    /// The number of commits before the view was taken, and its table.
+    /// The cached view and the commit count at which it was taken.
     view: Option<(u64, ReadOnlyTable<Bytes, Bytes>)>,
 }
 
@@ -112,7 +112,7 @@ impl RedbSession {
 impl Session for RedbSession {
     fn run(&mut self, acts: &[Act<'_>], see: See<'_>) -> Result<Vec<bool>, String> {
         let done: Result<Vec<bool>, Error> = if acts.iter().any(Act::is_write) {
-            // An old view would keep pages from being reused.
+            // A stale view would prevent page reuse.
             self.view = None;
             self.shared.write(|table| acts.iter().map(|act| write(table, act, see)).collect())
         } else {
@@ -158,6 +158,8 @@ fn read(
             }
             Ok(is_found)
         }
-        Act::Set(..) | Act::Change(..) | Act::Delete(_) => unreachable!("a write is no read"),
+        Act::Set(..) | Act::Change(..) | Act::Delete(_) => {
+            unreachable!("expected a read operation")
+        }
     }
 }

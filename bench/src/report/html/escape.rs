@@ -1,16 +1,16 @@
-//! Escapes text of any origin for HTML.
+//! Escapes untrusted text for HTML.
 //!
-//! Characters with a meaning for the parser are written as references. Control characters, and those
-//! that change the direction of text, are shown as the replacement character, so that an error text
-//! from a server cannot rearrange the text beside it.
+//! Markup characters become character references. Control characters and bidirectional overrides
+//! become the replacement character, so that an error message from a server cannot reorder the
+//! surrounding text.
 
-/// Escapes text for the content of an element, or for an attribute in quotes of either kind.
+/// Escapes text for element content or for an attribute in single or double quotes.
 pub(super) fn escaped(text: &str) -> String {
     replaced(text, true)
 }
 
-/// Escapes text for an attribute in single quotes: JSON has many double quotes, and stays short
-/// this way.
+/// Escapes text for a single-quoted attribute. Double quotes are left as they are, which keeps JSON
+/// compact.
 pub(super) fn quoted(text: &str) -> String {
     replaced(text, false)
 }

@@ -1,19 +1,20 @@
-//! Forest plots: ratios with their intervals, one below the other, beside a line at 1.
+//! Forest plots: stacked ratios with their confidence intervals and a reference line at 1.
 //!
-//! Each row is a picture of its own whose places are shares of its width, so that the plot fits any page.
+//! Each row is a separate SVG whose coordinates are percentages of its width, so the plot fits any
+//! page.
 
 use super::escape::escaped;
 use super::write_line;
 use crate::report::units::{estimate, times};
 use crate::statistics::Estimate;
 
-/// The scale reaches at least to this factor on both sides of 1, and at most to that one.
+/// The minimum and maximum extent of the scale, as a factor on either side of 1.
 const REACH: (f64, f64) = (1.25, 100.0);
 
-/// Ratios with their intervals.
+/// Ratios with their confidence intervals.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Forest {
-    /// What is divided by what.
+    /// The title, which names the numerator and the denominator.
     pub title: String,
     /// The ratios, with their names.
     pub rows: Vec<(String, Estimate)>,
@@ -23,7 +24,7 @@ pub(super) fn draw(forest: &Forest, out: &mut String) {
     let ends = |it: &Estimate| it.interval().unwrap_or((it.mean, it.mean));
     let all = forest.rows.iter().flat_map(|it| <[f64; 2]>::from(ends(&it.1)));
     let reach = all.map(|it| it.max(1.0 / it)).fold(REACH.0, f64::max).min(REACH.1);
-    // The scale is logarithmic, so that half and twice are equally far from 1.
+    // The scale is logarithmic, so that 0.5 and 2 are equally far from 1.
     let place = |ratio: f64| format!("{:.1}%", 50.0 + 47.0 * ratio.log(reach).clamp(-1.0, 1.0));
     write_line(
         out,

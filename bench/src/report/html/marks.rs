@@ -1,22 +1,23 @@
-//! Labels of vertical lines, placed so that they do not cover each other.
+//! Lays out the labels of vertical marker lines so that they do not overlap.
 //!
-//! Labels stand in rows above the plot, to the right of their lines. From left to right each takes
-//! the highest row from which its line meets no earlier label on its way down, which makes stairs.
-//! Where that needs too many rows, lines are numbered, and the page explains the numbers.
+//! Labels are placed in rows above the plot, to the right of their lines. From left to right, each
+//! label takes the highest row from which its line crosses no earlier label, which produces a
+//! staircase. If that needs too many rows, the lines are numbered instead and the page lists the
+//! labels.
 
-/// A vertical line with a label: a fault, a knee.
+/// A labeled vertical line, such as a fault or a saturation point.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Mark {
-    /// The position on the axis of x.
+    /// The position on the x axis.
     pub at: f64,
     /// The label's text.
     pub label: String,
 }
 
-/// With more rows than this, lines get numbers in place of labels.
+/// If the labels need more rows than this, they are replaced by numbers.
 const ROW_COUNT_MAX: usize = 6;
 
-/// Longest label, in letters; the rest is cut off.
+/// Maximum label length in characters. Longer labels are truncated.
 const LABEL_LEN_MAX: usize = 44;
 
 /// Distance from a line to its label, and between labels.
@@ -26,17 +27,17 @@ const GAP: f64 = 4.0;
 pub(super) struct Placed {
     /// The position of the line.
     pub(super) x: f64,
-    /// The start of the label.
+    /// The left edge of the label.
     pub(super) left: f64,
     /// The row, counted from the top.
     pub(super) row: usize,
     /// The text that is drawn; may be empty.
     pub(super) text: String,
-    /// The whole label.
+    /// The untruncated label.
     pub(super) label: String,
 }
 
-/// All labels, by their lines from left to right.
+/// The layout of all labels, ordered by line position.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Placing {
     pub(super) marks: Vec<Placed>,
@@ -44,7 +45,7 @@ pub(super) struct Placing {
     pub(super) is_numbered: bool,
 }
 
-/// Places labels for lines at `lines`, none of them beyond `right`.
+/// Lays out the labels for `lines` so that none extends beyond `right`.
 pub(super) fn placed(mut lines: Vec<(f64, &str)>, right: f64, letter_width: f64) -> Placing {
     lines.sort_by(|a, b| a.0.total_cmp(&b.0));
     let texts = lines.iter().map(|(_, label)| shortened(label, LABEL_LEN_MAX)).collect();
@@ -55,7 +56,7 @@ pub(super) fn placed(mut lines: Vec<(f64, &str)>, right: f64, letter_width: f64)
     }
     let texts = (1..=lines.len()).map(|it| it.to_string()).collect();
     let mut marks = in_rows(&lines, texts, right, letter_width, first_free);
-    // If too many lines are in one place for their numbers, some have none.
+    // If too many lines coincide, drop the numbers that do not fit.
     for mark in marks.iter_mut().filter(|it| it.row >= ROW_COUNT_MAX) {
         mark.row = ROW_COUNT_MAX - 1;
         mark.text.clear();
@@ -67,7 +68,7 @@ fn rows(marks: &[Placed]) -> usize {
     marks.iter().map(|it| it.row + 1).max().unwrap_or(0)
 }
 
-/// The label on one line, cut after `len_max` letters with three dots.
+/// Collapses whitespace in `label` and truncates it to `len_max` characters plus an ellipsis.
 pub(super) fn shortened(label: &str, len_max: usize) -> String {
     let label = label.split_whitespace().collect::<Vec<_>>().join(" ");
     match label.char_indices().nth(len_max) {
@@ -76,17 +77,17 @@ pub(super) fn shortened(label: &str, len_max: usize) -> String {
     }
 }
 
-/// Chooses the row for a label that begins at `left`, of a line at `x`. `ends` are the ends of the
-/// labels in each row.
+/// Chooses the row for a label that starts at `left` and belongs to the line at `x`. `ends` holds
+/// the right edge of the last label in each row.
 type ChooseRow = fn(ends: &[f64], x: f64, left: f64) -> usize;
 
-/// The row below every label that the line would cross.
+/// Returns the first row below every label that the line would cross.
 fn below_all_met(ends: &[f64], x: f64, left: f64) -> usize {
     let reached = (x - 1.0).min(left - GAP);
     ends.iter().rposition(|end| *end > reached).map_or(0, |it| it + 1)
 }
 
-/// The first row with room for the label. Lines may cross it.
+/// Returns the first row with space for the label, even if lines cross it.
 fn first_free(ends: &[f64], _x: f64, left: f64) -> usize {
     ends.iter().position(|end| *end <= left - GAP).unwrap_or(ends.len())
 }

@@ -1,28 +1,29 @@
-//! A report as one self-contained page.
+//! Renders a report as a self-contained HTML page.
 //!
-//! The page consists of tables and lines, and does not depend on how figures were measured. Style,
-//! script and plots are embedded; its `Content-Security-Policy` makes the browser refuse anything
-//! else that a text might inject. The page is complete without its script, which only shows the
-//! values under the pointer.
+//! A page consists of generic tables and plots and does not depend on how the results were
+//! measured. The style sheet, script and plots are embedded, and a `Content-Security-Policy` makes
+//! the browser reject anything that injected text might add. The page is complete without its
+//! script, which only adds tooltips.
 //!
 //! | module or file | contents |
 //! |---|---|
-//! | `escape` | escapes text of any origin |
-//! | `scale` | axes and their ticks |
-//! | `thin` | reduces the points of a long series |
-//! | `marks` | vertical lines, with labels that do not overlap |
-//! | `plot`, `forest` | figures: lines, and ratios with their intervals |
-//! | `page.css`, `page.js` | the style, and the script for values under the pointer |
+//! | `escape` | escaping of untrusted text |
+//! | `scale` | axes and ticks |
+//! | `thin` | downsampling of long series |
+//! | `marks` | vertical marker lines with non-overlapping labels |
+//! | `plot`, `forest` | line plots, and ratios with confidence intervals |
+//! | `page.css`, `page.js` | the style sheet and the tooltip script |
 //!
 //! # Invariants
 //!
 //! - All text on the page is escaped.
-//! - There is a page for any values: those that cannot be drawn are left out, with a remark.
+//! - Rendering never fails. Values that cannot be drawn are omitted, and an empty plot or series is
+//!   labeled as such.
 //!
-//! # Why a nonce
+//! # The nonce
 //!
-//! The policy admits the page's own style and script by a random number that is drawn when the page
-//! is written. Hostile text existed before that, and cannot contain the number.
+//! The policy allows the page's own style and script through a random nonce that is generated at
+//! render time. Any hostile text predates the nonce and so cannot contain it.
 
 mod escape;
 mod forest;
@@ -45,9 +46,9 @@ pub use scale::{Axis, Scale};
 
 const STYLE: &str = include_str!("page.css");
 const SCRIPT: &str = include_str!("page.js");
-const INFALLIBLE: &str = "a string takes any text";
+const INFALLIBLE: &str = "writing to a String cannot fail";
 
-/// Smallest number of headings for which there is a table of contents.
+/// Minimum number of headings for a table of contents.
 const CONTENTS_MIN: usize = 3;
 
 /// One self-contained page.
@@ -55,26 +56,26 @@ const CONTENTS_MIN: usize = 3;
 pub struct Page {
     /// The title.
     pub title: String,
-    /// The command line that made it.
+    /// The command line that produced the page.
     pub command: String,
-    /// What was found, in sentences: the first is the answer.
+    /// The findings as sentences, starting with the main result.
     pub answer: Vec<String>,
-    /// Machine, workload and load, each with its name and value.
+    /// Name-value pairs that describe the machine, workload and load.
     pub facts: Vec<(String, String)>,
-    /// Remarks that a reader must know before the figures.
+    /// Caveats that affect the interpretation of the results.
     pub notes: Vec<Note>,
-    /// The figures.
+    /// The tables, plots and text of the page.
     pub sections: Vec<Section>,
 }
 
-/// A remark that a reader must know before the figures.
+/// A caveat that affects the interpretation of the results.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Note {
-    /// What it is about.
+    /// The machine-readable code.
     pub code: Code,
-    /// Its severity.
+    /// The severity.
     pub kind: NoteKind,
-    /// Its text.
+    /// The message.
     pub text: String,
 }
 
@@ -84,18 +85,18 @@ pub struct Note {
 pub enum NoteKind {
     /// The measurement is incomplete.
     Partial,
-    /// The run failed: its figures are not reliable.
+    /// The run failed, and its results are unreliable.
     Failure,
-    /// Whether other programs have disturbed.
+    /// Reports whether other processes interfered.
     Machine,
-    /// The figures may be misleading.
+    /// The results may be misleading.
     Warning,
     /// Useful information.
     Information,
 }
 
 impl NoteKind {
-    /// The word before its text.
+    /// Returns the label that precedes the note's text.
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Partial => "Partial",
@@ -110,33 +111,33 @@ impl NoteKind {
 /// A part of the page.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Section {
-    /// Begins a chapter.
+    /// A section heading.
     Heading(String),
     /// A paragraph.
     Text(String),
-    /// Figures in rows.
+    /// A table.
     Table(Table),
-    /// A long table, which is folded away.
+    /// A long table, collapsed by default.
     Details(Table),
-    /// Ratios with their intervals.
+    /// Ratios with their confidence intervals.
     Forest(Forest),
-    /// Figures as lines.
+    /// A line plot.
     Plot(Plot),
 }
 
-/// Figures in rows. The first column is text, the others are aligned to the right.
+/// A table of results. The first column is text, and the others are right-aligned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Table {
     /// The title of the table.
     pub caption: String,
-    /// The titles of the columns.
+    /// The column headers.
     pub header: Vec<String>,
-    /// The figures, formatted for people.
+    /// The formatted cells.
     pub rows: Vec<Vec<String>>,
 }
 
 impl Table {
-    /// The title of a column of words.
+    /// The header of the verdict column, which holds text rather than numbers.
     pub(super) const WORDS: &str = "verdict";
 }
 
@@ -176,7 +177,7 @@ fn with_nonce(page: &Page, nonce: &str) -> String {
                 out.push_str("</details>\n");
             }
             Section::Forest(it) => forest::draw(it, &mut out),
-            // The style sheet shows the one that fits.
+            // Draw both sizes; the style sheet shows the one that fits.
             Section::Plot(it) => [plot::WIDE, plot::NARROW]
                 .into_iter()
                 .for_each(|size| plot::draw(it, size, &mut out)),
@@ -217,14 +218,11 @@ fn note(note: &Note, out: &mut String) {
     );
 }
 
-/// The end of the page: the command, the facts, and the notes that are no warnings.
+/// Writes the last section of the page: the command, the setup and the informational notes.
 fn method(page: &Page, out: &mut String) {
     write_line(
         out,
-        format_args!(
-            "<h2>How it was measured</h2>\n<pre><code>{}</code></pre>",
-            escaped(&page.command)
-        ),
+        format_args!("<h2>Methodology</h2>\n<pre><code>{}</code></pre>", escaped(&page.command)),
     );
     out.push_str("<table class=\"facts\">\n<tbody>\n");
     for (name, fact) in &page.facts {
@@ -283,7 +281,7 @@ fn table(table: &Table, out: &mut String) {
             if column == 0 {
                 write!(out, "<th scope=\"row\">{cell}</th>").expect(INFALLIBLE);
             } else {
-                // A narrow page shows the name of the column in each cell.
+                // On a narrow screen, each cell shows its column's name.
                 let name = escaped(table.header.get(column).map_or("", String::as_str));
                 write!(out, "<td data-name=\"{name}\">{cell}</td>").expect(INFALLIBLE);
             }

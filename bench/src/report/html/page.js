@@ -1,11 +1,11 @@
 "use strict";
-// Shows the values of all lines under the pointer, or where the arrow keys lead.
+// Shows a tooltip with the value of each series at the pointer or at the keyboard cursor.
 (() => {
   const SVG = "http://www.w3.org/2000/svg";
-  // Beyond this distance across, a line is said to have no value there.
+  // A series shows no value if its nearest point is farther than this from the cursor.
   const REACH = 12;
 
-  // A number as people write it, to four digits.
+  // Formats a number with four significant digits and an SI suffix.
   const number = (value) => {
     const size = Math.abs(value);
     if (size === 0) return "0";
@@ -17,7 +17,7 @@
   };
 
   const measure = (axis, value) => {
-    // One digit more than there are nines.
+    // Show one digit more than the number of nines.
     if (axis.scale === "percentile") {
       const decimals = Math.max(0, Math.ceil(-Math.log10(1 - value)) - 1);
       return Number((value * 100).toFixed(Math.min(decimals, 14))) + " %";
@@ -31,7 +31,7 @@
     return child;
   };
 
-  // Of each line its point nearest to x across, where it has one within reach.
+  // Returns the point of each series that is horizontally nearest to x, or null if it has none.
   const nearest = (plot, x) => plot.series.map((series) => {
     let best = null;
     for (const point of series.points) {
@@ -90,7 +90,7 @@
       draw("path", { d: `M${x} ${plot.top}V${plot.bottom}` }, cursor);
       fill(x, nearest(plot, x));
       tip.hidden = false;
-      // Beside the line, on the side with more room, and inside of the figure.
+      // Place the tooltip inside the figure, on the side of the cursor with more space.
       const box = svg.getBoundingClientRect();
       const outer = figure.getBoundingClientRect();
       const scale = box.width / svg.viewBox.baseVal.width;
@@ -113,7 +113,7 @@
       show(nearestStop((event.clientX - box.left) * svg.viewBox.baseVal.width / box.width));
     };
 
-    // On a narrow screen, the line that a key leads to may be outside of what is shown.
+    // Scrolls the cursor into view; on a narrow screen, a key press can move it out of sight.
     const reveal = () => {
       if (stop < 0) return;
       const at = stops[stop] * svg.getBoundingClientRect().width / svg.viewBox.baseVal.width;

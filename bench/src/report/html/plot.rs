@@ -1,18 +1,18 @@
-//! Plots, drawn as SVG within the page.
+//! Line plots, drawn as inline SVG.
 //!
 //! ```text
-//!  what y is (unit)
-//!        | mark              rows of labels, as many as the marks need
+//!  y label (unit)
+//!        | mark              as many rows of labels as the marks need
 //!        |     | mark
 //!  200 k +-----------------+ top
 //!  100 k +-----------------+
 //!      0 +-----------------+ bottom
 //!        0       5        10
-//!                what x is (unit)
+//!                x label (unit)
 //! ```
 //!
-//! All lengths are in units of the view box, which the page scales to its width. The figure also
-//! contains its points as JSON (`data-plot`), for the script that shows values under the pointer.
+//! All lengths are in view box units, which the page scales to its width. The figure also embeds
+//! its points as JSON (`data-plot`) for the tooltip script.
 
 use std::fmt::Write as _;
 
@@ -23,14 +23,14 @@ use super::marks::{self, Mark, Placing};
 use super::scale::{Axis, Range, Scale, Tick};
 use super::thin::{self, Place};
 
-/// A plot of lines.
+/// A line plot.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plot {
     /// The title.
     pub title: String,
-    /// The lower edge.
+    /// The horizontal axis.
     pub x: Axis,
-    /// The left edge.
+    /// The vertical axis.
     pub y: Axis,
     /// The lines.
     pub series: Vec<Series>,
@@ -38,27 +38,27 @@ pub struct Plot {
     pub marks: Vec<Mark>,
 }
 
-/// One line.
+/// One line of a plot.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Series {
-    /// Its name.
+    /// The name in the legend.
     pub name: String,
-    /// Its points, in order. A point that has no place on its axis leaves a gap.
+    /// The points, in order. A point that cannot be plotted on its axes leaves a gap.
     pub points: Vec<(f64, f64)>,
-    /// How it is drawn.
+    /// The line style.
     pub style: SeriesStyle,
 }
 
-/// How a line is drawn.
+/// The style of a line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SeriesStyle {
-    /// A solid line, as long as there are colours.
+    /// Solid. Once the colors are exhausted, further series use long dashes.
     Solid,
-    /// In dashes.
+    /// Dashed.
     Dashed,
 }
 
-/// The class of a figure, and the width of its view box.
+/// The CSS class of a figure and the width of its view box.
 pub(super) type Size = (&'static str, f64);
 pub(super) const WIDE: Size = ("wide", 760.0);
 pub(super) const NARROW: Size = ("narrow", 420.0);
@@ -68,23 +68,24 @@ const RIGHT_MARGIN: f64 = 34.0;
 const BOTTOM_MARGIN: f64 = 46.0;
 const TOP_MARGIN: f64 = 30.0;
 const MARK_ROW_HEIGHT: f64 = 17.0;
-/// Largest average width of a letter, in any of the fonts of the page.
+/// Upper bound on the average character width in any of the page's fonts.
 const LETTER_WIDTH: f64 = 7.4;
 const LETTER_HEIGHT: f64 = 15.0;
 const TICK_COUNT_X: usize = 8;
 const TICK_COUNT_Y: usize = 6;
 
-/// Number of colours. Further series repeat them with other dashes. The style sheet depends on it.
+/// Number of colors, which must match the style sheet. Further series reuse them with different
+/// dash patterns.
 const COLOR_COUNT: usize = 6;
 const SOLID_DASHES: [&str; 3] = ["none", "14 4", "14 4 2 4"];
 const DASHED_DASHES: [&str; 3] = ["5 4", "2 3", "5 3 2 3"];
 
-/// A series of at most this many points shows each of them.
+/// Series with at most this many points get a marker for each point.
 const MARKED_POINTS_MAX: usize = 40;
 
-const INFALLIBLE: &str = "a string takes any text";
+const INFALLIBLE: &str = "writing to a String cannot fail";
 
-/// The positions of a plot's parts.
+/// The layout of a plot.
 struct Frame {
     left: f64,
     right: f64,
@@ -97,17 +98,17 @@ struct Frame {
 }
 
 impl Frame {
-    /// `None` if no point has a place.
+    /// Computes the layout. Returns `None` if no point can be plotted.
     fn of(plot: &Plot, lines: &[Vec<Place>], width: f64) -> Option<Self> {
         let points = || lines.iter().flatten().flatten();
-        // On a linear axis the height over zero matters, so the axis includes zero.
+        // A linear y axis includes zero, so that heights are proportional to values.
         let zero = (plot.y.scale == Scale::Linear).then_some(0.0);
         let y = Range::around(plot.y.scale, points().map(|it| it.1))?;
         let y = Range::around(plot.y.scale, points().map(|it| it.1).chain(zero)).unwrap_or(y);
         let mark_places = plot.marks.iter().map(|it| it.at);
         let x_places = points().map(|it| it.0).chain(mark_places);
         let x = Range::around(plot.x.scale, x_places.clone())?;
-        // The same holds for measured values on the lower edge; chosen values may be far from zero.
+        // So does a linear x axis. Other scales show parameter values, which may be far from zero.
         let zero = (plot.x.scale == Scale::Linear).then_some(0.0);
         let x = Range::around(plot.x.scale, x_places.chain(zero)).unwrap_or(x);
         let y = y.rounded();
@@ -136,7 +137,7 @@ impl Frame {
     }
 }
 
-/// Adds the figure to the page.
+/// Appends the plot to `out` as a figure element.
 pub(super) fn draw(plot: &Plot, (class, width): Size, out: &mut String) {
     let lines: Vec<Vec<Place>> = plot
         .series
@@ -175,7 +176,7 @@ pub(super) fn draw(plot: &Plot, (class, width): Size, out: &mut String) {
 fn description(plot: &Plot) -> String {
     let names: Vec<&str> = plot.series.iter().map(|it| it.name.as_str()).collect();
     let (x, y) = (axis_title(&plot.x), axis_title(&plot.y));
-    format!("{}. Across: {x}. Up: {y}. Lines: {}.", plot.title, names.join(", "))
+    format!("{}. X axis: {x}. Y axis: {y}. Lines: {}.", plot.title, names.join(", "))
 }
 
 fn axis_title(axis: &Axis) -> String {
@@ -186,12 +187,12 @@ fn axis_title(axis: &Axis) -> String {
     }
 }
 
-/// The title of an axis, as far as there is room for it along an edge.
+/// Returns the axis title, truncated to the width of the plot.
 fn edge_title(axis: &Axis, frame: &Frame) -> String {
     marks::shortened(&axis_title(axis), ((frame.right - frame.left) / LETTER_WIDTH) as usize)
 }
 
-/// The data for the script that shows the values under the pointer.
+/// Builds the data for the tooltip script.
 fn data(plot: &Plot, frame: &Frame, lines: &[Vec<Place>]) -> Value {
     let axis = |it: &Axis| json!({ "label": it.label, "unit": it.unit, "scale": it.scale.name() });
     let place = |point: (f64, f64)| {
@@ -216,7 +217,7 @@ fn data(plot: &Plot, frame: &Frame, lines: &[Vec<Place>]) -> Value {
     })
 }
 
-/// A value with as many digits as are useful.
+/// Rounds a value to six significant digits.
 fn digits(value: f64) -> f64 {
     format!("{value:.5e}").parse().unwrap_or(value)
 }
@@ -250,7 +251,7 @@ fn dashes(index: usize, style: SeriesStyle) -> &'static str {
     all[index / COLOR_COUNT % all.len()]
 }
 
-/// The outline of a point. Series differ by its shape as well as by their colour.
+/// Returns the SVG path of a point marker. Series differ in shape as well as in color.
 fn marker(index: usize, x: f64, y: f64) -> String {
     match index % 4 {
         0 => format!("M{:.1} {y:.1}a3.4 3.4 0 1 0 6.8 0a3.4 3.4 0 1 0-6.8 0Z", x - 3.4),
@@ -296,8 +297,8 @@ fn axes(plot: &Plot, frame: &Frame, out: &mut String) {
     .expect(INFALLIBLE);
 }
 
-/// The ticks whose labels do not overlap, chosen from the major ones first. `extent` returns the
-/// middle and the length of a label.
+/// Selects ticks whose labels do not overlap, preferring major ticks. `extent` returns the center
+/// and the length of a label.
 fn fitting(ticks: &[Tick], extent: impl Fn(&Tick) -> (f64, f64)) -> Vec<&Tick> {
     let mut chosen: Vec<&Tick> = Vec::new();
     for is_major in [true, false] {
@@ -343,7 +344,7 @@ fn line(index: usize, style: SeriesStyle, frame: &Frame, places: &[Place], out: 
     .expect(INFALLIBLE);
 }
 
-/// The baseline of the labels in a row.
+/// Returns the text baseline of a row of labels.
 fn mark_baseline(row: usize) -> f64 {
     TOP_MARGIN + row as f64 * MARK_ROW_HEIGHT + 9.0
 }
@@ -368,7 +369,7 @@ fn mark_labels(frame: &Frame, out: &mut String) {
     }
 }
 
-/// The list that explains the numbers of lines.
+/// Writes the list of labels for numbered marker lines.
 fn mark_list(placing: &Placing, out: &mut String) {
     if !placing.is_numbered {
         return;

@@ -1,29 +1,30 @@
-//! Axes: the position of a value, and the values that are written beside an axis.
+//! Axes: maps values to positions and chooses tick labels.
 //!
-//! A range holds its ends in the projected form: the value itself, its logarithm, or the number of
+//! A range stores its ends in projected form: the value itself, its logarithm, or the number of
 //! nines of a quantile.
 
 /// An axis of a plot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Axis {
-    /// Its title.
+    /// The axis title.
     pub label: String,
     /// The unit; empty for none.
     pub unit: String,
-    /// How it is drawn.
+    /// The scale.
     pub scale: Scale,
 }
 
-/// How values are distributed along an axis.
+/// The mapping of values to positions along an axis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scale {
-    /// Evenly.
+    /// Linear.
     Linear,
-    /// Evenly, for counts: only whole values are written beside the axis.
+    /// Linear with integer ticks, for counts.
     Whole,
-    /// By their logarithm; values that are not positive are left out.
+    /// Logarithmic. Values that are not positive are omitted.
     Log,
-    /// Quantiles from 0 to below 1, by the logarithm of `1 / (1 - q)`: each nine as wide as another.
+    /// Quantiles in `[0, 1)`, placed by the logarithm of `1 / (1 - q)`, so that each additional
+    /// nine has the same width.
     Percentile,
 }
 
@@ -36,9 +37,9 @@ impl Scale {
         }
     }
 
-    /// The position of `value` in the projected form; `None` if it has no place on the axis.
+    /// Projects `value` onto the scale. Returns `None` if it cannot be plotted.
     pub(super) fn project(self, value: f64) -> Option<f64> {
-        // For larger values, sums and differences might not be finite.
+        // Sums and differences of larger values could overflow.
         let is_usual = value.is_finite() && value.abs() <= 1e300;
         match self {
             Self::Linear | Self::Whole => is_usual.then_some(value),
@@ -48,17 +49,17 @@ impl Scale {
     }
 }
 
-/// A value that is written beside an axis.
+/// A labeled position on an axis.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Tick {
     /// From 0 to 1 along the axis.
     pub(super) at: f64,
     pub(super) label: String,
-    /// Major ticks get their labels first, if there is no room for all.
+    /// Major ticks take priority if not all labels fit.
     pub(super) is_major: bool,
 }
 
-/// The part of an axis that is shown.
+/// The visible range of an axis.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Range {
     scale: Scale,
@@ -67,7 +68,8 @@ pub(super) struct Range {
 }
 
 impl Range {
-    /// The smallest range with all values that have a place; `None` if none has.
+    /// Returns the smallest range that contains all plottable values, or `None` if no value is
+    /// plottable.
     pub(super) fn around(scale: Scale, values: impl Iterator<Item = f64>) -> Option<Self> {
         let places = values.filter_map(|it| scale.project(it));
         let ends = places.fold(None, |ends: Option<(f64, f64)>, it| {
@@ -86,7 +88,7 @@ impl Range {
         })
     }
 
-    /// The range, extended to the next ticks.
+    /// Extends the range to the nearest ticks.
     pub(super) fn rounded(self) -> Self {
         let Self { scale, low, high } = self;
         match scale {
@@ -116,25 +118,26 @@ impl Range {
         }
     }
 
-    /// Whether a logarithmic range is less than most of a decade: few or no values of 1, 2 or 5 are
-    /// within it.
+    /// Returns true if a logarithmic range spans well under a decade, so that it contains few or
+    /// none of the 1, 2 and 5 ticks.
     fn is_narrow(&self) -> bool {
         self.scale == Scale::Log && self.high - self.low < 0.7
     }
 
-    /// The position of `value`, from 0 to 1 within the range; `None` if it has no place at all.
+    /// Returns the relative position of `value` (0 to 1 inside the range), or `None` if it cannot
+    /// be plotted.
     pub(super) fn place(&self, value: f64) -> Option<f64> {
         Some((self.scale.project(value)? - self.low) / (self.high - self.low))
     }
 
-    /// About `count` ticks, in order.
+    /// Returns about `count` ticks, in ascending order.
     pub(super) fn ticks(&self, count: usize) -> Vec<Tick> {
         match self.scale {
             Scale::Linear => self.even_ticks(self.low, self.high, count),
             Scale::Whole => {
                 let whole = count.min((self.high - self.low).max(1.0) as usize);
                 let ticks = self.even_ticks(self.low, self.high, whole);
-                // There may be no whole value within the range.
+                // The range may contain no integer.
                 if ticks.is_empty() { self.even_ticks(self.low, self.high, count) } else { ticks }
             }
             Scale::Log if self.is_narrow() => {
@@ -159,7 +162,7 @@ impl Range {
     }
 
     fn decade_ticks(&self, count: usize) -> Vec<Tick> {
-        // The ends are logarithms of floating-point numbers: some hundreds at most.
+        // The ends are logarithms of `f64` values, so their magnitude is at most a few hundred.
         let (first, last) = (self.low.floor() as i32, self.high.ceil() as i32);
         let decade_count = usize::try_from(last - first).unwrap_or(0);
         let stride = decade_count.div_ceil(count.max(1)).max(1);
@@ -179,7 +182,7 @@ impl Range {
             self.tick(0.9, "90 %".to_owned(), true),
             self.tick(0.99, "99 %".to_owned(), true),
         ];
-        // A floating-point number can tell fifteen nines from 1.
+        // An `f64` can distinguish up to fifteen nines from 1.
         ticks.extend((3..=15).map(|nines| {
             let label = format!("99.{} %", "9".repeat(nines - 2));
             self.tick(1.0 - 10_f64.powf(-(nines as f64)), label, true)
@@ -188,7 +191,7 @@ impl Range {
     }
 }
 
-/// The distance between about `count` even ticks: 1, 2 or 5 times a power of ten.
+/// Returns the spacing for about `count` evenly spaced ticks: 1, 2 or 5 times a power of ten.
 fn step(low: f64, high: f64, count: usize) -> f64 {
     let least = ((high - low) / count.max(1) as f64).max(1e-300);
     let decade = 10_f64.powf(least.log10().floor());
@@ -196,7 +199,7 @@ fn step(low: f64, high: f64, count: usize) -> f64 {
     part.unwrap_or(10.0) * decade
 }
 
-/// A readable number for an axis whose ticks are `step` apart and end at `largest`.
+/// Formats a tick label for an axis whose ticks are `step` apart and end at `largest`.
 pub(super) fn number(value: f64, step: f64, largest: f64) -> String {
     let size = value.abs();
     if size < step.abs() * 1e-6 {
@@ -223,7 +226,7 @@ pub(super) fn number(value: f64, step: f64, largest: f64) -> String {
     format!("{}{suffix}", trimmed(&text))
 }
 
-/// The number without zeros at the end of its decimals.
+/// Strips trailing zeros from the fractional part.
 fn trimmed(number: &str) -> &str {
     if number.contains('.') { number.trim_end_matches('0').trim_end_matches('.') } else { number }
 }

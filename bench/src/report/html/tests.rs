@@ -61,7 +61,7 @@ fn no_text_reaches_the_parser() {
     assert!(html.contains("&lt;img src=x onerror=&#39;a()&#39;&gt;"));
 }
 
-/// The policy admits the style and the script of this page alone.
+/// The policy allows only this page's style and script.
 #[test]
 fn content_policy_admits_only_this_page() {
     let html = render(&page(Vec::new()));
@@ -130,7 +130,7 @@ fn notes_say_what_they_are() {
     }
 }
 
-/// The custom properties of a theme, from the text between `start` and the end of its block.
+/// Parses a theme's CSS custom properties, from `start` to the end of that block.
 fn colors(start: &str) -> Vec<(&'static str, [f64; 3])> {
     let block = STYLE.split_once(start).unwrap().1.split_once('}').unwrap().0;
     block
@@ -147,7 +147,7 @@ fn linear(part: f64) -> f64 {
     if part <= 0.04045 { part / 12.92 } else { ((part + 0.055) / 1.055).powf(2.4) }
 }
 
-/// The contrast by WCAG: from 1 for equal colours to 21 for black on white.
+/// Computes the WCAG contrast ratio, from 1 for equal colors to 21 for black on white.
 fn contrast(a: [f64; 3], b: [f64; 3]) -> f64 {
     let light = |[r, g, b]: [f64; 3]| 0.2126 * linear(r) + 0.7152 * linear(g) + 0.0722 * linear(b);
     let (a, b) = (light(a) + 0.05, light(b) + 0.05);
@@ -173,8 +173,8 @@ fn colours_are_read_on_either_background() {
     }
 }
 
-/// How a colour is seen (Machado and others, 2009): with normal vision, and without the receptors
-/// for long, middle and short waves.
+/// Color vision simulation matrices (Machado et al., 2009): normal vision, protanopia, deuteranopia
+/// and tritanopia.
 const EYES: [[[f64; 3]; 3]; 4] = [
     [[1.0, 0.0, 0.0], [0.0, 1.0, 0.0], [0.0, 0.0, 1.0]],
     [[0.1523, 1.0526, -0.2049], [0.1145, 0.7863, 0.0992], [-0.0039, -0.0481, 1.0520]],
@@ -182,7 +182,7 @@ const EYES: [[[f64; 3]; 3]; 4] = [
     [[1.2555, -0.0767, -0.1788], [-0.0784, 0.9308, 0.1476], [0.0047, 0.6914, 0.3039]],
 ];
 
-/// How different two colours look (CIE 1976): above 10 they differ at a glance.
+/// Computes the CIE 1976 color difference. Colors more than 10 apart are clearly distinct.
 fn distance(a: [f64; 3], b: [f64; 3], eye: [[f64; 3]; 3]) -> f64 {
     let lab = |color: [f64; 3]| {
         let color = color.map(linear);

@@ -1,20 +1,20 @@
-//! Reduces the number of points of a long series, and keeps its shape.
+//! Downsamples a long series while preserving its shape.
 //!
-//! A series is cut into equal runs of points. Of each run the first, the last, the lowest and the
-//! highest point stay, in their order, and one gap if there was any.
+//! The series is split into runs of equal length. Each run keeps its first, last, lowest and
+//! highest points in their original order, and one gap if it had any.
 
 use super::scale::Scale;
 
-/// Largest number of points in a drawn series.
+/// Maximum number of points in a drawn series.
 pub(super) const POINTS_MAX: usize = 1_000;
 
-/// Largest number of points that stay of a run: four and a gap.
+/// Maximum number of entries kept per run: four points and a gap.
 const KEPT_PER_RUN: usize = 5;
 
-/// A point to draw; `None` is a gap, where a value has no place on its axis.
+/// A point to draw, or `None` for a gap left by a value that cannot be plotted.
 pub(super) type Place = Option<(f64, f64)>;
 
-/// The points of a series that are drawn.
+/// Returns the points to draw for a series.
 pub(super) fn thinned(points: &[(f64, f64)], x: Scale, y: Scale) -> Vec<Place> {
     let place = |&(at, value): &(f64, f64)| {
         (x.project(at).is_some() && y.project(value).is_some()).then_some((at, value))
@@ -32,7 +32,7 @@ pub(super) fn thinned(points: &[(f64, f64)], x: Scale, y: Scale) -> Vec<Place> {
         .collect()
 }
 
-/// The indexes of the points of a run that stay, in order.
+/// Returns the indexes of the points to keep from a run, in ascending order.
 fn kept(run: &[Place]) -> Vec<usize> {
     let mut drawn = run.iter().enumerate().filter_map(|(index, it)| Some((index, (*it)?.1)));
     let gap = run.iter().position(Option::is_none);

@@ -1,4 +1,4 @@
-//! A cluster under faults.
+//! The page for `cluster`.
 
 use super::lines::{axis, latency_over_time, over_time, rate_over_time, solid};
 use super::run;
@@ -22,12 +22,12 @@ pub(in crate::report) fn page(report: &ClusterReport) -> Page {
     let mut page = Page::of(name, &report.setting, &[], figures.partial.as_ref(), &[&row]);
     page.answer = run::answer(&row, figures);
     page.notes.push(Code::OneMachine.note(
-        "All nodes shared the processors and the disk of this machine with one another and with the load. A cluster of \
-         machines of their own has other figures.",
+        "All nodes and the load generator shared the CPUs and the disk of this machine. A cluster on \
+         separate machines gives different results.",
     ));
     let level = report.consistency.as_deref().unwrap_or("as configured");
     let options = [
-        format!("{} copies of each key, consistency {level}", report.replicas),
+        format!("replication factor {}, consistency {level}", report.replicas),
         report.node_options.join(" "),
     ];
     page.facts.splice(0..0, words::costs(figures));
@@ -35,7 +35,7 @@ pub(in crate::report) fn page(report: &ClusterReport) -> Page {
     if !report.effects.is_empty() {
         page.table(effects(&report.effects));
         let width = figures.timeline.first().map_or(0.0, |it| it.seconds);
-        page.text(format!("Back is nine tenths of the rate before, in points of {width} s."));
+        page.text(format!("Recovery means 90 % of the throughput before the fault, measured in intervals of {width} s."));
     }
     page.table(tables::latencies(figures));
     page.plots("Over time", over_time_plots(report));
@@ -62,24 +62,24 @@ fn effects(effects: &[Effect]) -> Table {
         "at",
         "req/s before",
         "lowest req/s",
-        "unanswered",
-        "until back",
+        "no replies",
+        "recovery",
         "errors",
-        "longest",
+        "max latency",
     ];
-    tables::table("What each fault did, until the next", &header, effects.iter().map(row))
+    tables::table("Effect of each fault, up to the next one", &header, effects.iter().map(row))
 }
 
 fn over_time_plots(report: &ClusterReport) -> Vec<Plot> {
     let marks: Vec<Mark> =
         report.events.iter().map(|it| Mark { at: it.at_seconds, label: it.what.clone() }).collect();
     let timeline = &report.figures.timeline;
-    let rate = solid("answered", over_time(timeline, |it| Some(it.rate)));
+    let rate = solid("throughput", over_time(timeline, |it| Some(it.rate)));
     let mut plots = vec![rate_over_time(vec![rate], &marks), latency_over_time(timeline, &marks)];
     if timeline.iter().any(|it| it.errors > 0) {
         let errors = over_time(timeline, |it| Some(it.errors as f64 / it.seconds));
         plots.push(Plot {
-            title: "Requests refused or given up over time".to_owned(),
+            title: "Failed requests over time".to_owned(),
             x: axis("time", "s", Scale::Linear),
             y: axis("errors", "1/s", Scale::Linear),
             series: vec![solid("errors", errors)],

@@ -1,4 +1,4 @@
-//! Two targets in turn, or two saved reports.
+//! The pages for `compare`: two interleaved targets, or two saved reports.
 
 use super::lines::{axis, latency_axis, over_time, percentiles, rate_over_time, readable, solid};
 use crate::report::html::{Page, Plot, Scale, Table};
@@ -12,26 +12,26 @@ use crate::summary::{Figure, Summary};
 pub(in crate::report) fn page(report: &CompareReport) -> Page {
     let Comparison { partial, a, b, ratios } = &report.comparison;
     let (rows, names) = ([a, b], [a.name.as_str(), b.name.as_str()]);
-    let mut page = Page::of(names.join(" beside "), &report.setting, &[], partial.as_ref(), &rows);
+    let mut page = Page::of(names.join(" vs. "), &report.setting, &[], partial.as_ref(), &rows);
     add_ratios(&mut page, names, [a.means, b.means], ratios);
-    // In an open loop both are offered the same rate.
+    // In an open loop, both targets are offered the same rate.
     if report.setting.load.pace == "open"
         && ratios.rate.is_some_and(|it| (it.estimate.mean - 1.0).abs() < 0.01)
     {
-        page.answer[0] = format!("{} beside {}, at the same rate:", a.name, b.name);
+        page.answer[0] = format!("{} compared with {}, at the same rate:", a.name, b.name);
     }
     let errors = rows.map(|it| words::errors(&it.runs));
     if errors != ["none"; 2] {
         page.answer
-            .push(format!("ERRORS of {}: {}; of {}: {}.", a.name, errors[0], b.name, errors[1]));
+            .push(format!("ERRORS in {}: {}; in {}: {}.", a.name, errors[0], b.name, errors[1]));
     }
     let curves = rows.map(|it| solid(&it.name, sum(&it.runs).curve()));
     page.plots(
         "Latency by percentile",
-        [percentiles("Latency by percentile, all runs of a side together", curves.into())],
+        [percentiles("Latency by percentile, all runs of each target combined", curves.into())],
     );
     if a.rounds.len() > 1 {
-        let rate = by_pair("Rate of each pair", rows, Figure::Rate);
+        let rate = by_pair("Throughput of each pair", rows, Figure::Rate);
         let p99 = Plot { y: latency_axis("p99"), ..by_pair("p99 of each pair", rows, Figure::P99) };
         page.plots("Pairs", [rate, readable(p99)]);
     }
@@ -39,7 +39,7 @@ pub(in crate::report) fn page(report: &CompareReport) -> Page {
         Some(solid(&row.name, over_time(&median_run(&row.runs)?.timeline, |it| Some(it.rate))))
     };
     let medians = rate_over_time(rows.into_iter().filter_map(median).collect(), &[]);
-    let title = "Answered requests over time, of the run of the median rate".to_owned();
+    let title = "Throughput over time, in the median run".to_owned();
     page.plots("Over time", [Plot { title, ..medians }]);
     page.with_runs(&rows)
 }
@@ -47,7 +47,7 @@ pub(in crate::report) fn page(report: &CompareReport) -> Page {
 pub(in crate::report) fn of_files(report: &BaselineReport) -> Page {
     let names = report.names.each_ref().map(String::as_str);
     let mut page =
-        Page { title: names.join(" beside "), command: report.command.clone(), ..Page::default() };
+        Page { title: names.join(" vs. "), command: report.command.clone(), ..Page::default() };
     add_ratios(&mut page, names, report.means, &report.ratios);
     if !report.changes.is_empty() {
         page.notes.push(
@@ -55,11 +55,11 @@ pub(in crate::report) fn of_files(report: &BaselineReport) -> Page {
                 .note(format!("The reports differ in: {}.", report.changes.join(", "))),
         );
     }
-    page.text("The runs were not taken in turn: whatever else has changed on the machine between them is in the ratios.");
+    page.text("The runs were not interleaved, so the ratios include any other change on the machine between the two reports.");
     page
 }
 
-/// The answer, the plot and the table of a comparison.
+/// Adds the summary sentences, the forest plot and the table of a comparison.
 fn add_ratios(
     page: &mut Page,
     [a, b]: [&str; 2],
@@ -72,15 +72,15 @@ fn add_ratios(
         let words = if is_shown {
             format!("{} times as long", times(ratio.estimate.mean))
         } else {
-            "no difference shown".to_owned()
+            "no significant difference".to_owned()
         };
         Some(format!(
             "{}: {words}.",
-            if *figure == Figure::Cpu { "CPU time a request" } else { figure.name() }
+            if *figure == Figure::Cpu { "CPU time per request" } else { figure.name() }
         ))
     });
     page.answer =
-        vec![rate_sentence(a, "answers", b, ratios.rate), others.collect::<Vec<_>>().join(" ")];
+        vec![rate_sentence(a, "achieves", b, ratios.rate), others.collect::<Vec<_>>().join(" ")];
     page.answer.retain(|it| !it.is_empty());
     page.forest(
         format!("{a} divided by {b}"),
@@ -96,7 +96,7 @@ fn add_ratios(
             [or_absent(ratio, |it| times(it.estimate.mean)), reach, verdict(ratio).to_owned()];
         [figure.name().to_owned()].into_iter().chain(sides).chain(last).collect()
     };
-    let caption = "Geometric means, with joint 95 % intervals";
+    let caption = "Geometric means, with joint 95 % confidence intervals";
     page.table(tables::table(
         caption,
         &["", a, b, "ratio", "interval", Table::WORDS],
@@ -104,17 +104,17 @@ fn add_ratios(
     ));
 }
 
-/// How many more requests `a` answers, or holds, than `b`.
+/// Formats a sentence that compares the throughput of `a` with that of `b`.
 pub(super) fn rate_sentence(a: &str, verb: &str, b: &str, ratio: Option<Ratio>) -> String {
     let Some(Ratio { estimate: found, verdict }) = ratio else {
-        return format!("{a} and {b} have no rates to compare.");
+        return format!("{a} and {b} have no throughput results to compare.");
     };
-    let claim = format!("{a} {verb} {} times as many requests as {b}", times(found.mean));
+    let claim = format!("{a} {verb} {} times the throughput of {b}", times(found.mean));
     match verdict {
         Verdict::Higher | Verdict::Lower => format!("{claim}{}.", bracket(found, times)),
-        Verdict::Undecidable => format!("{claim}, in one run: that may be noise."),
+        Verdict::Undecidable => format!("{claim}, but a single run may be noise."),
         Verdict::NoDifference => format!(
-            "No difference in rate is shown between {a} and {b}: the ratio is {}.",
+            "No significant difference in throughput between {a} and {b}: the ratio is {}.",
             estimate(found, times)
         ),
     }
@@ -125,8 +125,8 @@ pub(super) fn verdict(ratio: Option<Ratio>) -> &'static str {
         None => "not measured",
         Some(Verdict::Higher) => "higher",
         Some(Verdict::Lower) => "lower",
-        Some(Verdict::NoDifference) => "no difference shown",
-        Some(Verdict::Undecidable) => "too few runs to tell",
+        Some(Verdict::NoDifference) => "no significant difference",
+        Some(Verdict::Undecidable) => "too few runs",
     }
 }
 
@@ -135,6 +135,6 @@ fn by_pair(title: &str, rows: [&Row; 2], figure: Figure) -> Plot {
         let values = row.rounds.iter().map(|it| it.get(figure).unwrap_or(f64::NAN));
         solid(&row.name, (1..).map(f64::from).zip(values).collect())
     };
-    let (x, y) = (axis("pair", "", Scale::Whole), axis("rate", "req/s", Scale::Linear));
+    let (x, y) = (axis("pair", "", Scale::Whole), axis("throughput", "req/s", Scale::Linear));
     Plot { title: title.to_owned(), x, y, series: rows.map(line).into(), marks: Vec::new() }
 }

@@ -1,4 +1,4 @@
-//! The highest rates that targets hold in time, and their latencies over the rate.
+//! The saturation points of targets, and their latency as a function of offered load.
 
 use std::collections::BTreeMap;
 
@@ -10,25 +10,25 @@ use crate::rounds::Row;
 use crate::rounds::knee::{Bound, Reason};
 use crate::statistics::{Estimate, Spread};
 
-/// Rates within this factor are one point of a curve.
+/// Runs whose rates are within this factor are merged into one point of a curve.
 const POINT_WIDTH: f64 = 1.15;
 
-/// With more targets than this, curves are only drawn.
+/// With more targets than this, the curves are plotted but not tabulated.
 const TABLED_COUNT_MAX: usize = 3;
 
-/// What a target holds.
+/// Formats a sentence that states the throughput that a target sustains.
 pub(super) fn sentence(row: &Row, bound: Bound) -> String {
     let name = &row.name;
     let Some(knee) = row.means.rate else {
         let lowest = row.searches.last().and_then(|it| it.failing.as_ref());
         return match lowest {
             Some(point) => format!(
-                "{name} holds no rate within a {bound}: even at {} requests a second {}.",
+                "{name} sustains no rate within a {bound}: even at {} requests per second {}.",
                 digits(point.offered),
                 if point.failed > 0 {
-                    "some fail".to_owned()
+                    "some requests fail".to_owned()
                 } else {
-                    format!("it is {}", or_absent(point.latency_us, time))
+                    format!("the latency is {}", or_absent(point.latency_us, time))
                 }
             ),
             None => format!("{name} was not measured."),
@@ -37,16 +37,16 @@ pub(super) fn sentence(row: &Row, bound: Bound) -> String {
     let least = if row.is_lower_bound() { "at least " } else { "" };
     let rounds = match row.rounds.len() - knee.count {
         0 => String::new(),
-        missed => format!(", and no rate at all in {missed} of {} rounds", row.rounds.len()),
+        missed => format!(", and no rate passed in {missed} of {} rounds", row.rounds.len()),
     };
     format!(
-        "{name} holds {least}{} requests a second{} within a {bound}{rounds}.",
+        "{name} sustains {least}{} requests per second{} within a {bound}{rounds}.",
         digits(knee.mean),
         bracket(knee, digits)
     )
 }
 
-/// The plot of the curves, and the table of the knees.
+/// Adds the plot of latency against offered load and the table of saturation points.
 pub(super) fn add(page: &mut Page, rows: &[Row], bound: Bound, remark: impl Fn(usize) -> String) {
     let curves: Vec<_> = rows.iter().map(|it| curve(&it.runs)).collect();
     page.notes
@@ -64,8 +64,8 @@ pub(super) fn add(page: &mut Page, rows: &[Row], bound: Bound, remark: impl Fn(u
             .map(|it| Mark { at: it.mean, label: format!("{}: {}", row.name, digits(it.mean)) })
     };
     let plot = Plot {
-        title: format!("{percentile} over the rate"),
-        x: axis("offered rate", "req/s", Scale::Linear),
+        title: format!("{percentile} by offered load"),
+        x: axis("offered load", "req/s", Scale::Linear),
         y: latency_axis(&percentile),
         series: rows.iter().zip(&curves).map(line).chain([limit]).collect(),
         marks: rows.iter().filter_map(mark).collect(),
@@ -90,9 +90,9 @@ pub(super) fn add(page: &mut Page, rows: &[Row], bound: Bound, remark: impl Fn(u
             words.collect::<Vec<_>>().join("; "),
         ]
     };
-    let header = ["", "req/s", "95 % interval", "p50 there", "CPU there", Table::WORDS];
+    let header = ["", "req/s", "95 % interval", "p50", "CPU", Table::WORDS];
     page.table(tables::table(
-        &format!("The highest rates within a {bound}"),
+        &format!("Saturation points within a {bound}"),
         &header,
         rows.iter().enumerate().map(cells),
     ));
@@ -100,7 +100,7 @@ pub(super) fn add(page: &mut Page, rows: &[Row], bound: Bound, remark: impl Fn(u
         rows.iter().zip(&curves).filter(|it| rows.len() <= TABLED_COUNT_MAX && !it.1.is_empty())
     {
         let cells = |it: &CurvePoint| {
-            let words = if it.latency_us <= bound.latency_us { "in time" } else { "late" };
+            let words = if it.latency_us <= bound.latency_us { "bound met" } else { "over bound" };
             vec![
                 digits(it.offered),
                 digits(it.achieved),
@@ -109,7 +109,7 @@ pub(super) fn add(page: &mut Page, rows: &[Row], bound: Bound, remark: impl Fn(u
                 words.to_owned(),
             ]
         };
-        let header = ["offered", "answered", &percentile, "runs", Table::WORDS];
+        let header = ["offered", "achieved", &percentile, "runs", Table::WORDS];
         page.table(tables::table(
             &format!("{}, medians", row.name),
             &header,
@@ -118,7 +118,8 @@ pub(super) fn add(page: &mut Page, rows: &[Row], bound: Bound, remark: impl Fn(u
     }
 }
 
-/// A warning if the latency is near the bound at rates far from the knee, as when the stalls of a disk decide it.
+/// Warns if the latency is close to the bound at rates far from the saturation point, as happens
+/// when disk stalls dominate it.
 fn flatness(row: &Row, curve: &[CurvePoint], bound: Bound) -> Option<Note> {
     let knee = row.means.rate?.mean;
     let is_telling = |it: &&CurvePoint| match it.offered / knee {
@@ -128,23 +129,23 @@ fn flatness(row: &Row, curve: &[CurvePoint], bound: Bound) -> Option<Note> {
     };
     let point = curve.iter().rfind(is_telling)?;
     Some(Code::FlatCurve.note(format!(
-        "For {} the p{} is {} at {} requests a second, far from its knee: a slightly other bound may give quite another rate.",
+        "For {} the p{} is {} at {} requests per second, far from its saturation point: a slightly different bound may give a very different result.",
         row.name, bound.percentile, time(point.latency_us), digits(point.offered)
     )))
 }
 
-/// What has ended the searches of a row, unless it is the latency.
+/// Describes what limited a row's searches. Returns an empty string if it was the latency bound.
 fn limit_of(row: &Row) -> &'static str {
     if row.is_lower_bound() {
-        "the load was at its limit"
+        "generator saturated"
     } else if row.searches.iter().any(|it| it.reason == Some(Reason::Errors)) {
-        "requests failed above"
+        "errors at higher rates"
     } else {
         ""
     }
 }
 
-/// The medians of the runs at about one rate.
+/// The medians of the runs at approximately the same rate.
 struct CurvePoint {
     offered: f64,
     achieved: f64,

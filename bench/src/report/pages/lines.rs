@@ -1,21 +1,21 @@
-//! Plots that are used on several pages.
+//! Plots shared by several pages.
 
 use crate::report::html::{Axis, Mark, Plot, Scale, Series, SeriesStyle};
 use crate::timeline::TimelinePoint;
 
-/// A figure of a point of a time line; `None` if no request ended within it.
+/// Extracts a metric from a timeline point. Returns `None` if no request completed in its interval.
 type Figure = fn(&TimelinePoint) -> Option<f64>;
 
 pub(super) fn axis(label: &str, unit: &str, scale: Scale) -> Axis {
     Axis { label: label.to_owned(), unit: unit.to_owned(), scale }
 }
 
-/// An axis for latencies, which are in microseconds until [`readable`] has converted the plot.
+/// Creates a latency axis. The unit is microseconds until [`readable`] converts the plot.
 pub(super) fn latency_axis(label: &str) -> Axis {
     axis(label, "us", Scale::Log)
 }
 
-/// The plot, in milliseconds where the middle of its logarithmic axis is at least one.
+/// Converts the plot to milliseconds if the midpoint of its logarithmic axis is at least 1 ms.
 pub(super) fn readable(mut plot: Plot) -> Plot {
     let values = plot.series.iter().flat_map(|it| &it.points).map(|it| it.1);
     let placed = values.filter(|it| it.is_finite() && *it > 0.0);
@@ -35,7 +35,7 @@ pub(super) fn dashed(name: impl Into<String>, points: Vec<(f64, f64)>) -> Series
     Series { name: name.into(), points, style: SeriesStyle::Dashed }
 }
 
-/// Removes lines without visible points; `None` if no line is left.
+/// Removes series without plottable points. Returns `None` if no series remains.
 pub(super) fn drawable(mut plot: Plot) -> Option<Plot> {
     let has_place = |scale: Scale, value: f64| match scale {
         Scale::Linear | Scale::Whole => value.is_finite(),
@@ -49,7 +49,7 @@ pub(super) fn drawable(mut plot: Plot) -> Option<Plot> {
     (!plot.series.is_empty()).then_some(plot)
 }
 
-/// Latencies by quantile.
+/// Builds a plot of latency by percentile.
 pub(super) fn percentiles(title: &str, series: Vec<Series>) -> Plot {
     readable(Plot {
         title: title.to_owned(),
@@ -60,7 +60,7 @@ pub(super) fn percentiles(title: &str, series: Vec<Series>) -> Plot {
     })
 }
 
-/// A figure over time; empty if the measurement was too short.
+/// Returns a metric as a time series, which is empty if the timeline has fewer than two points.
 pub(super) fn over_time(timeline: &[TimelinePoint], figure: Figure) -> Vec<(f64, f64)> {
     if timeline.len() < 2 {
         return Vec::new();
@@ -71,15 +71,15 @@ pub(super) fn over_time(timeline: &[TimelinePoint], figure: Figure) -> Vec<(f64,
 
 pub(super) fn rate_over_time(series: Vec<Series>, marks: &[Mark]) -> Plot {
     Plot {
-        title: "Answered requests over time".to_owned(),
+        title: "Throughput over time".to_owned(),
         x: axis("time", "s", Scale::Linear),
-        y: axis("rate", "req/s", Scale::Linear),
+        y: axis("throughput", "req/s", Scale::Linear),
         series,
         marks: marks.to_vec(),
     }
 }
 
-/// Latencies of the requests that ended within each point of a time line.
+/// Plots the latency percentiles of the requests that completed in each timeline interval.
 pub(super) fn latency_over_time(timeline: &[TimelinePoint], marks: &[Mark]) -> Plot {
     let lines: [(&str, Figure); 4] = [
         ("max", |it| it.max_us),

@@ -1,10 +1,10 @@
-//! Reports for people: an answer, notes, tables, plots, and how they were measured.
+//! Builds the human-readable reports: summary, notes, tables, plots and methodology.
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`run`], [`compare`], [`sweep`], [`tune`], [`cluster`] | one page each |
-//! | `knees` | the part of a page about capacities |
-//! | `lines` | plots that several of them have |
+//! | [`run`], [`compare`], [`sweep`], [`tune`], [`cluster`] | the page of each command |
+//! | `knees` | the section on saturation points |
+//! | `lines` | plots shared by several pages |
 
 pub(super) mod cluster;
 pub(super) mod compare;
@@ -23,7 +23,7 @@ use crate::rounds::Row;
 use crate::statistics::Ratio;
 
 impl Page {
-    /// A page with the notes and the facts of `rows`.
+    /// Creates a page with the notes and setup facts of `rows`.
     fn of(
         title: String,
         setting: &Setting,
@@ -32,7 +32,7 @@ impl Page {
         rows: &[&Row],
     ) -> Self {
         let mut facts = Vec::new();
-        // The points of a sweep differ in their knobs only.
+        // The points of a sweep differ only in their knobs, so describe just the first.
         let measured = rows.iter().filter(|it| !it.runs.is_empty()).take(if knobs.is_empty() {
             usize::MAX
         } else {
@@ -77,7 +77,7 @@ impl Page {
         }
     }
 
-    /// Adds the plots that are not empty under a heading; no heading if there are none.
+    /// Adds the non-empty plots under `heading`. Adds nothing if all are empty.
     fn plots(&mut self, heading: &str, plots: impl IntoIterator<Item = Plot>) {
         let shown: Vec<Plot> = plots.into_iter().filter_map(lines::drawable).collect();
         if !shown.is_empty() {
@@ -86,7 +86,7 @@ impl Page {
         }
     }
 
-    /// Ends the page with all runs.
+    /// Appends a collapsed table of all runs.
     fn with_runs(mut self, rows: &[&Row]) -> Self {
         self.sections.push(Section::Details(tables::runs(rows)));
         self

@@ -1,4 +1,4 @@
-//! One target.
+//! The page for `run`.
 
 use super::lines::{dashed, latency_over_time, over_time, percentiles, rate_over_time, solid};
 use crate::report::html::{Page, Plot};
@@ -16,11 +16,11 @@ pub(in crate::report) fn page(report: &RunReport) -> Page {
     page.facts.splice(0..0, words::costs(figures));
     let mut latencies = tables::latencies(figures);
     if row.runs.len() > 1 {
-        latencies.caption += " in the round with the median rate";
+        latencies.caption += " in the round with the median throughput";
     }
     page.table(latencies);
     page.plots("Latency by percentile", curves(figures));
-    let rate = solid("answered", over_time(&figures.timeline, |it| Some(it.rate)));
+    let rate = solid("throughput", over_time(&figures.timeline, |it| Some(it.rate)));
     page.plots(
         "Over time",
         [rate_over_time(vec![rate], &[]), latency_over_time(&figures.timeline, &[])],
@@ -28,7 +28,8 @@ pub(in crate::report) fn page(report: &RunReport) -> Page {
     if row.runs.len() > 1 { page.with_runs(&[row]) } else { page }
 }
 
-/// The rate with its errors, and the latencies: the means of the row, or those of `run` if no round was completed.
+/// Formats the summary sentences for throughput, errors and latency. Uses the row's means, or `run`
+/// if no round was completed.
 pub(super) fn answer(row: &Row, run: &Figures) -> Vec<String> {
     let get =
         |figure: Figure| row.means.get(figure).or_else(|| figure.of(run).map(Estimate::single));
@@ -40,22 +41,18 @@ pub(super) fn answer(row: &Row, run: &Figures) -> Vec<String> {
         some => format!("with ERRORS: {some}"),
     };
     let first = format!(
-        "{} answered {} requests a second{}{offered}, {errors}.",
+        "{} served {} requests per second{}{offered}, {errors}.",
         row.name,
         digits(rate.mean),
         bracket(rate, digits)
     );
     let latencies = get(Figure::P50).zip(get(Figure::P99)).map(|(p50, p99)| {
-        format!(
-            "Half of them took at most {}, and 99 % at most {}.",
-            estimate(p50, time),
-            estimate(p99, time)
-        )
+        format!("Latency was {} at p50 and {} at p99.", estimate(p50, time), estimate(p99, time))
     });
     [first].into_iter().chain(latencies).collect()
 }
 
-/// All latencies; and those of each operation where there are several.
+/// Builds the percentile plots: one for all requests, and one by operation if the mix has several.
 pub(super) fn curves(figures: &Figures) -> Vec<Plot> {
     let is_open = figures.latency_service.is_some();
     let all = if is_open { "response time, from the intended start" } else { "all requests" };
@@ -68,7 +65,7 @@ pub(super) fn curves(figures: &Figures) -> Vec<Plot> {
     if figures.operations.len() > 1 {
         let operations = figures.operations.iter();
         let series = operations.map(|it| solid(&it.operation, it.curve.clone())).collect();
-        plots.push(percentiles("Each operation", series));
+        plots.push(percentiles("By operation", series));
     }
     plots
 }

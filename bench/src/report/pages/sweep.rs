@@ -1,4 +1,5 @@
-//! One target with many values of a knob, or the capacities of several targets.
+//! The page for `sweep` and `capacity`: one target over many knob values, or the capacity of
+//! several targets.
 
 use super::compare::rate_sentence;
 use super::knees;
@@ -13,7 +14,7 @@ use crate::summary::Figure;
 /// Values that span more than this factor get a logarithmic axis.
 const LINEAR_FACTOR_MAX: f64 = 8.0;
 
-/// Largest number of points without an order that are told apart by colour and shape.
+/// Maximum number of unordered points that can be distinguished by color and shape.
 const LOOSE_POINTS_MAX: usize = 12;
 
 pub(in crate::report) fn page(report: &SweepReport) -> Page {
@@ -22,7 +23,7 @@ pub(in crate::report) fn page(report: &SweepReport) -> Page {
     let title = if report.knobs.is_empty() {
         format!("Capacity of {}", names(rows.iter().map(|it| it.name.as_str()).collect()))
     } else {
-        format!("A sweep of {}", names(report.knobs.iter().map(|it| it.name.as_str()).collect()))
+        format!("Sweep of {}", names(report.knobs.iter().map(|it| it.name.as_str()).collect()))
     };
     let mut page = Page::of(title, &report.setting, &report.knobs, report.partial.as_ref(), &rows);
     match report.knee_bound() {
@@ -31,7 +32,7 @@ pub(in crate::report) fn page(report: &SweepReport) -> Page {
             let ratio = |other: usize| {
                 rate_sentence(
                     &rows[0].name,
-                    "holds",
+                    "sustains",
                     &rows[other].name,
                     rate_ratio(&report.rows, 0, other),
                 )
@@ -66,21 +67,21 @@ pub(super) fn add_forest(page: &mut Page, report: &SweepReport, base: usize) {
     let others = report.rows.iter().enumerate().filter(|it| it.0 != base);
     let ratios =
         others.map(|(index, row)| (row.name.clone(), rate_ratio(&report.rows, index, base)));
-    page.forest(format!("Rate, divided by that of {}", report.rows[base].name), ratios);
+    page.forest(format!("Throughput relative to {}", report.rows[base].name), ratios);
 }
 
-/// The best point, and those that are not told apart from it.
+/// Formats the summary sentences: the best point, and any that do not differ significantly from it.
 fn answer(report: &SweepReport) -> Vec<String> {
     let within = report.bound.map(|it| format!(" within a {it}")).unwrap_or_default();
     let Some((first, others)) = report.best.split_first() else {
-        return vec![format!("No point is without errors{within}.")];
+        return vec![format!("No point ran without errors{within}.")];
     };
     let row = &report.rows[*first];
-    let rate = row.means.rate.expect("the best has a rate");
+    let rate = row.means.rate.expect("the best point has a throughput result");
     let figure =
-        format!("{} requests a second{}{within}", digits(rate.mean), bracket(rate, digits));
+        format!("{} requests per second{}{within}", digits(rate.mean), bracket(rate, digits));
     if others.is_empty() {
-        return vec![format!("Best is {}: {figure}.", row.name)];
+        return vec![format!("The best point is {}: {figure}.", row.name)];
     }
     let names: Vec<&str> = report.best.iter().map(|it| report.rows[*it].name.as_str()).collect();
     let first = if row.means.server_cpu_us_per_request.is_some() {
@@ -89,12 +90,12 @@ fn answer(report: &SweepReport) -> Vec<String> {
         "The first"
     };
     let why = if rate.count < 2 {
-        "one round cannot tell apart"
+        "one round cannot distinguish"
     } else {
-        "no difference in rate is shown among"
+        "no significant difference in throughput among"
     };
     vec![
-        format!("No single best: {why} {}.", names.join(", ")),
+        format!("No single best point: {why} {}.", names.join(", ")),
         format!("{first} is {}: {figure}.", row.name),
     ]
 }
@@ -106,7 +107,7 @@ fn remark(report: &SweepReport, index: usize) -> &'static str {
         () if report.best == [index] => "best",
         () if report.best.contains(&index) => "among the best",
         () if row.is_fit(report.bound) => "slower",
-        () if row.is_fit(None) || !row.searches.is_empty() => "too late",
+        () if row.is_fit(None) || !row.searches.is_empty() => "over bound",
         () if row.rounds.is_empty() => "not measured",
         () => "errors",
     }
@@ -143,16 +144,16 @@ fn mean(row: &Row, figure: Figure) -> f64 {
     row.means.get(figure).map_or(f64::NAN, |it| it.mean)
 }
 
-/// Points along a knob of numbers, a line for each value of the other knob.
+/// The points along a numeric knob, with one line per value of the other knob.
 struct Lines<'a> {
     knob: &'a str,
     scale: Scale,
-    /// The lines by their names; the only line has an empty one.
+    /// The lines by name. A single line has an empty name.
     lines: Vec<(String, Vec<(f64, &'a Row)>)>,
 }
 
 impl<'a> Lines<'a> {
-    /// `None` if no knob has several numbers.
+    /// Returns `None` if no knob has more than one numeric value.
     fn of(report: &'a SweepReport) -> Option<Self> {
         let number = |text: &str| text.parse::<f64>().ok().filter(|it| it.is_finite());
         let knob = report.knobs.iter().find(|it| {
@@ -202,8 +203,8 @@ fn scale_of(places: impl Iterator<Item = f64> + Clone) -> Scale {
 }
 
 fn by_knob(lines: &Lines<'_>) -> Vec<Plot> {
-    let rate = axis("rate", "req/s", Scale::Linear);
-    let mut plots = vec![lines.plot("Rate", rate, lines.series("answered", Figure::Rate))];
+    let rate = axis("throughput", "req/s", Scale::Linear);
+    let mut plots = vec![lines.plot("Throughput", rate, lines.series("throughput", Figure::Rate))];
     let percentiles = [("p50", Figure::P50), ("p99", Figure::P99), ("p99.9", Figure::P99_9)];
     if lines.lines.len() == 1 {
         let series =
@@ -216,11 +217,11 @@ fn by_knob(lines: &Lines<'_>) -> Vec<Plot> {
         }
     }
     let cpu = axis("CPU time per request", "us", Scale::Linear);
-    plots.push(lines.plot("CPU time of the server", cpu, lines.series("CPU time", Figure::Cpu)));
+    plots.push(lines.plot("Server CPU time", cpu, lines.series("CPU time", Figure::Cpu)));
     plots
 }
 
-/// p99 over the achieved rate, which shows how a target saturates.
+/// Plots p99 latency against throughput, which shows how a target saturates.
 fn throughput(report: &SweepReport, lines: Option<&Lines<'_>>) -> Plot {
     let place = |it: &Row| (mean(it, Figure::Rate), mean(it, Figure::P99));
     let series = match lines {
@@ -228,7 +229,7 @@ fn throughput(report: &SweepReport, lines: Option<&Lines<'_>>) -> Plot {
             .lines
             .iter()
             .map(|(other, points)| {
-                let name = format!("{}, {} rising", other, lines.knob);
+                let name = format!("{}, increasing {}", other, lines.knob);
                 let points = points.iter().map(|(_, it)| place(it));
                 solid(name.trim_start_matches(", "), points.collect())
             })
@@ -239,8 +240,8 @@ fn throughput(report: &SweepReport, lines: Option<&Lines<'_>>) -> Plot {
         None => Vec::new(),
     };
     readable(Plot {
-        title: "p99 over the achieved rate".to_owned(),
-        x: axis("achieved rate", "req/s", Scale::Linear),
+        title: "p99 by throughput".to_owned(),
+        x: axis("throughput", "req/s", Scale::Linear),
         y: latency_axis("p99"),
         series,
         marks: Vec::new(),

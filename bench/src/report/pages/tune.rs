@@ -1,4 +1,4 @@
-//! The options that were found, with their evidence.
+//! The page for `tune`: the chosen options and their supporting results.
 
 use super::compare::{rate_sentence, verdict};
 use super::knees;
@@ -9,12 +9,13 @@ use crate::rounds::{Row, rate_ratio};
 use crate::statistics::Ratio;
 use crate::tune::{Loss, Role, Trial};
 
-/// A load that reaches more than this share of its rate against `respond` may be what is measured.
+/// The generator may be the bottleneck if the result exceeds this fraction of its throughput
+/// against `respond`.
 const GENERATOR_SHARE_MAX: f64 = 0.8;
 
 pub(in crate::report) fn page(report: &TuneReport) -> Page {
     let finals = &report.finals;
-    let bound = finals.bound.expect("knees have a bound");
+    let bound = finals.bound.expect("a saturation point search has a bound");
     let rows: Vec<&Row> = finals.rows.iter().collect();
     let mut page = Page::of(
         "Options for this workload".to_owned(),
@@ -28,20 +29,20 @@ pub(in crate::report) fn page(report: &TuneReport) -> Page {
     let highest = winner.and_then(|it| rows[it].means.rate).map_or(0.0, |it| it.mean);
     if let Some(limit) = report.generator_rate.filter(|it| highest > it * GENERATOR_SHARE_MAX) {
         let text = format!(
-            "The load itself reaches {} requests a second: it may hide what options could gain.",
+            "The load generator peaks at {} requests per second, which may hide the gains from some options.",
             digits(limit)
         );
         page.notes.push(Code::GeneratorLimit.note(text));
     }
     if report.look.is_in_memory {
         page.notes.push(Code::NoDisk.note(
-            "The directory is in memory, where a sync costs nothing: give --dir on the real disk.",
+            "The directory is on an in-memory file system, where a sync is free: set --dir to the real disk.",
         ));
     }
     page.notes.sort_by_key(|it| it.kind);
     page.facts.extend(machine(report));
     page.forest(
-        "Rate in a closed loop, divided by that of the defaults".to_owned(),
+        "Closed-loop throughput relative to the defaults".to_owned(),
         report.trials.iter().map(|it| (it.row.name.clone(), it.ratios.rate)),
     );
     let cells = |trial: &Trial| {
@@ -56,14 +57,14 @@ pub(in crate::report) fn page(report: &TuneReport) -> Page {
             remark(report, trial),
         ]
     };
-    let header = ["", "rate", "p99", "CPU", Table::WORDS];
+    let header = ["", "throughput", "p99", "CPU", Table::WORDS];
     page.table(tables::table(
-        "One option at a time, divided by the defaults",
+        "One option at a time, relative to the defaults",
         &header,
         report.trials.iter().map(cells),
     ));
     if report.server_cpu_count == 1 {
-        page.text("More cores were not tried: the server had one CPU, and the load the others. --server-cpus gives it more.");
+        page.text("More cores were not tried: the server had one CPU and the load generator the rest. Assign more with --server-cpus.");
     }
     knees::add(&mut page, &finals.rows, bound, |it| {
         if Some(it) == winner { "chosen".to_owned() } else { String::new() }
@@ -73,14 +74,15 @@ pub(in crate::report) fn page(report: &TuneReport) -> Page {
 }
 
 fn answer(report: &TuneReport) -> Vec<String> {
-    let (rows, bound) = (&report.finals.rows, report.finals.bound.expect("knees have a bound"));
+    let (rows, bound) =
+        (&report.finals.rows, report.finals.bound.expect("a saturation point search has a bound"));
     let winner = report.finals.best.first().copied().unwrap_or(0);
     let mut answer = vec![knees::sentence(&rows[winner], bound)];
     if let Some((need, knee)) = report.need.zip(rows[winner].means.rate) {
         let words = match knee.interval().unwrap_or((knee.mean, knee.mean)) {
             (low, _) if low >= need => "enough",
             (_, high) if high < need && !rows[winner].is_lower_bound() => "NOT ENOUGH",
-            _ => "perhaps not enough",
+            _ => "possibly not enough",
         };
         answer.push(format!(
             "That is {} times the {} that you need: {words}.",
@@ -92,7 +94,7 @@ fn answer(report: &TuneReport) -> Vec<String> {
         answer.push(knees::sentence(&rows[rival], bound));
         answer.push(rate_sentence(
             "GridKV",
-            "holds",
+            "sustains",
             &rows[rival].name,
             rate_ratio(rows, winner, rival),
         ));
@@ -106,16 +108,16 @@ fn machine(report: &TuneReport) -> Vec<words::Fact> {
     let [others, stolen] = [look.others_share, look.stolen_share].map(|it| or_absent(it, percent));
     let governor = look.governor.as_ref().map(|it| format!("; governor {it}")).unwrap_or_default();
     let at_rest = format!(
-        "other programs take {others} of the CPUs, other machines {stolen}{governor}; a sync takes {}",
+        "other processes use {others} of the CPUs, steal time is {stolen}{governor}; a sync takes {}",
         time(look.sync_us)
     );
-    let limit = report.generator_rate.map(|it| {
-        words::fact("generator", format!("{} req/s against a server that does nothing", digits(it)))
-    });
-    [words::fact("at rest", at_rest)].into_iter().chain(limit).collect()
+    let limit = report
+        .generator_rate
+        .map(|it| words::fact("generator", format!("{} req/s against a no-op server", digits(it))));
+    [words::fact("idle machine", at_rest)].into_iter().chain(limit).collect()
 }
 
-/// What has become of a trial.
+/// Describes the outcome of a trial.
 fn remark(report: &TuneReport, trial: &Trial) -> String {
     let is_chosen =
         report.chosen.as_ref().is_some_and(|it| it.get(trial.option) == Some(&trial.value));
@@ -126,7 +128,7 @@ fn remark(report: &TuneReport, trial: &Trial) -> String {
         _ if is_chosen => format!("{found}; chosen"),
         (Role::Unsafe, Loss::None) => format!("{found}; may lose writes, and --loss is none"),
         (Role::Unsafe, _) => format!("{found}; may lose more than --loss allows"),
-        (Role::Advice, _) => format!("{found}; for the clients' developers"),
+        (Role::Advice, _) => format!("{found}; needs a change in the clients"),
         (Role::Candidate, _) => found.to_owned(),
     }
 }
@@ -147,7 +149,7 @@ pub(in crate::report) fn toml(report: &TuneReport) -> Option<String> {
         for trial in report.trials.iter().filter(|it| it.option == option) {
             let rate = or_absent(trial.ratios.rate, |it| estimate(it.estimate, times));
             text += &comment(&format!(
-                "{}: {rate} times the rate of the default: {}",
+                "{}: {rate} times the default throughput: {}",
                 trial.value,
                 remark(report, trial)
             ));

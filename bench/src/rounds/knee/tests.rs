@@ -1,4 +1,4 @@
-//! Searches on modelled servers.
+//! Tests of the search against simulated servers.
 
 use fastrand::Rng;
 
@@ -18,17 +18,17 @@ fn point(offered: f64, latency_us: f64) -> Point {
     }
 }
 
-/// A server with one queue: waits grow without bound as the rate nears its capacity, and it never
-/// answers more than that.
+/// Models a single-queue server: latency grows without bound as the rate approaches `capacity`, and
+/// throughput never exceeds it.
 fn queue(capacity: f64, rate: f64) -> Point {
     if rate >= capacity {
         return Point { achieved: capacity, ..point(rate, 500_000.0) };
     }
-    // The 99.9th percentile of the time in a queue with random arrivals and services.
+    // The 99.9th percentile of the response time of an M/M/1 queue.
     point(rate, 1000.0_f64.ln() / (capacity - rate) * 1e6)
 }
 
-/// Searches from `start`. Returns the result, and the offered rates.
+/// Searches from `start`. Returns the result and the offered rates.
 fn search(start: f64, mut server: impl FnMut(f64) -> Point) -> (Outcome, Vec<f64>) {
     let mut knee = Knee::new(BOUND, start, 0.25, 0.05);
     let mut rates = Vec::new();
@@ -40,7 +40,8 @@ fn search(start: f64, mut server: impl FnMut(f64) -> Point) -> (Outcome, Vec<f64
     (knee.into_outcome(), rates)
 }
 
-/// Whether the bracket is narrow, and holds the rate at which the p99.9 of [`queue`] is the bound.
+/// Returns true if the bracket is narrow and contains the rate at which the p99.9 of [`queue`]
+/// equals the bound.
 fn brackets(outcome: &Outcome, capacity: f64) -> bool {
     let truth = capacity - 1000.0_f64.ln() / BOUND.latency_us * 1e6;
     let (knee, failing) = (outcome.knee.as_ref().unwrap(), outcome.failing.as_ref().unwrap());

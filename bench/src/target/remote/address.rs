@@ -2,23 +2,23 @@
 //!
 //! ```text
 //! resp://[USER:PASSWORD@]HOST:PORT[,HOST:PORT...][?OPTION&OPTION...]
-//! resps://...                the same through TLS
-//! unix://PATH[,PATH...]      the same through Unix-domain sockets
-//! memcached://HOST:PORT      the text protocol of memcached
+//! resps://...                the same over TLS
+//! unix://PATH[,PATH...]      the same over Unix-domain sockets
+//! memcached://HOST:PORT      the memcached text protocol
 //! ```
 //!
 //! | option | meaning |
 //! |---|---|
-//! | `resp=3` | connections begin with `HELLO 3` |
-//! | `consistency=LEVEL` | connections begin with `GRIDKV CONSISTENCY LEVEL` |
-//! | `slots=yes`, `slots=no` | whether each request goes to the primary of its slot. Default: in clusters of Redis and Valkey |
-//! | `wait=N` | each write is followed by `WAIT N`, and done when so many replicas have it |
-//! | `peers=HOST:PORT,...` | the processor time of these servers counts with the target's |
-//! | `ca=FILE` | `resps`: trust the certificates of this file (PEM) instead of the system's |
+//! | `resp=3` | send `HELLO 3` on each new connection |
+//! | `consistency=LEVEL` | send `GRIDKV CONSISTENCY LEVEL` on each new connection |
+//! | `slots=yes`, `slots=no` | route each request to the primary of its slot. Default: yes for Redis and Valkey clusters |
+//! | `wait=N` | follow each write with `WAIT N`; the write completes once N replicas have it |
+//! | `peers=HOST:PORT,...` | add the CPU time of these servers to the target's |
+//! | `ca=FILE` | `resps`: trust the certificates in this PEM file instead of the system's |
 //! | `insecure=yes` | `resps`: trust any certificate |
 //!
-//! Connections are spread over all endpoints. A password can also be given in the environment, as
-//! `GRIDKV_BENCH_PASSWORD`, where no report repeats it; reports omit it in any case.
+//! Connections are spread over all endpoints. The password can also be given in the
+//! `GRIDKV_BENCH_PASSWORD` environment variable. Reports never include it.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -33,7 +33,7 @@ use socket2::{SockAddr, Socket, Type};
 use super::tls::{Tls, Trust};
 use crate::target::Failure;
 
-/// The variable for the password, if the address has none.
+/// The environment variable that supplies the password if the address has none.
 pub const PASSWORD_VARIABLE: &str = "GRIDKV_BENCH_PASSWORD";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +50,7 @@ pub(super) struct Endpoint {
 }
 
 impl Endpoint {
-    /// The server at `HOST:PORT`.
+    /// Resolves `HOST:PORT` to an endpoint.
     pub(super) fn at(server: &str) -> Result<Self, Failure> {
         let host = server.rsplit_once(':').map_or(server, |it| it.0);
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
@@ -61,53 +61,53 @@ impl Endpoint {
         Ok(Self { address: SockAddr::unix(path)?, host: String::new() })
     }
 
-    /// A blocking connection.
+    /// Opens a blocking connection.
     pub(super) fn connect(&self, time_max: Duration) -> io::Result<Socket> {
         let socket = Socket::new(self.address.domain(), Type::STREAM, None)?;
         socket.connect_timeout(&self.address, time_max)?;
         Ok(socket)
     }
 
-    /// The path, if it is a Unix-domain socket.
+    /// Returns the path if the endpoint is a Unix-domain socket.
     pub(super) fn path(&self) -> Option<&Path> {
         self.address.as_pathname()
     }
 
-    /// Its address, for messages.
+    /// Formats the address for messages.
     pub(super) fn name(&self) -> String {
         let path = self.path().map(|path| path.display().to_string());
         path.or_else(|| Some(self.address.as_socket()?.to_string())).unwrap_or_default()
     }
 }
 
-/// The servers, and the options for connections.
+/// The servers of a target and the connection options.
 #[derive(Clone, Debug)]
 pub(super) struct Address {
     pub(super) protocol: Protocol,
     pub(super) endpoints: Vec<Endpoint>,
     pub(super) tls: Option<Tls>,
-    /// Servers whose CPU time counts, too.
+    /// Additional servers whose CPU time is counted.
     pub(super) peers: Vec<SocketAddr>,
     /// Number of replicas that a write waits for.
     pub(super) wait: Option<u32>,
-    /// The commands with which each connection begins.
+    /// The commands sent first on each new connection.
     pub(super) greeting: Vec<Vec<u8>>,
     pub(super) readiness: Readiness,
-    /// Whether slots are followed; `None` leaves that to the kind of the server.
+    /// Enables routing by slot. `None` decides by the type of server.
     pub(super) follows_slots: Option<bool>,
-    /// The endpoint of each slot; empty unless slots are followed.
+    /// The endpoint index of each slot; empty unless requests are routed by slot.
     pub(super) owners: Vec<u16>,
 }
 
-/// Which of several servers accept clients: at first all of them.
+/// The set of servers that accept clients. Initially all do.
 #[derive(Clone, Debug, Default)]
 pub struct Readiness(Arc<AtomicU32>);
 
 impl Readiness {
-    /// Sets whether server `number` accepts clients; servers count from 0, up to 31. Connections to one that does not
-    /// end when they have their replies, and are replaced by connections to others.
+    /// Marks server `number` (0 to 31) as ready or not. Connections to a server that is not ready
+    /// close once their replies have arrived, and are replaced by connections to other servers.
     pub fn set(&self, number: usize, is_ready: bool) {
-        assert!(number < 32, "there is a bit for each");
+        assert!(number < 32, "at most 32 servers can be tracked");
         let bit = 1 << number;
         if is_ready {
             self.0.fetch_and(!bit, Ordering::Relaxed);
@@ -121,7 +121,7 @@ impl Readiness {
     }
 }
 
-/// The options behind the `?`, and the user.
+/// The query options of a target URL.
 #[derive(Default)]
 struct Manner {
     is_resp3: bool,
@@ -138,10 +138,10 @@ impl Address {
     ///
     /// # Errors
     ///
-    /// When it is invalid, or a name cannot be resolved.
+    /// Fails if the URL is invalid or a host name cannot be resolved.
     pub(super) fn parse(url: &str) -> Result<Self, Failure> {
         let wrong = |why: &str| resolve_failure(url, why);
-        let (scheme, rest) = url.split_once("://").ok_or_else(|| wrong("it has no scheme"))?;
+        let (scheme, rest) = url.split_once("://").ok_or_else(|| wrong("the URL has no scheme"))?;
         let (servers, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (user, servers) = match servers.rsplit_once('@') {
             Some((user, servers)) => (Some(user), servers),
@@ -161,7 +161,7 @@ impl Address {
             return Err(wrong("ca= and insecure= are options of resps://"));
         }
         if scheme == "memcached" && (user.is_some() || !query.is_empty()) {
-            return Err(wrong("memcached:// has no options"));
+            return Err(wrong("memcached:// takes no options"));
         }
         let trust = match (manner.is_insecure, &manner.ca) {
             (true, _) => Trust::Anything,
@@ -181,12 +181,13 @@ impl Address {
         })
     }
 
-    /// The number of servers that can take the place of a connection's, including that one.
+    /// Returns the number of servers that a connection can fail over between, including its current
+    /// one.
     pub(super) fn alternative_count(&self) -> usize {
         if self.owners.is_empty() { self.endpoints.len() } else { 1 }
     }
 
-    /// The endpoint that a cluster names; it may leave out the host.
+    /// Finds the endpoint for an address reported by a cluster, which may omit the host.
     pub(super) fn endpoint_at(&self, host: &str, port: u16) -> Option<usize> {
         self.endpoints.iter().position(|it| {
             (host.is_empty() || it.host == host)
@@ -194,7 +195,7 @@ impl Address {
         })
     }
 
-    /// The names of the servers, for messages.
+    /// Formats the server addresses for messages.
     pub(super) fn name(&self) -> String {
         let names: Vec<String> = self.endpoints.iter().map(Endpoint::name).collect();
         names.join(",")
@@ -207,8 +208,8 @@ impl Manner {
         for option in query.split('&').filter(|it| !it.is_empty()) {
             let wrong = || {
                 let known =
-                    "resp=3, consistency=, slots=, wait=, peers=, ca= and insecure=yes are known";
-                resolve_failure(url, &format!("`{option}` is no option of a target: {known}"))
+                    "expected resp=3, consistency=, slots=, wait=, peers=, ca= or insecure=yes";
+                resolve_failure(url, &format!("invalid target option `{option}`: {known}"))
             };
             let (name, value) = option.split_once('=').ok_or_else(wrong)?;
             match (name, value) {
@@ -231,7 +232,7 @@ impl Manner {
     }
 }
 
-/// The commands that a connection begins with.
+/// Builds the commands that are sent first on each new connection.
 fn greeting(user: Option<&str>, manner: &Manner) -> Vec<Vec<u8>> {
     let (user, password) = match user {
         Some(user) => user.split_once(':').unwrap_or(("", user)),
@@ -269,7 +270,7 @@ fn greeting(user: Option<&str>, manner: &Manner) -> Vec<Vec<u8>> {
 fn resolve(host_and_port: &str) -> Result<SocketAddr, Failure> {
     let failed = |source| Failure::Resolve { target: host_and_port.to_owned(), source };
     let mut found = host_and_port.to_socket_addrs().map_err(failed)?;
-    found.next().ok_or_else(|| resolve_failure(host_and_port, "no address of that name"))
+    found.next().ok_or_else(|| resolve_failure(host_and_port, "the name resolves to no address"))
 }
 
 fn resolve_failure(target: &str, why: &str) -> Failure {

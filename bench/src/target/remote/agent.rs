@@ -1,15 +1,16 @@
-//! Load from several machines. Each runs an agent, and the program that measures adds up their histograms.
+//! Distributed load generation. Each machine runs an agent, and the controller merges their
+//! histograms.
 //!
 //! ```text
-//!   program                               agent       lines of JSON over TCP, one measurement a connection
-//!      | -- Order ------------------------> |  connects to the target
-//!      | <------------------- Ok, or why -- |
-//!      | -- "go" -------------------------> |  once all agents are ready; closing ends the load early
-//!      | <---------------- Share, or why -- |
+//!   controller                            agent       JSON lines over TCP, one run per connection
+//!      | -- Job --------------------------> |  connects to the target
+//!      | <----------------- Ok, or error -- |
+//!      | -- "go" -------------------------> |  once all agents are ready; closing stops the load early
+//!      | <-------- AgentResult, or error -- |
 //! ```
 //!
-//! An agent sends whatever it is told to wherever it is told, so it only obeys those who know its token. Nothing is
-//! encrypted: it belongs in the network of the servers.
+//! An agent sends any requests to any address that a job names, so it accepts jobs only with the
+//! shared token. Traffic is not encrypted, so run agents inside the servers' network.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
@@ -28,7 +29,7 @@ use crate::target::Failure;
 use crate::timeline::{SentBucket, Timeline};
 use crate::{interrupt, live};
 
-/// The variable with the secret that agents and their users share.
+/// The environment variable with the secret that the agents and the controller share.
 pub const TOKEN_VARIABLE: &str = "GRIDKV_BENCH_TOKEN";
 const TOKEN_BYTES_MIN: usize = 16;
 
@@ -36,9 +37,11 @@ const ORDER_BYTES_MAX: u64 = 64 << 10;
 const SHARE_BYTES_MAX: u64 = 256 << 20;
 const AGENT_COUNT_MAX: usize = 1_024;
 
-/// Time for an order to arrive, for which a stranger can occupy an agent; and for results after a signal.
+/// Timeout for receiving a job, which bounds how long an unauthenticated connection can occupy an
+/// agent. Also the timeout for results after a signal.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for all agents to read their files and reach the target, and for results after the end.
+/// Timeout for all agents to read their files and connect to the target, and for results after the
+/// run.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Serialize, Deserialize)]
@@ -64,14 +67,15 @@ struct Share {
 
 fn token() -> Result<String, String> {
     let token = std::env::var(TOKEN_VARIABLE).ok().filter(|it| it.len() >= TOKEN_BYTES_MIN);
-    token.ok_or_else(|| format!("set {TOKEN_VARIABLE} to the same {TOKEN_BYTES_MIN} or more random letters on all machines"))
+    token.ok_or_else(|| format!("set {TOKEN_VARIABLE} to the same {TOKEN_BYTES_MIN} or more random characters on all machines"))
 }
 
 fn send(mut stream: &TcpStream, message: &impl Serialize) -> io::Result<()> {
     stream.write_all((serde_json::to_string(message)? + "\n").as_bytes())
 }
 
-/// The next line, which has to be whole within `time`. The other side sends nothing more until it is answered.
+/// Receives the next line, which must be complete within `time`. The peer sends nothing further
+/// until it gets a reply.
 fn receive<T: DeserializeOwned>(
     stream: &TcpStream,
     bytes_max: u64,
@@ -86,10 +90,10 @@ fn receive<T: DeserializeOwned>(
         if begun_at.elapsed() > time
             || interrupted_at.is_some_and(|it| it.elapsed() > ORDER_TIMEOUT)
         {
-            return Err(io::Error::other("it does not answer"));
+            return Err(io::Error::other("timed out waiting for a message"));
         }
         let piece = match input.fill_buf() {
-            Ok([]) => return Err(io::Error::other("the connection ended")),
+            Ok([]) => return Err(io::Error::other("the connection was closed")),
             Ok(piece) => piece,
             Err(error)
                 if matches!(
@@ -108,11 +112,12 @@ fn receive<T: DeserializeOwned>(
     Ok(serde_json::from_slice(&line)?)
 }
 
-/// Takes orders at `address`, one at a time, until a signal comes. `on_listening` is told the address.
+/// Accepts jobs at `address`, one at a time, until a signal arrives. Calls `on_listening` with the
+/// bound address.
 ///
 /// # Errors
 ///
-/// A sentence, when there is no token or the address is in use.
+/// Returns a message if the token is not set or the address cannot be bound.
 pub fn serve(address: SocketAddr, on_listening: impl FnOnce(SocketAddr)) -> Result<(), String> {
     let token = token()?;
     let failed = |error: io::Error| format!("cannot serve at {address}: {error}");
@@ -126,7 +131,7 @@ pub fn serve(address: SocketAddr, on_listening: impl FnOnce(SocketAddr)) -> Resu
         };
         if let Err(why) = obey(&stream, &token) {
             crate::report::print_failure(&format!("{peer}: {}", why.escape_debug()));
-            // The other side may be gone.
+            // The controller may have disconnected.
             let _ = send(&stream, &Err::<(), _>(why));
         }
     }
@@ -136,17 +141,17 @@ pub fn serve(address: SocketAddr, on_listening: impl FnOnce(SocketAddr)) -> Resu
 fn obey(stream: &TcpStream, token: &str) -> Result<(), String> {
     let text = |error: io::Error| error.to_string();
     stream.set_write_timeout(Some(READY_TIMEOUT)).map_err(text)?;
-    let order: Order =
-        receive(stream, ORDER_BYTES_MAX, ORDER_TIMEOUT).map_err(|_| "this is no order")?;
+    let order: Order = receive(stream, ORDER_BYTES_MAX, ORDER_TIMEOUT)
+        .map_err(|_| "did not receive a valid job")?;
     if !constant_time_eq::constant_time_eq(order.token.as_bytes(), token.as_bytes()) {
-        return Err(format!("its {TOKEN_VARIABLE} is another one"));
+        return Err(format!("{TOKEN_VARIABLE} does not match"));
     }
     if order.version != env!("CARGO_PKG_VERSION")
         || order.index >= order.count
         || order.count > AGENT_COUNT_MAX
     {
         return Err(format!(
-            "it has version {}, for up to {AGENT_COUNT_MAX} agents",
+            "incompatible job: this agent has version {} and supports up to {AGENT_COUNT_MAX} agents",
             env!("CARGO_PKG_VERSION")
         ));
     }
@@ -171,7 +176,8 @@ fn obey(stream: &TcpStream, token: &str) -> Result<(), String> {
             Ok(())
         };
         let round = target.generate(&is_cancelled, &begin);
-        // Ends the thread; it fails if the connection has ended, which does that too.
+        // Wake the watcher thread. This fails only if the connection is closed, which also wakes
+        // it.
         let _ = stream.shutdown(Shutdown::Read);
         round
     });
@@ -183,7 +189,7 @@ fn obey(stream: &TcpStream, token: &str) -> Result<(), String> {
     send(stream, &Ok::<_, String>(share)).map_err(text)
 }
 
-/// Lets the agents of the options load `target`, and adds up what they have measured.
+/// Runs the load on `target` from the configured agents, and merges their results.
 pub(super) fn generate(target: &RemoteTarget) -> Result<Round, Failure> {
     let options = &target.options;
     let failed =
@@ -210,7 +216,8 @@ pub(super) fn generate(target: &RemoteTarget) -> Result<Round, Failure> {
         while goes_on() {
             thread::sleep(WATCH_INTERVAL);
         }
-        // After a signal this asks the agents for what they have. Otherwise they are done.
+        // After a signal, this makes the agents send their partial results. Otherwise they have
+        // already finished.
         streams.iter().for_each(|it| drop(it.shutdown(Shutdown::Write)));
         (
             threads
@@ -228,7 +235,7 @@ pub(super) fn generate(target: &RemoteTarget) -> Result<Round, Failure> {
             .by_operation()
             .any(|(place, _)| place >= target.workload.operation_names().len())
         {
-            return Err(failed(index, "its workload is another one".to_owned()));
+            return Err(failed(index, "it ran a different workload".to_owned()));
         }
         round.recorder.add(&share.recorder);
         round.timeline.import(&share.buckets);
@@ -240,20 +247,23 @@ pub(super) fn generate(target: &RemoteTarget) -> Result<Round, Failure> {
     Ok(round)
 }
 
-/// A connection to an agent that is ready to begin.
+/// Sends the job to an agent, and returns the connection once the agent is ready to start.
 fn engage(target: &RemoteTarget, index: usize) -> Result<TcpStream, String> {
     let text = |error: io::Error| error.to_string();
     let (agents, version) = (&target.options.agents, env!("CARGO_PKG_VERSION").to_owned());
     let (url, arguments) = (target.url.clone(), target.options.arguments());
     let order = Order { token: token()?, version, url, arguments, index, count: agents.len() };
-    let address =
-        agents[index].to_socket_addrs().map_err(text)?.next().ok_or("no address of that name")?;
+    let address = agents[index]
+        .to_socket_addrs()
+        .map_err(text)?
+        .next()
+        .ok_or("the name resolves to no address")?;
     let is_local = |it: &super::address::Endpoint| {
         it.address.as_socket().is_none_or(|it| it.ip().is_loopback())
     };
     if !address.ip().is_loopback() && target.address.endpoints.iter().any(is_local) {
         return Err(format!(
-            "there {} is another server: give an address that it can reach",
+            "{} is local to this machine: give an address that the agent can reach",
             target.address.name()
         ));
     }

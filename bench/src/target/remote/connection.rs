@@ -1,11 +1,11 @@
-//! One connection of a load thread: requests are encoded into one buffer, and replies are parsed in
-//! another.
+//! One connection of a load thread, with an output buffer for requests and an input buffer for
+//! replies.
 //!
 //! # Invariants
 //!
-//! - Replies answer the outstanding requests in order.
-//! - No request is pushed before the greeting is answered.
-//! - Buffers are reused; they grow to the largest batch and the largest reply.
+//! - Replies match the in-flight requests in order.
+//! - No request is pushed until all replies to the greeting have arrived.
+//! - Buffers are reused, and grow to fit the largest batch and the largest reply.
 
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
@@ -25,7 +25,7 @@ use crate::workload::{CommandTemplate, Generator, Operation, Pick};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Initial size of the buffer for replies.
+/// Initial size of the input buffer.
 const INPUT_BYTES: usize = 64 * 1024;
 
 /// The kind of request to which a reply belongs.
@@ -33,9 +33,9 @@ const INPUT_BYTES: usize = 64 * 1024;
 pub(super) enum Stage {
     /// A command of the greeting.
     Greeting,
-    /// The `ASKING` before a request whose slot is moving.
+    /// The `ASKING` that precedes a request for a migrating slot.
     Asking,
-    /// A whole request.
+    /// A request that needs a single command.
     Whole,
     /// The read of a read-modify-write.
     Read,
@@ -45,17 +45,17 @@ pub(super) enum Stage {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sent {
-    /// Its intended start.
+    /// The intended start time.
     pub(super) started_at: Instant,
     pub(super) sent_at: Instant,
     pub(super) pick: Pick,
     pub(super) stage: Stage,
-    /// How often a cluster has sent it to another node.
+    /// Number of times that the request has been redirected.
     pub(super) redirect_count: u8,
 }
 
 impl Sent {
-    /// A request of the workload, or its first half.
+    /// Creates the entry for a workload request, or for the read half of a read-modify-write.
     #[inline]
     pub(super) fn new(pick: Pick, started_at: Instant, sent_at: Instant) -> Self {
         let is_first_half = pick.operation == Operation::ReadModifyWrite;
@@ -63,7 +63,7 @@ impl Sent {
         Self { started_at, sent_at, pick, stage, redirect_count: 0 }
     }
 
-    /// Whether it is a request of the workload.
+    /// Returns true if this is a workload request rather than protocol overhead.
     pub(super) fn is_counted(&self) -> bool {
         !matches!(self.stage, Stage::Greeting | Stage::Asking)
     }
@@ -84,45 +84,45 @@ impl Sent {
 pub(super) enum Received {
     /// Some bytes have arrived.
     Bytes,
-    /// Nothing has arrived yet.
+    /// No data is available yet.
     Nothing,
-    /// The connection has ended, for this reason.
+    /// The connection has closed, for the given reason.
     End(String),
 }
 
 pub(super) struct Connection {
     pub(super) stream: Stream,
     pub(super) opened_at: Instant,
-    /// The index of the server in the address.
+    /// The index of the server in the target's address.
     pub(super) endpoint: usize,
-    /// Outstanding requests, the oldest first.
+    /// The requests in flight, oldest first.
     pub(super) in_flight: VecDeque<Sent>,
-    /// Whether the socket is still being connected.
+    /// True while the non-blocking connect is in progress.
     pub(super) is_connecting: bool,
-    /// Whether any reply has come.
+    /// True once any reply has arrived.
     pub(super) has_replied: bool,
-    /// Whether the driver knows that there is room for requests.
+    /// True if the connection is in its lane's ready queue.
     pub(super) is_ready: bool,
-    /// Whether epoll watches for room in the socket.
+    /// True if epoll is watching the socket for writability.
     pub(super) awaits_room: bool,
     address: Arc<Address>,
     commands: Arc<[CommandTemplate]>,
-    /// Whether the reply to the oldest write has arrived, but not that to its WAIT.
+    /// True if the reply to the oldest write has arrived, but the reply to its `WAIT` has not.
     is_front_written: bool,
-    /// Whether the next reply is that to the WAIT after a write that was refused.
+    /// True if the next reply belongs to the `WAIT` after a rejected write, and must be discarded.
     skips_reply: bool,
     output: Vec<u8>,
     written: usize,
     scanner: ReplyScanner,
     input: Vec<u8>,
-    /// Bytes of `input` before this position belong to replies that were taken.
+    /// Bytes of `input` before this offset have been consumed.
     taken: usize,
-    /// Bytes of `input` from this position on are free.
+    /// Bytes of `input` from this offset on are free.
     filled: usize,
 }
 
 impl Connection {
-    /// A connection to one of the servers, whose socket is connected.
+    /// Connects to one of the servers, blocking until the connection is established.
     pub(super) fn open(
         address: &Arc<Address>,
         commands: &Arc<[CommandTemplate]>,
@@ -133,7 +133,7 @@ impl Connection {
         Self::new(socket, address, commands, endpoint)
     }
 
-    /// A connection whose socket is still being connected.
+    /// Starts a non-blocking connect to one of the servers.
     pub(super) fn start(
         address: &Arc<Address>,
         commands: &Arc<[CommandTemplate]>,
@@ -191,13 +191,13 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Whether requests may be pushed.
+    /// Returns true if requests may be pushed.
     pub(super) fn is_usable(&self) -> bool {
         let is_greeted = self.in_flight.front().is_none_or(|it| it.stage != Stage::Greeting);
         !self.is_connecting && is_greeted
     }
 
-    /// Checks the result of connecting, after epoll has reported its end.
+    /// Checks the result of a non-blocking connect after epoll has reported its completion.
     pub(super) fn finish_connecting(&mut self) -> io::Result<()> {
         self.is_connecting = false;
         sockopt::socket_error(&self.stream.socket)?.map_err(io::Error::from)
@@ -223,7 +223,7 @@ impl Connection {
         self.in_flight.push_back(sent);
     }
 
-    /// Sets the start of the latest `count` requests, which are one batch.
+    /// Sets the start time of the last `count` requests, which form one batch.
     #[inline]
     pub(super) fn start_batch(&mut self, count: usize, now: Instant) {
         for sent in self.in_flight.iter_mut().rev().take(count) {
@@ -232,13 +232,13 @@ impl Connection {
         }
     }
 
-    /// Whether all output was written.
+    /// Returns true if all output has been written.
     #[inline]
     pub(super) fn is_flushed(&self) -> bool {
         self.output.is_empty() && !self.stream.wants_write()
     }
 
-    /// Writes as much as the socket takes. Returns `false` if some is left.
+    /// Writes as much output as the socket accepts. Returns `false` if some remains.
     #[inline]
     pub(super) fn flush(&mut self) -> io::Result<bool> {
         if self.is_connecting {
@@ -259,7 +259,7 @@ impl Connection {
         Ok(!self.stream.wants_write())
     }
 
-    /// Reads once.
+    /// Performs one read from the socket.
     #[inline]
     pub(super) fn receive(&mut self) -> Received {
         self.make_room();
@@ -296,11 +296,11 @@ impl Connection {
         }
     }
 
-    /// The next reply that has arrived in full.
+    /// Returns the next complete reply, if one has arrived.
     ///
     /// # Errors
     ///
-    /// A description of the bytes, if they are not a valid reply.
+    /// Returns a message if the input is not a valid reply.
     #[inline]
     pub(super) fn take_reply(&mut self) -> Result<Option<ScannedReply>, String> {
         loop {
@@ -319,7 +319,8 @@ impl Connection {
                 return Ok(Some(reply));
             }
             if !self.is_front_written {
-                // WAIT is about earlier writes then, and succeeds.
+                // After a rejected write, `WAIT` refers to earlier writes and succeeds, so skip its
+                // reply.
                 if reply.kind == ReplyKind::Error {
                     self.skips_reply = true;
                     return Ok(Some(reply));
@@ -337,7 +338,7 @@ impl Connection {
         }
     }
 
-    /// The text of the reply that [`Connection::take_reply`] returned last.
+    /// Returns the text of the reply that [`Connection::take_reply`] returned last.
     pub(super) fn reply_text(&self, reply: ScannedReply) -> String {
         let bytes = &self.input[self.taken - reply.len..self.taken];
         String::from_utf8_lossy(bytes).trim_start_matches('-').trim_end().to_owned()

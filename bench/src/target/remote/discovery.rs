@@ -1,4 +1,4 @@
-//! Asks servers what they are, and a cluster which primary has which slots.
+//! Discovers a server's type and version, and a cluster's slot map.
 
 use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_core::resp::Value;
@@ -7,7 +7,8 @@ use super::address::{Address, Endpoint, Protocol};
 use super::probe::{Info, Probe};
 use crate::target::Failure;
 
-/// Other servers name a version of Redis, too, so that comes last.
+/// The `INFO` fields that identify a server. Redis comes last because the others also report a
+/// `redis_version`.
 const PROGRAMS: [(&str, &str); 4] = [
     ("gridkv_version", "GridKV"),
     ("valkey_version", "Valkey"),
@@ -15,11 +16,12 @@ const PROGRAMS: [(&str, &str); 4] = [
     ("redis_version", "Redis"),
 ];
 
-/// The address at `url`, with all primaries if slots are followed, and the name and version of the program if it tells them.
+/// Resolves `url` to an address, which lists all primaries if requests are routed by slot. Also
+/// returns the server's name and version if it reports them.
 ///
 /// # Errors
 ///
-/// When no server answers: a member of a cluster may be away.
+/// Fails if no server is reachable. Individual members of a cluster may be down.
 pub(super) fn discover(url: &str) -> Result<(Address, Option<String>), Failure> {
     let mut address = Address::parse(url)?;
     let mut answers: Vec<_> =
@@ -29,9 +31,9 @@ pub(super) fn discover(url: &str) -> Result<(Address, Option<String>), Failure> 
     if address.protocol != Protocol::Resp {
         return Ok((address, None));
     }
-    // A user may lack the right to it.
+    // The user may not have permission to run `INFO`.
     let info = probe.info("INFO").unwrap_or_default();
-    // Any node of GridKV serves any key.
+    // Any GridKV node serves any key, so GridKV needs no routing by slot.
     let redirects = info.get("cluster_enabled").is_some_and(|it| it == "1")
         && !info.contains_key("gridkv_version");
     if address.follows_slots.unwrap_or(redirects) {
@@ -39,7 +41,7 @@ pub(super) fn discover(url: &str) -> Result<(Address, Option<String>), Failure> 
         let slots = probe.call("CLUSTER SLOTS").map_err(|error| refused(error.to_string()))?;
         let found = primaries(&slots, &address.endpoints[asked].host);
         let (servers, owners) =
-            found.ok_or_else(|| refused("CLUSTER SLOTS names no primary".to_owned()))?;
+            found.ok_or_else(|| refused("CLUSTER SLOTS returned no primary".to_owned()))?;
         address.endpoints = servers.iter().map(|it| Endpoint::at(it)).collect::<Result<_, _>>()?;
         address.owners = owners;
     }
@@ -53,8 +55,9 @@ fn program(info: &Info) -> Option<String> {
     Some(format!("{name} {version}"))
 }
 
-/// The primaries in a reply to `CLUSTER SLOTS` as `HOST:PORT`, and the index of each slot's. A node without a known name is
-/// on the host that was asked; a slot without a node goes to the first, which refuses it.
+/// Parses a `CLUSTER SLOTS` reply into the primaries, as `HOST:PORT`, and the primary index of each
+/// slot. A node without a known host name is assumed to be on `asked_host`. An unassigned slot maps
+/// to the first primary, which will reject its requests.
 fn primaries(reply: &Value, asked_host: &str) -> Option<(Vec<String>, Vec<u16>)> {
     let Value::Array(ranges) = reply else { return None };
     let (mut servers, mut owners) = (Vec::new(), vec![0; SLOT_COUNT.into()]);

@@ -1,22 +1,22 @@
-//! One load thread: an epoll over its connections.
+//! One load thread: an epoll loop over its connections.
 //!
-//! In a closed loop a connection gets a new batch of requests when all replies to the last one have
-//! arrived. In an open loop a due request goes to the connection that has had room for the longest.
-//! Due requests wait if there is no room, and their latency includes the wait. See `lanes` for clusters.
+//! In a closed loop, a connection gets a new batch of requests once all replies to the previous
+//! batch have arrived. In an open loop, a due request goes to the connection that has had free
+//! capacity for the longest time. If none has, the request is queued, and its latency includes the
+//! queueing time. See `lanes` for clusters.
 //!
 //! # Invariants
 //!
-//! - A request's latency counts if its intended start is within the measurement, however late its reply is. In the
-//!   rate it counts if its reply is.
-//! - The clock is read after the work that it times: after the batch is encoded, and after the
-//!   replies are read.
-//! - A request that is given up, because its connection ended or its time was over, keeps its
-//!   latency so far: a client would have waited for it, too.
+//! - A request counts towards latency if its intended start is within the measurement window,
+//!   however late its reply is. It counts towards throughput if its reply is within the window.
+//! - The clock is read after a batch is encoded and after replies are read from the socket.
+//! - A request that is abandoned because its connection closed or it timed out keeps its latency so
+//!   far, since a real client would have waited just as long.
 //!
-//! # Why an open loop does not sleep
+//! # Polling in an open loop
 //!
-//! A thread that sleeps until the next start wakes tens of microseconds late, which would count as
-//! latency of the target. So it polls whenever the next start is near.
+//! A thread that sleeps until the next start time wakes tens of microseconds late, which would be
+//! counted as latency of the target. The thread therefore polls whenever the next start is near.
 
 mod reconnecting;
 
@@ -41,26 +41,25 @@ use crate::record::{Answer, Recorder, Sample};
 use crate::target::{Failure, thread_cpu_time};
 use crate::workload::{CommandTemplate, Generator, Operation};
 
-/// Time after the end for which an open loop still sends requests that were due before.
+/// How long after the end of the run an open loop keeps sending overdue requests.
 const BACKLOG_DRAIN_MAX: Duration = Duration::from_secs(1);
 
-/// The longest sleep, after which a thread checks whether another one has failed.
+/// The maximum sleep, after which a thread checks whether another has failed.
 const TICK: Duration = Duration::from_millis(20);
 
-/// An open loop sleeps only if the next start is further away than this, and wakes this much
-/// earlier.
+/// An open loop stops sleeping and starts polling this long before the next start time.
 const POLL_BEFORE_START: Duration = Duration::from_millis(2);
 
 const EVENTS_MAX: usize = 1024;
 
-/// Most requests of an open loop that are drawn and wait for a connection. Beyond that a node that is behind delays the
-/// requests for others, too.
+/// Maximum number of queued open-loop requests. Beyond this limit, a slow node also delays the
+/// requests for other nodes.
 const QUEUED_MAX: usize = 1 << 16;
 
-/// How often a request follows a cluster to another node.
+/// Maximum number of cluster redirects per request.
 const REDIRECT_COUNT_MAX: u8 = 5;
 
-/// The low bits of an event's data are a connection's index.
+/// The low bits of an event's data hold the connection index.
 const INDEX_BITS: u32 = 32;
 const INDEX_MASK: u64 = u32::MAX as u64;
 
@@ -81,11 +80,11 @@ pub(super) struct Plan {
     pub(super) requests: Generator,
     pub(super) measure_at: Instant,
     pub(super) end: End,
-    /// Time without any reply after which the target is given up.
+    /// The run fails if no reply arrives for this long.
     pub(super) reply_timeout: Duration,
-    /// Age of the oldest request after which a connection is given up.
+    /// A connection is closed when its oldest request exceeds this age.
     pub(super) request_timeout: Option<Duration>,
-    /// Time for which unreachable servers are tried again.
+    /// How long to keep retrying unreachable servers.
     pub(super) reconnect_for: Duration,
     pub(super) recorder: Recorder,
 }
@@ -97,12 +96,13 @@ pub(super) struct Outcome {
     /// The time of the last reply to a measured request, or of the failure.
     pub(super) finished_at: Instant,
     pub(super) cpu: Duration,
-    /// Time in which the thread could run but had no CPU.
+    /// Time that the thread spent runnable but waiting for a CPU.
     pub(super) cpu_wait: Duration,
     pub(super) wall: Duration,
 }
 
-/// Requests that end at once and are alike, as in a pipeline. Recording them as one costs less.
+/// The attributes shared by requests that complete together, as in a pipeline. Recording such
+/// requests as a group is cheaper.
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct Alike {
     started_at: Instant,
@@ -113,26 +113,26 @@ struct Alike {
 
 pub(super) struct Driver<'a> {
     plan: Plan,
-    /// By connection.
+    /// The reconnection state of each connection.
     troubles: Vec<Trouble>,
-    /// The number of times that each connection was replaced: an event may belong to an earlier
-    /// one.
+    /// How many times each connection has been replaced. Used to discard events for an earlier
+    /// socket.
     generations: Vec<u32>,
     /// Set when any thread fails.
     stop: &'a AtomicBool,
     epoll: OwnedFd,
     lanes: Lanes,
-    /// Connections with requests that were not written yet.
+    /// Connections with requests that have not been written yet.
     unflushed: Vec<usize>,
     in_flight: usize,
     measured: u64,
-    /// Time in which it has polled without finding any work.
+    /// Time spent polling without finding work.
     polled: Duration,
     progress_at: Instant,
     finished_at: Instant,
-    /// The last time when connections were checked that are late or have to be replaced.
+    /// The time of the last check for connections that have timed out or need replacing.
     looked_at: Instant,
-    /// The latest requests that have ended, and their number, until they are recorded.
+    /// The latest group of completed requests and its size, not yet recorded.
     ended: Option<(Alike, u32)>,
     recorder: Recorder,
 }
@@ -164,7 +164,7 @@ impl<'a> Driver<'a> {
         Ok(driver)
     }
 
-    /// Drives until the end of the plan.
+    /// Runs the load until the plan is complete.
     pub(super) fn run(mut self) -> Outcome {
         let (start, cpu_before) = (Instant::now(), thread_cpu_time());
         let cpu_wait_before = thread_cpu_wait();
@@ -218,8 +218,8 @@ impl<'a> Driver<'a> {
             idle_since = (sleep.is_zero() && events.is_empty() && self.in_flight == in_flight)
                 .then_some(now);
             if idle_since.is_some() && self.in_flight > 0 {
-                // The kernel may finish a server's durable write in a thread of this CPU, which would wait for the
-                // end of this one's time slice.
+                // The kernel may complete a server's durable write in a worker thread on this CPU,
+                // which would otherwise have to wait for the end of this thread's time slice.
                 std::thread::yield_now();
             }
             for event in events.drain(..) {
@@ -257,7 +257,7 @@ impl<'a> Driver<'a> {
     }
 
     fn wait(&self, events: &mut Vec<Event>, sleep: Duration) -> Result<(), Failure> {
-        let timeout = Timespec::try_from(sleep).expect("a tick is short");
+        let timeout = Timespec::try_from(sleep).expect("the sleep time fits in a Timespec");
         match epoll::wait(&self.epoll, spare_capacity(events), Some(&timeout)) {
             Ok(_) | Err(Errno::INTR) => Ok(()),
             Err(error) => Err(generator("epoll_wait")(error)),
@@ -294,17 +294,19 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Draws requests until a lane has a batch, and returns its size: 0 while other lanes are too far behind for that. Only
-    /// the last batches of a number of requests are smaller than the pipeline.
+    /// Generates requests until `lane` has a full batch, and returns the batch size. Returns 0
+    /// while the other lanes' backlog prevents that. Only the last batches of a fixed request count
+    /// are smaller than the pipeline depth.
     fn draw_batch(&mut self, lane: usize, now: Instant) -> usize {
         let left = match self.plan.end {
-            // A batch during warm-up may still become part of the measurement, so it is limited, too.
+            // A batch generated during warm-up may still fall into the measurement, so the limit
+            // also applies to it.
             End::After(count) => usize::try_from(count - self.measured).unwrap_or(usize::MAX),
             End::At(end) if now >= end => 0,
             End::At(_) => usize::MAX,
         };
         let pipeline = self.plan.pipeline;
-        // Its requests need no queue: they are drawn while they are sent.
+        // A single lane needs no queue: its requests are generated as they are sent.
         if self.lanes.count() == 1 {
             return pipeline.min(left);
         }
@@ -361,7 +363,7 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// The start of the next request of an open loop, if it is due and within the plan.
+    /// Returns the intended start of the next open-loop request, if it is due and within the plan.
     fn next_start(&self, now: Instant) -> Option<Instant> {
         let next = self.plan.schedule.as_ref()?.next_at();
         let is_planned = match self.plan.end {
@@ -375,7 +377,7 @@ impl<'a> Driver<'a> {
         self.plan.schedule.as_mut().expect("called in an open loop only").advance();
     }
 
-    /// Counts the requests that were due and not sent, with their waits so far.
+    /// Records the requests that were due but not sent, with their waiting time so far.
     fn count_unsent(&mut self, now: Instant) {
         for lane in (0..self.lanes.count()).filter(|_| self.plan.schedule.is_some()) {
             while let Some((_, intended_at)) = self.lanes.take(lane) {
@@ -435,7 +437,7 @@ impl<'a> Driver<'a> {
                 Received::Bytes => self.take_replies(index)?,
                 Received::End(cause) => return self.lose(index, &cause),
             }
-            // Epoll reports again if the socket has more data.
+            // Epoll is level-triggered, so it reports the socket again if more data is available.
             if !self.plan.connections[index].stream.may_hold_more() {
                 return Ok(());
             }
@@ -458,7 +460,7 @@ impl<'a> Driver<'a> {
                 ReplyKind::Error => Answer::Refused,
             };
             let Some(sent) = connection.in_flight.pop_front() else {
-                let cause = format!("a reply to no request: {}", connection.reply_text(reply));
+                let cause = format!("unsolicited reply: {}", connection.reply_text(reply));
                 return Err(self.protocol(cause));
             };
             if !connection.has_replied {
@@ -481,11 +483,12 @@ impl<'a> Driver<'a> {
         self.progress_at = now;
         self.offer(index);
         self.flush_pushed()?;
-        // Output of the TLS session.
+        // The TLS session may have produced output of its own.
         if self.plan.connections[index].is_flushed() { Ok(()) } else { self.flush(index) }
     }
 
-    /// Sends a request to another node, if `error` says so. Its latency goes on.
+    /// Resends a request to another node if `error` is a redirect. The request keeps its original
+    /// start time.
     fn follow(&mut self, sent: Sent, error: &str) -> bool {
         let Some(redirect) = self.lanes.redirect(error, &self.plan.address) else { return false };
         let is_fit = |it: &Connection| it.endpoint == redirect.endpoint && it.is_usable();
@@ -527,7 +530,7 @@ impl<'a> Driver<'a> {
         }
     }
 
-    /// Records the requests that [`Self::end`] has gathered at `now`.
+    /// Records the requests that [`Self::end`] has grouped as completed at `now`.
     fn record_ended(&mut self, now: Instant) {
         let Some((Alike { started_at, sent_at, operation, answer }, count)) = self.ended.take()
         else {
@@ -543,7 +546,7 @@ impl<'a> Driver<'a> {
         self.finished_at = now;
     }
 
-    /// Adds a connection with room to the ready ones.
+    /// Adds a connection to the ready queue if it can take more requests.
     fn offer(&mut self, index: usize) {
         let is_welcome = self.is_welcome(index);
         let connection = &mut self.plan.connections[index];
@@ -561,7 +564,7 @@ impl<'a> Driver<'a> {
         Failure::Protocol { target: self.plan.address.name(), cause }
     }
 
-    /// Counts the outstanding requests of a connection as unanswered.
+    /// Records the in-flight requests of a connection as unanswered.
     fn give_up(&mut self, index: usize, now: Instant) {
         let in_flight = std::mem::take(&mut self.plan.connections[index].in_flight);
         for sent in in_flight.iter().filter(|it| it.is_counted()) {
@@ -570,10 +573,10 @@ impl<'a> Driver<'a> {
         self.record_ended(now);
     }
 
-    /// Begins to use the new connection `index`.
+    /// Registers the new connection `index` with epoll.
     fn watch(&mut self, index: usize) -> Result<(), Failure> {
         let connection = &mut self.plan.connections[index];
-        // A socket that is being connected becomes writable when that has ended.
+        // A connecting socket becomes writable when the connect completes.
         connection.awaits_room = connection.is_connecting || !connection.is_flushed();
         let flags =
             if connection.awaits_room { EventFlags::IN | EventFlags::OUT } else { EventFlags::IN };
@@ -586,7 +589,7 @@ impl<'a> Driver<'a> {
     }
 }
 
-/// The data of an event: a connection's index, and the number of its replacements.
+/// Packs a connection's index and generation into the data of an epoll event.
 fn event_data(index: usize, generation: u32) -> EventData {
     EventData::new_u64(index as u64 | u64::from(generation) << INDEX_BITS)
 }

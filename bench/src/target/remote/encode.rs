@@ -1,4 +1,4 @@
-//! Requests in RESP.
+//! Encodes requests in RESP.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::workload::{CommandTemplate, Operation, Request};
 /// Timeout of `WAIT`, in milliseconds.
 const WAIT_MILLIS: &[u8] = b"1000";
 
-/// Appends the request; for a read-modify-write only the read.
+/// Appends a request. For a read-modify-write, appends only the read.
 #[inline]
 pub(super) fn encode(out: &mut Vec<u8>, request: &Request<'_>, commands: &[CommandTemplate]) {
     match request.operation {
@@ -39,7 +39,7 @@ pub(super) fn encode(out: &mut Vec<u8>, request: &Request<'_>, commands: &[Comma
     }
 }
 
-/// Appends a write.
+/// Appends a `SET`.
 #[inline]
 pub(super) fn encode_set(
     out: &mut Vec<u8>,
@@ -57,7 +57,7 @@ pub(super) fn encode_set(
     encode_command(out, &[b"SET", key, value, b"PX", millis]);
 }
 
-/// Appends one word of the most common commands. Most have a length of two digits, whose header is then written at once.
+/// Appends one argument as a bulk string, with a fast path for the common two-digit lengths.
 #[inline]
 fn encode_word(out: &mut Vec<u8>, word: &[u8]) {
     if let Ok(len @ 10..100) = u8::try_from(word.len()) {
@@ -71,7 +71,7 @@ fn encode_word(out: &mut Vec<u8>, word: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Appends a `WAIT` for this number of replicas.
+/// Appends a `WAIT` for the given number of replicas.
 pub(super) fn encode_wait(out: &mut Vec<u8>, replicas: u32) {
     encode_command(out, &[b"WAIT", itoa::Buffer::new().format(replicas).as_bytes(), WAIT_MILLIS]);
 }

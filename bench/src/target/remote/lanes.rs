@@ -1,8 +1,8 @@
-//! Requests on their way to a connection.
+//! Queues that assign requests to connections.
 //!
-//! Where any server takes any key, all connections are one lane. A cluster whose slots are followed has a lane for each
-//! primary. Requests are drawn as for one server, and wait in the lane of their key: so hot keys make hot nodes, and the
-//! batches of a pipeline stay full.
+//! If every server accepts every key, all connections form one lane. A cluster with routing by slot
+//! has one lane per primary. Requests are generated as for a single server and queued in the lane
+//! of their key. Hot keys therefore create hot nodes, and pipelined batches stay full.
 
 use std::collections::VecDeque;
 use std::time::Instant;
@@ -14,24 +14,25 @@ use crate::workload::{Generator, Pick};
 
 #[derive(Default)]
 struct Lane {
-    /// Connections with room for requests, the one that waits for the longest first.
+    /// Connections that can take more requests, longest-waiting first.
     ready: VecDeque<usize>,
-    /// Requests with their intended starts.
+    /// Queued requests and their intended start times.
     queued: VecDeque<(Pick, Instant)>,
 }
 
 pub(super) struct Lanes {
-    /// The endpoint of each slot; empty unless slots are followed.
+    /// The endpoint index of each slot; empty unless requests are routed by slot.
     owners: Vec<u16>,
     lanes: Vec<Lane>,
     queued_count: usize,
 }
 
-/// A cluster's reply that another node serves a key.
+/// A `MOVED` or `ASK` redirect.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Redirect {
     pub(super) endpoint: usize,
-    /// Whether the slot is still moving, so that the other node serves the key only after an `ASKING`.
+    /// True if the slot is still migrating, so that the other node serves the key only after
+    /// `ASKING`.
     pub(super) is_ask: bool,
 }
 
@@ -55,7 +56,7 @@ impl Lanes {
         self.lanes[lane].queued.len()
     }
 
-    /// Draws a request, and queues it in its lane.
+    /// Generates a request and queues it in its lane.
     #[inline]
     pub(super) fn draw(&mut self, requests: &mut Generator, intended_at: Instant) {
         let pick = requests.pick();
@@ -68,13 +69,14 @@ impl Lanes {
         self.queued_count += 1;
     }
 
-    /// The oldest request of a lane.
+    /// Dequeues the oldest request of a lane.
     #[inline]
     pub(super) fn take(&mut self, lane: usize) -> Option<(Pick, Instant)> {
         self.lanes[lane].queued.pop_front().inspect(|_| self.queued_count -= 1)
     }
 
-    /// The connections to `endpoint`, or to all where slots are not followed, that have room.
+    /// Returns the ready queue for `endpoint`. Without routing by slot, all endpoints share one
+    /// queue.
     #[inline]
     pub(super) fn ready(&mut self, endpoint: usize) -> &mut VecDeque<usize> {
         &mut self.lanes[if self.owners.is_empty() { 0 } else { endpoint }].ready
@@ -84,8 +86,9 @@ impl Lanes {
         self.lanes.iter().any(|it| !it.ready.is_empty())
     }
 
-    /// Reads an error such as `MOVED 3999 127.0.0.1:6381`, and notes a slot's new owner. `None` for other errors, and for a
-    /// node that had no slot when the measurement began.
+    /// Parses a redirect such as `MOVED 3999 127.0.0.1:6381`, and updates the slot map for `MOVED`.
+    /// Returns `None` for other errors, and for a node that owned no slot at the start of the
+    /// measurement.
     pub(super) fn redirect(&mut self, error: &str, address: &Address) -> Option<Redirect> {
         let mut words = error.split(' ');
         let is_ask = words.next().filter(|it| ["MOVED", "ASK"].contains(it))? == "ASK";

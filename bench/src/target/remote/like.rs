@@ -1,7 +1,8 @@
-//! The options of a workload that is like that of a running server.
+//! Derives workload options by sampling a running server (`--like`).
 //!
-//! Only `INFO`, `DBSIZE`, `SCAN` and `STRLEN` are sent, so no value leaves the server. It does not tell how requests spread
-//! over keys: `--distribution` does. A command on several keys counts as one on a single key.
+//! The sample uses only `INFO`, `DBSIZE`, `SCAN` and `STRLEN`, so no value leaves the server. It
+//! cannot reveal the key distribution, which must be set with `--distribution`. A multi-key command
+//! counts as a single-key command.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,18 +14,18 @@ use super::discovery::discover;
 use super::probe::Probe;
 use crate::target::Failure;
 
-/// The sample ends after this many keys or this time, for all primaries together.
+/// Sampling stops after this many keys or this much time, in total over all primaries.
 const SAMPLE_COUNT: usize = 10_000;
 const SAMPLE_TIME: Duration = Duration::from_secs(3);
 
-/// The sizes of a sample become at most this many, each the mean of an equal share.
+/// The sampled sizes are reduced to at most this many, each the mean of an equally large group.
 const SIZE_COUNT: usize = 20;
 
-/// Fewer keys are taken than the server has if they would hold more than this many bytes.
+/// The key count is reduced if the data set would exceed this many bytes.
 const PAYLOAD_BYTES_MAX: f64 = (1_u64 << 30) as f64;
 
-/// Commands of the server, the operation that stands for them, and its command if it needs one. Each type has keys of its
-/// own, and those do not grow without an end.
+/// Maps groups of server commands to a workload operation and, if needed, its command template.
+/// Each data type has its own keys, and the templates keep their values from growing without bound.
 const OPERATIONS: [(&str, &str, &str); 16] = [
     ("get mget getex getrange", "get", ""),
     ("set setex psetex setnx mset msetnx getset setrange append", "set", ""),
@@ -44,14 +45,14 @@ const OPERATIONS: [(&str, &str, &str); 16] = [
     ("lpush rpush", "lpush", "LPUSH list:{key} x"),
 ];
 
-/// Commands of connections and operators, which are no part of a workload.
+/// Connection and administration commands, which are not part of a workload.
 const OVERHEAD: &str = "acl auth client cluster command config dbsize exec gridkv hello info latency memory multi ping \
     psync quit replconf scan select slowlog";
 
-/// What was found at a server.
+/// A workload profile sampled from a server.
 #[derive(Debug, Default)]
 pub struct Likeness {
-    /// Calls since its start, by command.
+    /// Call counts by command since the server started.
     calls: BTreeMap<String, f64>,
     client_count: u64,
     key_count: u64,
@@ -64,7 +65,7 @@ impl Likeness {
     ///
     /// # Errors
     ///
-    /// When one cannot be reached, or refuses a question.
+    /// Fails if a server is unreachable or rejects a command.
     pub fn sample(url: &str) -> Result<Self, Failure> {
         let (address, _) = discover(url)?;
         let mut likeness = Self::default();
@@ -83,7 +84,7 @@ impl Likeness {
             let name = name.trim_start_matches("cmdstat_").split('|').next().unwrap_or_default();
             let calls =
                 figures.split(',').find_map(|it| it.strip_prefix("calls=")?.parse::<u64>().ok());
-            // The STRLENs of an earlier sample would look like a workload.
+            // Skip `STRLEN`, because the calls of an earlier sample would look like workload.
             if name != "strlen" && !OVERHEAD.split(' ').any(|it| it == name) {
                 *self.calls.entry(name.escape_debug().to_string()).or_default() +=
                     calls.unwrap_or(0) as f64;
@@ -98,7 +99,8 @@ impl Likeness {
         if let Value::Integer(count) = probe.call("DBSIZE")? {
             self.key_count = self.key_count.saturating_add(count.unsigned_abs());
         }
-        // The sample is not to look like a use to the server's eviction. Older servers cannot do that.
+        // Keep the sample from affecting the server's eviction order. Older servers do not support
+        // this.
         let _ = probe.call("CLIENT NO-TOUCH ON");
         let share = u32::try_from(server_count).unwrap_or(u32::MAX);
         let (deadline, wanted) = (
@@ -115,9 +117,10 @@ impl Likeness {
         Ok(())
     }
 
-    /// Adds the sizes of some keys, and returns the next cursor. A walk goes by hashes, so its beginning is a fair sample.
+    /// Samples the sizes of one `SCAN` page and returns the next cursor. A scan runs in hash order,
+    /// so its first pages are an unbiased sample.
     fn add_page(&mut self, probe: &mut Probe, cursor: u128) -> io::Result<u128> {
-        let unknown = || io::Error::other("SCAN is answered in an unknown form");
+        let unknown = || io::Error::other("unexpected reply to SCAN");
         let Value::Array(page) = probe.call(&format!("SCAN {cursor} COUNT 200 TYPE string"))?
         else {
             return Err(unknown());
@@ -136,7 +139,8 @@ impl Likeness {
         String::from_utf8_lossy(next).parse().map_err(|_| unknown())
     }
 
-    /// Command-line arguments, in groups by the names of the options that replace them.
+    /// Returns the derived command-line arguments, grouped with the names of the options that
+    /// override them.
     #[must_use]
     pub fn arguments(&self) -> Vec<(&'static [&'static str], Vec<String>)> {
         let mut arguments: Vec<(&[&str], Vec<String>)> = Vec::new();
@@ -164,7 +168,7 @@ impl Likeness {
             let fitting =
                 (PAYLOAD_BYTES_MAX / (mean(&self.key_sizes) + mean(&self.value_sizes))) as u64;
             let key_count = self.key_count.min(fitting).max(1);
-            // `key:` and the digits of each key.
+            // A key needs space for `key:` and its digits.
             let shortest = 4 + key_count.to_string().len();
             let key_sizes: Vec<usize> =
                 self.key_sizes.iter().map(|it| (*it).clamp(shortest, 64 << 10)).collect();
@@ -178,7 +182,8 @@ impl Likeness {
         arguments
     }
 
-    /// The operations that the server's commands stand for, with their commands and calls.
+    /// Returns the operations that correspond to the server's commands, with their templates and
+    /// call counts.
     fn mix(&self) -> Vec<(&'static str, &'static str, f64)> {
         let calls = |names: &str| names.split(' ').filter_map(|it| self.calls.get(it)).sum::<f64>();
         let all: f64 = self.calls.values().sum();
@@ -187,7 +192,7 @@ impl Likeness {
         operations.filter(|it| it.2 > all / 1000.0).collect()
     }
 
-    /// The sample, and what the workload lacks, in words.
+    /// Describes the sample and the commands that the workload omits.
     #[must_use]
     pub fn describe(&self) -> String {
         let all: f64 = self.calls.values().sum();
@@ -200,17 +205,17 @@ impl Likeness {
         let left_out = if others.is_empty() {
             String::new()
         } else {
-            format!("; left out: {}", others.join(", "))
+            format!("; omitted: {}", others.join(", "))
         };
         format!(
-            "{all:.0} calls since its start, {} of its {} keys sampled{left_out}",
+            "{all:.0} calls since the server started, {} of {} keys sampled{left_out}",
             self.key_sizes.len(),
             self.key_count
         )
     }
 }
 
-/// Sizes in the form of `--value-size`, with the same mean.
+/// Formats sizes in the syntax of `--value-size`, preserving their mean.
 fn weighted(mut sizes: Vec<usize>) -> String {
     sizes.sort_unstable();
     let mut counts = BTreeMap::<usize, usize>::new();
@@ -241,6 +246,6 @@ mod tests {
         let expected = "--command=hset=HSET hash:{key} field {value} --mix=get=700,hset=100 --connections=7 \
                         --keys=1810694 --key-size=11 --value-size=100:90,5000:10";
         assert_eq!(arguments.join(" "), expected);
-        assert!(likeness.describe().ends_with("left out: xadd 20 %"));
+        assert!(likeness.describe().ends_with("omitted: xadd 20 %"));
     }
 }

@@ -1,5 +1,5 @@
-//! The text protocol of memcached, according to its `doc/protocol.txt`: writes requests, and finds
-//! the length and kind of replies.
+//! The memcached text protocol, as specified in its `doc/protocol.txt`. Encodes requests and
+//! determines the length and kind of replies.
 
 use std::time::Duration;
 
@@ -7,25 +7,25 @@ use gridkv_core::resp::{ReplyKind, ScannedReply};
 
 use crate::workload::{Operation, Request};
 
-/// The longest key.
+/// The maximum key size.
 pub(super) const KEY_BYTES_MAX: usize = 250;
 
-/// The longest line of a reply.
+/// The maximum length of a reply line.
 const LINE_BYTES_MAX: usize = 2048;
 
-/// Longer times are taken for a date by memcached.
+/// memcached interprets longer expiry times as Unix timestamps.
 const EXPIRY_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The reason why `operation` is not supported; `None` if it is.
+/// Returns an error message if `operation` is not supported.
 pub(super) fn refusal(operation: Operation) -> Option<&'static str> {
     match operation {
-        Operation::Exists => Some("memcached:// has no exists"),
-        Operation::Command(_) => Some("memcached:// has no --command"),
+        Operation::Exists => Some("memcached:// does not support exists"),
+        Operation::Command(_) => Some("memcached:// does not support --command"),
         _ => None,
     }
 }
 
-/// Appends the request; for a read-modify-write only the read.
+/// Appends a request. For a read-modify-write, appends only the read.
 pub(super) fn encode(out: &mut Vec<u8>, request: &Request<'_>) {
     match request.operation {
         Operation::Get | Operation::ReadModifyWrite => {
@@ -45,7 +45,7 @@ pub(super) fn encode(out: &mut Vec<u8>, request: &Request<'_>) {
         Operation::Delete => write_all(out, &[b"delete ", request.key, b"\r\n"]),
         Operation::Increment => write_all(out, &[b"incr ", request.key, b" 1\r\n"]),
         Operation::Exists | Operation::Command(_) => {
-            unreachable!("refused when the target was opened")
+            unreachable!("rejected when the target was opened")
         }
     }
 }
@@ -68,7 +68,7 @@ fn write_all(out: &mut Vec<u8>, parts: &[&[u8]]) {
     parts.iter().for_each(|part| out.extend_from_slice(part));
 }
 
-/// The reply at the start of `input`; `None` until it has arrived completely.
+/// Scans the reply at the start of `input`. Returns `None` if it is incomplete.
 pub(super) fn scan(input: &[u8]) -> Result<Option<ScannedReply>, String> {
     let mut taken = 0;
     let mut kind = ReplyKind::Null;
@@ -78,7 +78,7 @@ pub(super) fn scan(input: &[u8]) -> Result<Option<ScannedReply>, String> {
             return if rest.len() < LINE_BYTES_MAX {
                 Ok(None)
             } else {
-                Err("a line without end".to_owned())
+                Err("reply line is too long".to_owned())
             };
         };
         let line = rest[..end].trim_ascii_end();
@@ -134,7 +134,7 @@ mod tests {
         assert_eq!(kinds(input), [Value, Value, Null, Null, Value, Value, Error]);
     }
 
-    /// A reply that is not all there is waited for.
+    /// An incomplete reply is not an error.
     #[test]
     fn partial_reply_is_waited_for() {
         let input = b"VALUE k 0 5\r\nabcde\r\nEND\r\n";

@@ -1,4 +1,4 @@
-//! Servers with RESP, or the text protocol of memcached.
+//! The driver for remote servers that speak RESP or the memcached text protocol.
 
 mod address;
 pub mod agent;
@@ -42,18 +42,18 @@ use crate::workload::{CommandTemplate, Generator, Operation, Part, Workload};
 pub use address::{PASSWORD_VARIABLE, Readiness};
 pub use like::Likeness;
 
-/// Number of outstanding requests on each connection of the load phase.
+/// Pipeline depth of the load phase.
 const LOADING_PIPELINE: usize = 64;
 
-/// Interval at which the main thread checks whether the load threads are done.
+/// Interval at which the main thread checks whether the load threads have finished.
 const WATCH_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Servers at an address.
+/// A target that consists of one or more remote servers.
 pub struct RemoteTarget {
     url: String,
     address: Arc<Address>,
     program: Option<String>,
-    /// This machine among those that share the load.
+    /// This machine's position among the agents that share the load.
     machine: ThreadShare,
     workload: Workload,
     options: MeasureOptions,
@@ -63,7 +63,7 @@ pub struct RemoteTarget {
     on_tick: RefCell<Option<OnTick>>,
 }
 
-/// Called every few milliseconds of a measurement, with the time since its start.
+/// A callback that runs every few milliseconds during a measurement, with the time since its start.
 pub type OnTick = Box<dyn FnMut(Duration)>;
 
 struct Round {
@@ -71,7 +71,7 @@ struct Round {
     timeline: Arc<Timeline>,
     window: Duration,
     failure: Option<Failure>,
-    /// CPU time of the server during the measurement, and its waits for a CPU.
+    /// The server's CPU time and run queue wait time during the measurement.
     server: Option<(CpuTime, Duration)>,
     busy_share: f64,
     starved_share: f64,
@@ -81,22 +81,22 @@ struct Round {
 #[derive(Clone, Copy)]
 struct Task<'a> {
     warmup: Duration,
-    /// `None` if a number of requests is measured.
+    /// `None` if the run measures a fixed number of requests.
     duration: Option<Duration>,
     goal: Goal,
-    /// Ends it early.
+    /// Stops the round early when set.
     is_cancelled: &'a AtomicBool,
-    /// Called when all connections are open; the load begins when it returns.
+    /// Called once all connections are open. The load starts when it returns.
     begin: &'a dyn Fn() -> io::Result<()>,
 }
 
 impl RemoteTarget {
-    /// The servers at an address in the form that `bench/src/target/remote/address.rs` describes. At least one
-    /// of them must answer.
+    /// Opens the servers at `url`, whose syntax is described in the `address` module. At least one
+    /// server must be reachable.
     ///
     /// # Errors
     ///
-    /// When none answers, or the address or the workload is not supported.
+    /// Fails if no server is reachable, or if the address or the workload is not supported.
     pub fn open(url: &str, workload: Workload, options: MeasureOptions) -> Result<Self, Failure> {
         check(&Address::parse(url)?, &workload)?;
         let (address, program) = discovery::discover(url)?;
@@ -107,7 +107,7 @@ impl RemoteTarget {
             None => it.address.as_socket().and_then(ServerProcess::find),
         });
         let mut processes = servers.chain(address.peers.iter().copied().map(ServerProcess::find));
-        // If the time of one process is unknown, so is the sum.
+        // If one process cannot be found, the total CPU time is unknown.
         let first = processes.next().flatten();
         let server = processes.fold(first, |all, one| Some(all?.with(one?)));
         let client_cpus = match &options.client_cpus {
@@ -128,12 +128,12 @@ impl RemoteTarget {
         })
     }
 
-    /// Calls `on_tick` every few milliseconds while something is measured.
+    /// Registers a callback that runs every few milliseconds during a measurement.
     pub fn on_tick(&mut self, on_tick: OnTick) {
         self.on_tick = RefCell::new(Some(on_tick));
     }
 
-    /// A handle that tells the load which of the servers accept clients.
+    /// Returns a handle for notifying the load threads of which servers are ready.
     #[must_use]
     pub fn readiness(&self) -> Readiness {
         self.address.readiness.clone()
@@ -182,7 +182,7 @@ impl RemoteTarget {
         })
     }
 
-    /// Whether the server holds no keys; `None` if it cannot tell.
+    /// Returns true if the server holds no keys, or `None` if that is unknown.
     fn is_empty(&self) -> Option<bool> {
         Probe::open(&self.address, 0).ok()?.is_empty()
     }
@@ -205,7 +205,8 @@ impl RemoteTarget {
         })
     }
 
-    /// The connections of this machine. Each thread has one at least, and one to each primary if slots are followed.
+    /// Returns this machine's connection count. Each thread gets at least one connection, or one
+    /// per primary if requests are routed by slot.
     fn connection_count(&self) -> usize {
         let lane_count = self.address.endpoints.len() / self.address.alternative_count();
         let share = share_of(self.options.connections as u64, self.machine) as usize;
@@ -223,7 +224,7 @@ impl RemoteTarget {
         Ok(all)
     }
 
-    /// A connection to the server of `index`, or to the next one that can be reached.
+    /// Connects to the server at `index`, or to the next reachable one.
     fn connect(
         &self,
         commands: &Arc<[CommandTemplate]>,
@@ -238,7 +239,7 @@ impl RemoteTarget {
                 Err(error) => failure = failure.or(Some(error)),
             }
         }
-        let source = failure.expect("an address has a server");
+        let source = failure.expect("an address has at least one server");
         Err(Failure::Connect { target: self.address.name(), source })
     }
 
@@ -252,9 +253,9 @@ impl RemoteTarget {
         }
     }
 
-    /// Runs all load threads: warm-up, then until the duration is over or each has sent its number
-    /// of requests. `plan` returns a thread's requests, schedule, end and batch size, given the
-    /// start of the round and the end of warm-up.
+    /// Runs all load threads through warm-up and then until the duration has elapsed or each has
+    /// sent its share of requests. Given a thread index, the start of the round and the end of
+    /// warm-up, `plan` returns the thread's requests, schedule, end condition and pipeline depth.
     fn run_threads(
         &self,
         task: Task<'_>,
@@ -315,8 +316,8 @@ impl RemoteTarget {
         Ok(Round { server, ..Round::new(outcomes, timeline, duration) })
     }
 
-    /// Waits until the end of the window, or while the load `goes_on`. Returns the server's CPU time within the window, and
-    /// its waits for a CPU.
+    /// Waits until the measurement window ends or `goes_on` returns false. Returns the server's CPU
+    /// time and run queue wait time within the window.
     fn observe(
         &self,
         measure_at: Instant,
@@ -337,7 +338,7 @@ impl RemoteTarget {
         Some((after?.0.since(before?.0), after?.1.saturating_sub(before?.1)))
     }
 
-    /// Sends this machine's part of the load.
+    /// Generates this machine's share of the load.
     fn generate(
         &self,
         is_cancelled: &AtomicBool,
@@ -366,7 +367,7 @@ impl RemoteTarget {
     }
 }
 
-/// The part of `total` that one of several takes.
+/// Returns one thread's share of `total`.
 fn share_of(total: u64, ThreadShare { thread, thread_count }: ThreadShare) -> u64 {
     total / thread_count as u64 + u64::from((thread as u64) < total % thread_count as u64)
 }
@@ -447,10 +448,10 @@ impl Target for RemoteTarget {
 fn check(address: &Address, workload: &Workload) -> Result<(), Failure> {
     let unfit = |why: String| Err(Failure::Unfit { target: address.name(), why });
     if !address.owners.is_empty() && workload.mix.has(Operation::Scan) {
-        return unfit("the keys of a scan lie in several slots".to_owned());
+        return unfit("the keys of a scan span several slots".to_owned());
     }
     if address.wait.is_some() && !workload.commands.is_empty() {
-        return unfit("wait= does not know which commands of your own are writes".to_owned());
+        return unfit("wait= cannot determine which custom commands are writes".to_owned());
     }
     if address.protocol == Protocol::Resp {
         return Ok(());
@@ -461,19 +462,20 @@ fn check(address: &Address, workload: &Workload) -> Result<(), Failure> {
     }
     let key_bytes = workload.key_sizes.max();
     if key_bytes > memcached::KEY_BYTES_MAX {
-        return unfit(format!("keys have at most {} B there", memcached::KEY_BYTES_MAX));
+        return unfit(format!("the maximum key size is {} B", memcached::KEY_BYTES_MAX));
     }
     Ok(())
 }
 
-/// CPUs that no thread of `server` is pinned to; empty if it is not pinned, or to all CPUs.
+/// Returns the CPUs to which no thread of `server` is pinned. The set is empty if the server is
+/// unpinned or occupies all CPUs.
 fn free_cpus(server: &ServerProcess) -> BTreeSet<usize> {
     let pinned = server.pinned_cpus();
     if pinned.is_empty() { BTreeSet::new() } else { &online_cpus() - &pinned }
 }
 
-/// Raises the limit of open files as far as possible. If it is still too low, the connection that
-/// fails reports it.
+/// Raises the open file limit to its maximum. If that is still too low, the failing connection
+/// reports the error.
 fn allow_open_files() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };

@@ -1,4 +1,4 @@
-//! A separate, blocking connection for single commands.
+//! A separate blocking connection for control commands.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;
@@ -12,20 +12,20 @@ use crate::target::Failure;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Longest valid reply, in bytes.
+/// Maximum size of a reply, in bytes.
 const REPLY_BYTES_MAX: usize = 16 << 20;
 
-/// The values of `INFO`, by their names.
+/// The fields of an `INFO` reply, by name.
 pub(super) type Info = std::collections::BTreeMap<String, String>;
 
-/// A connection to a server that answers.
+/// A connection to a server that has passed a liveness check.
 pub(super) struct Probe {
     stream: Stream,
     protocol: Protocol,
 }
 
 impl Probe {
-    /// Connects to one of the servers, sends the greeting, and checks that it answers.
+    /// Connects to one of the servers, sends the greeting, and checks that the server replies.
     pub(super) fn open(address: &Address, endpoint: usize) -> Result<Self, Failure> {
         let server = &address.endpoints[endpoint];
         let target = || server.name();
@@ -43,22 +43,22 @@ impl Probe {
         for command in address.greeting.iter().map(Vec::as_slice).chain([question]) {
             let (kind, text) = probe.ask(command).map_err(|error| match error.kind() {
                 _ if error.to_string().contains("peer certificate") => {
-                    let hint = "add ?ca=FILE, or ?insecure=yes for one that is self-signed";
+                    let hint = "add ?ca=FILE, or ?insecure=yes for a self-signed certificate";
                     no_connection(io::Error::other(format!("{error}; {hint}")))
                 }
                 io::ErrorKind::InvalidData => {
                     Failure::Protocol { target: target(), cause: error.to_string() }
                 }
-                io::ErrorKind::WouldBlock => {
-                    no_connection(io::Error::other("it accepts connections and does not answer"))
-                }
+                io::ErrorKind::WouldBlock => no_connection(io::Error::other(
+                    "the server accepts connections but does not reply",
+                )),
                 _ => no_connection(error),
             })?;
             if kind == ReplyKind::Error {
-                // A server that does not know `HELLO` repeats its arguments, and so the password.
+                // A server without `HELLO` echoes its arguments, which include the password.
                 let text = text.split(", with args").next().unwrap_or_default();
                 let hint = if text.starts_with("NOAUTH") {
-                    "; give it as in resp://USER:PASSWORD@HOST:PORT or in GRIDKV_BENCH_PASSWORD"
+                    "; give the password as resp://USER:PASSWORD@HOST:PORT or in GRIDKV_BENCH_PASSWORD"
                 } else {
                     ""
                 };
@@ -68,7 +68,7 @@ impl Probe {
         Ok(probe)
     }
 
-    /// Whether the server holds no keys; `None` if it cannot tell.
+    /// Returns true if the server holds no keys, or `None` if that is unknown.
     pub(super) fn is_empty(&mut self) -> Option<bool> {
         match self.protocol {
             Protocol::Resp => {
@@ -79,7 +79,7 @@ impl Probe {
         }
     }
 
-    /// The replies to commands of RESP, which are sent together.
+    /// Sends RESP commands as one pipeline and returns their replies.
     pub(super) fn call_all(&mut self, commands: &[Vec<&[u8]>]) -> io::Result<Vec<Value>> {
         let (mut bytes, mut replies) = (Vec::new(), Vec::new());
         commands.iter().for_each(|words| encode_command(&mut bytes, words));
@@ -94,14 +94,15 @@ impl Probe {
             }
             let read = self.stream.read(&mut piece)?;
             if read == 0 || bytes.len() > REPLY_BYTES_MAX {
-                return Err(io::Error::other("a reply has no end"));
+                return Err(io::Error::other("the reply is truncated or too long"));
             }
             bytes.extend_from_slice(&piece[..read]);
         }
         Ok(replies)
     }
 
-    /// The reply to a command whose words are separated by blanks. An error reply is an error.
+    /// Sends a command given as space-separated arguments and returns its reply. An error reply
+    /// becomes an `Err`.
     pub(super) fn call(&mut self, line: &str) -> io::Result<Value> {
         match self.call_all(&[line.split(' ').map(str::as_bytes).collect()])?.remove(0) {
             Value::Error(text) => Err(io::Error::other(format!("{line}: {}", text.escape_ascii()))),
@@ -109,17 +110,17 @@ impl Probe {
         }
     }
 
-    /// The lines of a reply to `INFO`.
+    /// Sends an `INFO` command and parses its fields.
     pub(super) fn info(&mut self, line: &str) -> io::Result<Info> {
         let (Value::Bulk(text) | Value::Verbatim(_, text)) = self.call(line)? else {
-            return Err(io::Error::other("INFO is answered without a text"));
+            return Err(io::Error::other("the reply to INFO is not a string"));
         };
         let text = String::from_utf8_lossy(&text);
         let fields = text.lines().filter_map(|it| it.split_once(':'));
         Ok(fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
     }
 
-    /// The kind and the text of the reply to one command.
+    /// Sends an encoded command and returns the kind and text of its reply.
     fn ask(&mut self, command: &[u8]) -> io::Result<(ReplyKind, String)> {
         self.stream.write_all(command)?;
         let mut input = Vec::new();
@@ -128,7 +129,7 @@ impl Probe {
         loop {
             let read = self.stream.read(&mut piece)?;
             if read == 0 {
-                return Err(io::Error::other("it ends the connection without an answer"));
+                return Err(io::Error::other("the server closed the connection without replying"));
             }
             input.extend_from_slice(&piece[..read]);
             let found = match self.protocol {
@@ -141,7 +142,10 @@ impl Probe {
                     return Ok((reply.kind, text.trim_start_matches('-').trim_end().to_owned()));
                 }
                 None if input.len() > REPLY_BYTES_MAX => {
-                    return Err(io::Error::new(io::ErrorKind::InvalidData, "a reply without end"));
+                    return Err(io::Error::new(
+                        io::ErrorKind::InvalidData,
+                        "the reply is too long",
+                    ));
                 }
                 None => {}
             }

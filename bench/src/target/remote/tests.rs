@@ -11,7 +11,7 @@ use gridkv_core::resp::{Arguments, Limits, Parser, Step};
 use super::*;
 use crate::options::parse_measure;
 
-/// Decides the reaction to a request, given its number, starting at 1, and its name.
+/// Chooses the reaction to a request from its sequence number (starting at 1) and command name.
 type React = dyn Fn(u64, &[u8]) -> Reaction + Send + Sync;
 
 enum Reaction {
@@ -21,8 +21,8 @@ enum Reaction {
 
 const OK: Reaction = Reaction::Reply(b"+OK\r\n");
 
-/// Serves connections, with a thread for each, and keeps no data. It ends with the test process;
-/// after `accept_max` connections it refuses more.
+/// A stateless test server with one thread per connection. It runs until the test process exits,
+/// and refuses connections after the first `accept_max`.
 struct Responder {
     address: SocketAddr,
 }
@@ -162,14 +162,15 @@ fn stall_delays_every_request_that_was_due_within() {
     });
     let options = "-c 1 -P 10000 --rate 4000 --arrivals fixed -n 4000 --warmup 0s";
     let measurement = responder.target(options).measure().unwrap();
-    // 80 ms before the stall ends, 4000 requests a second: each of these waits for 20 ms and more.
+    // At 4000 requests per second, every request due in the first 80 ms of the stall waits at least
+    // 20 ms.
     let late = measurement.recorder.all().count_above(Duration::from_millis(20));
     assert!(late >= 310, "{late} late");
     assert_eq!(measurement.recorder.completed, 4000);
     assert_eq!(measurement.recorder.send_delays.count(), 4000);
 }
 
-/// Requests that were due and never sent are counted with their wait.
+/// Requests that were due but never sent are counted, with their waiting time.
 #[test]
 fn unsent_requests_count_with_their_wait() {
     let responder = Responder::start(|_, _| {
@@ -178,7 +179,8 @@ fn unsent_requests_count_with_their_wait() {
     });
     let options = "-c 1 -P 1 --rate 10000 --arrivals fixed --duration 100ms --warmup 0s";
     let recorder = responder.target(options).measure().unwrap().recorder;
-    // At most one each 10 ms until the drain ends after 1.1 s; room for a little imprecision.
+    // At most one request completes per 10 ms until the drain ends after 1.1 s. The bound leaves
+    // some slack.
     assert!(recorder.errors.unsent > 850, "{:?}", recorder.errors);
     assert_eq!(recorder.completed + recorder.errors.unsent, 1000);
     assert_eq!(recorder.all().count(), 1000);
@@ -195,15 +197,18 @@ fn connection_that_ends_is_counted_and_replaced() {
     assert_eq!(measurement.recorder.completed, 1999);
 }
 
-/// A server that dies leaves a partial result and says so.
+/// A server that dies yields a partial result with the reason.
 #[test]
 fn dying_server_leaves_a_partial_result() {
-    // One connection to check whether there is a server, then four to load it.
+    // One connection for the initial probe, then four for the load.
     let responder =
         Responder::accepting(5, |number, _| if number > 500 { Reaction::Close } else { OK });
     let measurement = responder.target("-n 100000 -c 4 --warmup 0s").measure().unwrap();
     let reason = measurement.partial.unwrap();
-    assert!(reason.starts_with(&format!("{} died under way", responder.address)), "{reason}");
+    assert!(
+        reason.starts_with(&format!("{} failed during the run", responder.address)),
+        "{reason}"
+    );
     assert!(measurement.recorder.errors.lost_connections > 0);
     assert!(measurement.recorder.completed <= 500);
 }
@@ -221,8 +226,8 @@ fn server_that_falls_silent_is_given_up() {
 #[test]
 fn malformed_reply_is_reported() {
     for (reply, expected) in [
-        (&b"hello\r\n"[..], "does not answer in its protocol: reply of unknown type"),
-        (b"+OK\r\n-ERR max number of clients\r\n", "a reply to no request: ERR max number"),
+        (&b"hello\r\n"[..], "reply has unknown type"),
+        (b"+OK\r\n-ERR max number of clients\r\n", "unsolicited reply: ERR max number"),
     ] {
         let responder = Responder::start(move |_, _| Reaction::Reply(reply));
         let measurement = responder.target("-n 100 -c 1 --warmup 0s").measure().unwrap();
@@ -268,7 +273,8 @@ fn idle_connections_are_opened_and_answer() {
     assert!(idle.bytes_per_connection.is_some());
 }
 
-/// A server that takes 2 ms for a request cannot answer more than 500 a second, however many are offered and answered later.
+/// A server that takes 2 ms per request cannot exceed 500 requests per second, even if more are
+/// offered and complete after the window.
 #[test]
 fn open_loop_reports_no_impossible_rate() {
     let responder = Responder::start(|_, _| {

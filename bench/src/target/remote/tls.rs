@@ -1,4 +1,4 @@
-//! TLS between a connection and its socket.
+//! Optional TLS on top of a connection's socket.
 
 use std::fmt;
 use std::fs::File;
@@ -50,7 +50,9 @@ impl Tls {
                 let mut roots = RootCertStore::empty();
                 roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
                 if roots.is_empty() {
-                    return Err("this system has no certificates to trust: give ca=FILE".to_owned());
+                    return Err(
+                        "the system has no trusted certificates: specify ca=FILE".to_owned()
+                    );
                 }
                 builder.with_root_certificates(roots).with_no_client_auth()
             }
@@ -72,10 +74,10 @@ fn roots_of(path: &str) -> Result<RootCertStore, String> {
         let certificate = certificate.map_err(|error| failed(&error))?;
         roots.add(certificate).map_err(|error| failed(&error))?;
     }
-    if roots.is_empty() { Err(failed(&"there is none")) } else { Ok(roots) }
+    if roots.is_empty() { Err(failed(&"the file contains no certificate")) } else { Ok(roots) }
 }
 
-/// Trusts any certificate, but still checks signatures against it.
+/// Accepts any certificate, but still verifies handshake signatures against it.
 #[derive(Debug)]
 struct Anything {
     provider: Arc<CryptoProvider>,
@@ -118,8 +120,8 @@ impl ServerCertVerifier for Anything {
     }
 }
 
-/// A socket, with or without a TLS session. Like the socket, it reads and writes in part, or
-/// returns `WouldBlock`.
+/// A socket with an optional TLS session. Like a plain socket, it may read or write partially or
+/// return `WouldBlock`.
 pub(super) struct Stream {
     pub(super) socket: Socket,
     session: Option<Box<ClientConnection>>,
@@ -131,19 +133,19 @@ impl Stream {
         Ok(Self { socket, session })
     }
 
-    /// Whether there may be data that epoll does not report.
+    /// Returns true if the TLS session may hold buffered input that epoll does not report.
     #[inline]
     pub(super) fn may_hold_more(&self) -> bool {
         self.session.is_some()
     }
 
-    /// Whether accepted output still waits for the socket.
+    /// Returns true if the TLS session has output that has not been written to the socket.
     #[inline]
     pub(super) fn wants_write(&self) -> bool {
         self.session.as_ref().is_some_and(|it| it.wants_write())
     }
 
-    /// Writes as much as the socket takes.
+    /// Writes as much buffered TLS output as the socket accepts.
     pub(super) fn push(&mut self) -> io::Result<()> {
         let Some(session) = &mut self.session else { return Ok(()) };
         while session.wants_write() {

@@ -1,4 +1,4 @@
-//! The formats of traces.
+//! Parsers for the trace file formats.
 
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 
@@ -7,7 +7,7 @@ use gridkv_core::rdb::{Commands, Entries, Value};
 use super::{BYTES_MAX, Builder, VALUE_BYTES_MAX, len_of};
 use crate::workload::Operation;
 
-/// Adds the content of a file, whose first bytes tell its format.
+/// Adds the contents of a file to `builder`, detecting the format from its first bytes.
 pub(super) fn read(mut file: impl Read, builder: &mut Builder) -> io::Result<()> {
     let mut head = Vec::new();
     file.by_ref().take(64).read_to_end(&mut head)?;
@@ -50,7 +50,7 @@ fn append_only(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
         match words {
             _ if !builder.has_room() => break,
             Ok(words) => builder.command(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()),
-            // The file of a running server may end anywhere.
+            // The file of a running server may end in the middle of a command.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => break,
             Err(error) => return Err(error),
         }
@@ -58,13 +58,13 @@ fn append_only(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
     Ok(())
 }
 
-/// Lines such as `1339518083.107412 [0 127.0.0.1:60866] "set" "key" "a\x00"`.
+/// Parses `MONITOR` lines such as `1339518083.107412 [0 127.0.0.1:60866] "set" "key" "a\x00"`.
 fn monitor(mut input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
     let mut line = Vec::new();
     for number in 1.. {
         line.clear();
         input.by_ref().take(BYTES_MAX as u64).read_until(b'\n', &mut line)?;
-        // A recording is ended by a signal, perhaps within a line.
+        // A recording is stopped by a signal, possibly in the middle of a line.
         if line.last() != Some(&b'\n') || !builder.has_room() {
             break;
         }
@@ -74,8 +74,8 @@ fn monitor(mut input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
         }
         let start = line.windows(3).position(|it| it == b"] \"");
         let found = start.and_then(|at| Some((&line[..at], unquote(&line[at + 2..])?)));
-        let (client, words) = found.ok_or_else(|| invalid(number, "this is no line of MONITOR"))?;
-        // The commands of a script follow its own line, and it will send them again.
+        let (client, words) = found.ok_or_else(|| invalid(number, "invalid MONITOR output"))?;
+        // Skip commands issued by a script, because replaying the script issues them again.
         if !client.ends_with(b" lua") {
             builder.command(&words.iter().map(Vec::as_slice).collect::<Vec<_>>());
         }
@@ -83,7 +83,7 @@ fn monitor(mut input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
     Ok(())
 }
 
-/// Words in quotes, with the escapes of C.
+/// Parses double-quoted arguments with C escapes.
 fn unquote(text: &[u8]) -> Option<Vec<Vec<u8>>> {
     let (mut words, mut bytes) = (Vec::new(), text.iter().copied());
     while let Some(first) = bytes.find(|it| *it != b' ') {
@@ -115,10 +115,11 @@ fn unquote(text: &[u8]) -> Option<Vec<Vec<u8>>> {
     Some(words)
 }
 
-/// A key in the first column, unless a header names the columns `key`, `op` and `size`.
+/// Parses CSV. The key is in the first column, unless a header names the columns `key`, `op` and
+/// `size`.
 fn table(input: impl Read, builder: &mut Builder) -> io::Result<()> {
     let mut options = csv::ReaderBuilder::new();
-    // A file without line ends is one record.
+    // Bound the input, because a file without line breaks would be read as a single record.
     let mut rows =
         options.has_headers(false).flexible(true).from_reader(input.take(BYTES_MAX as u64 * 2));
     let (mut key_at, mut operation_at, mut size_at) = (0, None, None);
@@ -143,7 +144,7 @@ fn table(input: impl Read, builder: &mut Builder) -> io::Result<()> {
         let word = |at| cell(at).map(|it| String::from_utf8_lossy(it).trim().to_lowercase());
         let size = size_at.map(word).transpose()?.filter(|it| !it.is_empty()).map(|text| {
             let size = text.parse().ok().filter(|it| *it <= VALUE_BYTES_MAX);
-            size.ok_or_else(|| invalid(line, "the size is no number of bytes up to 512 MiB"))
+            size.ok_or_else(|| invalid(line, "the size must be a number of bytes up to 512 MiB"))
         });
         let operation = match operation_at.map(word).transpose()?.as_deref() {
             None => None,

@@ -1,14 +1,15 @@
-//! Keys and requests from the files of a user.
+//! Traces: keys and requests that are read from the user's files.
 //!
-//! | file | gives |
+//! | file | provides |
 //! |---|---|
-//! | the output of `MONITOR` | requests, which are sent as they are |
-//! | an append-only file | the same, after the keys of its dump |
-//! | a dump (RDB) | the keys of strings, and the sizes of their values |
+//! | `MONITOR` output | requests, which are replayed verbatim |
+//! | append-only file | the same, preceded by the keys of its RDB preamble |
+//! | RDB dump | the keys of strings and the sizes of their values |
 //! | CSV | the keys of requests; with a header, also their operations and sizes |
 //!
-//! Requests are sent in order and then again from the start, at the pace of the options and over all connections. So
-//! commands that belong to one connection, or that administer the server, are left out and counted.
+//! Requests are replayed in order and cyclically, at the configured pace and spread over all
+//! connections. Commands that depend on connection state or administer the server are therefore
+//! skipped and counted.
 
 mod files;
 #[cfg(test)]
@@ -22,29 +23,30 @@ use gridkv_core::resp::encode_command;
 
 use super::{CommandTemplate, Mix, Operation};
 
-/// What follows after this many bytes of keys and commands, or this many requests, is not read.
+/// Reading stops after this many bytes of keys and commands, or after this many requests.
 const BYTES_MAX: usize = 1 << 30;
 const STEP_COUNT_MAX: usize = 20_000_000;
 const VALUE_BYTES_MAX: u32 = 512 << 20;
 const COMMAND_COUNT_MAX: usize = 200;
 
-/// Commands that are not replayed: they change a connection, block it, or act on the whole server.
+/// Commands that are not replayed because they change or block a connection, or act on the whole
+/// server.
 const LEFT_OUT: &str = "acl asking auth bgrewriteaof bgsave blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax \
     bzpopmin client cluster config debug discard exec failover flushall flushdb function gridkv hello migrate module \
     monitor multi psubscribe psync punsubscribe quit readonly readwrite replconf replicaof reset save script select \
     shutdown slaveof ssubscribe subscribe sunsubscribe swapdb sync unsubscribe unwatch wait waitaof watch xread xreadgroup";
 
-/// Keys, and requests for them.
+/// Recorded keys and requests.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Trace {
-    /// The texts of keys, and commands in RESP.
+    /// The bytes of all keys and RESP-encoded commands.
     bytes: Vec<u8>,
-    /// Those that are loaded come first.
+    /// All keys, with those that `--load` writes first.
     keys: Vec<Key>,
     steps: Vec<Step>,
-    /// The names of the commands that are no [`Operation`] of their own.
+    /// The names of the commands that have no built-in [`Operation`].
     names: Vec<String>,
-    /// How many requests or keys were left out, by their command or type.
+    /// Counts of skipped requests and keys, by command or type.
     left_out: BTreeMap<String, u64>,
     value_bytes_max: usize,
     is_cut: bool,
@@ -54,14 +56,15 @@ pub struct Trace {
 struct Key {
     text: Range<usize>,
     value_len: Option<u32>,
-    /// Whether the recorded server had a string there that is no counter, so that `--load` writes one.
+    /// True if the recorded server held a non-counter string at this key, so that `--load` writes
+    /// one.
     is_loaded: bool,
 }
 
 /// One request.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Step {
-    /// `None` where the mix decides.
+    /// `None` if the operation is drawn from the mix.
     pub(super) operation: Option<Operation>,
     pub(super) key: u32,
     pub(super) value_len: Option<u32>,
@@ -69,11 +72,11 @@ pub(super) struct Step {
 }
 
 impl Trace {
-    /// Reads files, one after the other. Their content tells their formats.
+    /// Reads the files in order, detecting each format from the contents.
     ///
     /// # Errors
     ///
-    /// A sentence, when one cannot be read or they hold nothing to replay.
+    /// Returns a message if a file cannot be read or the files contain nothing to replay.
     pub fn read(paths: &[PathBuf]) -> Result<Self, String> {
         let mut builder = Builder::default();
         for path in paths {
@@ -83,13 +86,13 @@ impl Trace {
         builder.finish().map_err(|why| format!("--replay: {why}"))
     }
 
-    /// The number of keys that `--load` writes.
+    /// Returns the number of keys that `--load` writes.
     #[must_use]
     pub fn loaded_count(&self) -> u64 {
         self.keys.partition_point(|it| it.is_loaded) as u64
     }
 
-    /// The shares of the operations; `None` if the files do not name them.
+    /// Returns the operation mix, or `None` if the files do not specify operations.
     #[must_use]
     pub fn mix(&self) -> Option<Mix> {
         let mut counts = BTreeMap::new();
@@ -99,14 +102,17 @@ impl Trace {
         Mix::new(&counts.into_iter().collect::<Vec<_>>()).ok()
     }
 
-    /// The commands that [`Operation::Command`] counts.
+    /// Returns the commands that [`Operation::Command`] indexes.
     #[must_use]
     pub fn commands(&self) -> Vec<CommandTemplate> {
         let command = |name| CommandTemplate::parse(&format!("{name}={name}"));
-        self.names.iter().map(|it| command(it).expect("a name has only letters")).collect()
+        self.names
+            .iter()
+            .map(|it| command(it).expect("command names were validated when read"))
+            .collect()
     }
 
-    /// Its size, and what was left out, in words.
+    /// Describes the size of the trace and anything that was skipped.
     #[must_use]
     pub fn describe(&self) -> String {
         let mut text = format!("replay of {} keys", self.keys.len());
@@ -114,26 +120,26 @@ impl Trace {
             text += &format!(" in {} requests", self.steps.len());
         }
         if self.is_cut {
-            text += ", the beginning of the files";
+            text += ", truncated";
         }
         let left_out = self.left_out.iter().map(|(name, count)| format!("{count} {name}"));
         let left_out = left_out.collect::<Vec<_>>().join(", ");
-        if left_out.is_empty() { text } else { format!("{text}; left out: {left_out}") }
+        if left_out.is_empty() { text } else { format!("{text}; skipped: {left_out}") }
     }
 
     pub(super) fn has_steps(&self) -> bool {
         !self.steps.is_empty()
     }
 
-    /// The step with which a run begins. Short runs are spread over all steps by the golden ratio.
+    /// Returns the first step of a run. The golden ratio spreads short runs over the entire trace.
     pub(super) fn start_of(&self, run_number: u32) -> u64 {
         ((f64::from(run_number) * 0.618).fract() * self.steps.len() as f64) as u64
     }
 
-    /// The step that `count` others precede, with its place.
+    /// Returns the step at position `count`, wrapping around, and its index.
     #[inline]
     pub(super) fn step(&self, count: u64) -> (u32, &Step) {
-        // There are fewer than 2^32.
+        // A trace has fewer than 2^32 steps.
         let index = (count % self.steps.len() as u64) as u32;
         (index, &self.steps[index as usize])
     }
@@ -157,14 +163,15 @@ impl Trace {
         self.value_bytes_max
     }
 
-    /// Bytes of the keys that are loaded and their values, with `usual` bytes where the files tell no size.
+    /// Returns the total size of the loaded keys and their values, assuming `usual` bytes for
+    /// values of unknown size.
     pub(super) fn payload_bytes(&self, usual: f64) -> f64 {
         let loaded = self.keys.iter().filter(|it| it.is_loaded);
         loaded.map(|it| it.text.len() as f64 + it.value_len.map_or(usual, f64::from)).sum()
     }
 }
 
-/// A trace while its files are read.
+/// A trace under construction.
 #[derive(Default)]
 struct Builder {
     trace: Trace,
@@ -172,7 +179,7 @@ struct Builder {
 }
 
 impl Builder {
-    /// Whether more may be added.
+    /// Returns true if the size limits allow more input. Otherwise marks the trace as truncated.
     fn has_room(&mut self) -> bool {
         let Trace { bytes, steps, keys, .. } = &self.trace;
         self.trace.is_cut =
@@ -189,14 +196,15 @@ impl Builder {
             .or_default() += 1;
     }
 
-    /// The number of a key. Its first use decides whether it is loaded, and the first size is its size.
+    /// Interns a key and returns its number. Its first use determines whether it is loaded, and the
+    /// first known size becomes its value size.
     fn key(&mut self, text: &[u8], value_len: Option<u32>, is_loaded: bool) -> u32 {
         let Trace { bytes, keys, value_bytes_max, .. } = &mut self.trace;
         *value_bytes_max = (*value_bytes_max).max(value_len.unwrap_or(0) as usize);
         let number = self.numbers.get(text).copied().unwrap_or_else(|| {
             bytes.extend_from_slice(text);
             keys.push(Key { text: bytes.len() - text.len()..bytes.len(), value_len, is_loaded });
-            let number = u32::try_from(keys.len() - 1).expect("their number is bounded");
+            let number = u32::try_from(keys.len() - 1).expect("the key count is bounded");
             self.numbers.insert(text.to_vec(), number);
             number
         });
@@ -205,14 +213,14 @@ impl Builder {
         number
     }
 
-    /// Adds a request that the generator encodes.
+    /// Adds a request that the generator will encode.
     fn request(&mut self, operation: Option<Operation>, key: &[u8], value_len: Option<u32>) {
         let key = self.key(key, value_len, true);
         self.trace.keys[key as usize].is_loaded &= operation != Some(Operation::Increment);
         self.trace.steps.push(Step { operation, key, value_len, command: 0..0 });
     }
 
-    /// Adds a request that is sent as it is.
+    /// Adds a request that is replayed verbatim.
     fn command(&mut self, words: &[&[u8]]) {
         let name =
             String::from_utf8_lossy(words.first().copied().unwrap_or_default()).to_lowercase();
@@ -240,7 +248,7 @@ impl Builder {
         self.trace.steps.push(Step { operation: Some(operation), key, value_len, command });
     }
 
-    /// `None` for a command that is left out.
+    /// Maps a command to its operation. Returns `None` if the command is skipped.
     fn operation(&mut self, name: &str, word_count: usize) -> Option<Operation> {
         let names = &mut self.trace.names;
         Some(match (name, word_count) {
@@ -263,11 +271,11 @@ impl Builder {
     fn finish(self) -> Result<Trace, String> {
         let mut trace = self.trace;
         if trace.keys.is_empty() {
-            return Err(format!("there is nothing to send ({})", trace.describe()));
+            return Err(format!("the files contain nothing to replay ({})", trace.describe()));
         }
         let named_count = trace.steps.iter().filter(|it| it.operation.is_some()).count();
         if named_count > 0 && named_count < trace.steps.len() {
-            return Err("some requests name their operation, and others do not".to_owned());
+            return Err("some requests specify an operation and others do not".to_owned());
         }
         let mut order: Vec<usize> = (0..trace.keys.len()).collect();
         order.sort_by_key(|it| !trace.keys[*it].is_loaded);

@@ -13,7 +13,8 @@ fn workload(file: &[u8], options: &str) -> Result<Workload, String> {
         .workload()
 }
 
-/// The first requests: recorded ones by their words, others by operation, key and size.
+/// Formats the first `count` requests: recorded ones as their arguments, others as operation, key
+/// and size.
 fn first(workload: &Workload, mut generator: Generator, count: u64) -> Vec<String> {
     let words = |_| {
         let request = generator.draw();
@@ -57,7 +58,7 @@ fn monitor_is_replayed_in_order_and_again() {
         [set, "GET count", "EVAL s 1 h", "INCR count", "MGET b c", set]
     );
     assert_eq!(loaded(&workload), ["set b 64", "set c 64"], "only strings that were there");
-    assert!(workload.origin.unwrap().ends_with("left out: 1 flushall, 1 select"));
+    assert!(workload.origin.unwrap().ends_with("skipped: 1 flushall, 1 select"));
 }
 
 #[test]
@@ -100,18 +101,14 @@ fn dump_gives_keys_and_its_log_requests() {
 #[test]
 fn unusable_file_is_refused_with_its_line() {
     for (file, options, expected) in [
-        ("", "", "there is nothing to send"),
-        ("1.0 [0 a:1] \"AUTH\" \"x\"\n", "", "left out: 1 auth"),
-        (
-            "1.0 [0 a:1] \"GET\" \"a\"\n1.1 [0 a:1] \"GET\n",
-            "",
-            "line 2: this is no line of MONITOR",
-        ),
-        ("key,size\na,1e99\n", "", "line 2: the size is no number"),
+        ("", "", "the files contain nothing to replay"),
+        ("1.0 [0 a:1] \"AUTH\" \"x\"\n", "", "skipped: 1 auth"),
+        ("1.0 [0 a:1] \"GET\" \"a\"\n1.1 [0 a:1] \"GET\n", "", "line 2: invalid MONITOR output"),
+        ("key,size\na,1e99\n", "", "line 2: the size must be a number"),
         ("op,key\nget\n", "", "line 2: a column is missing"),
-        ("*x\r\n", "", "no command where one begins"),
-        ("a\n", "--mix scan=1", "has no scans or insertions"),
-        ("op,key\nget,a\n", "--reads 1", "the files name the operations"),
+        ("*x\r\n", "", "expected the start of a command"),
+        ("a\n", "--mix scan=1", "cannot scan or insert"),
+        ("op,key\nget,a\n", "--reads 1", "the files define the operations"),
     ] {
         let refusal = workload(file.as_bytes(), options).unwrap_err();
         assert!(refusal.contains(expected), "{file}: {refusal}");

@@ -29,7 +29,7 @@ fn certified(number: u16, cluster_key: u16, cluster: &str) -> Local {
     local(number, Security::Sign(Trust::ClusterKeys { keys: vec![key], certificate }))
 }
 
-/// A sender and a receiver for each kind of security.
+/// Returns a sender and a receiver for each security mode.
 fn pairs() -> [(Local, Local); 3] {
     [
         (local(1, Security::Off), local(2, Security::Off)),
@@ -38,17 +38,17 @@ fn pairs() -> [(Local, Local); 3] {
     ]
 }
 
-/// The arrival of a datagram from the sender's usual address.
+/// Returns an arrival from the sender's usual address.
 fn from_home(wall: WallTime) -> Arrival {
     Arrival { wall, from: SocketAddr::from(([10, 0, 0, 1], 7_000)) }
 }
 
-/// The arrival of a datagram from a stranger's address.
+/// Returns an arrival from an unknown address.
 fn from_elsewhere(wall: WallTime) -> Arrival {
     Arrival { wall, from: SocketAddr::from(([192, 0, 2, 66], 7_000)) }
 }
 
-/// What a datagram of this sender proves.
+/// Returns the identity that a datagram from this sender proves.
 fn proven(sender: &Local) -> Sender {
     if sender.security.is_signing() {
         Sender::Proven(sender.identity.id())
@@ -61,7 +61,7 @@ fn sent(sender: &Local) -> Vec<u8> {
     DatagramSeal::new(RUN).seal(sender, WALL, PAYLOAD)
 }
 
-/// The result at a receiver that has heard nothing before.
+/// Returns the result of opening a datagram at a fresh receiver.
 fn first_heard(receiver: &Local, bytes: &[u8]) -> Result<Sender, DatagramError> {
     DatagramSeal::new(RUN).open(receiver, from_home(WALL), bytes).map(|(sender, _)| sender)
 }
@@ -88,7 +88,7 @@ fn any_byte_changed_is_found_and_not_remembered() {
         for at in 0..bytes.len() {
             let mut changed = bytes.clone();
             changed[at] ^= 1;
-            // Each byte gets a second of its own, and so a budget.
+            // Spread the attempts over several seconds to stay within the verification budget.
             let wall = WALL + Duration::from_secs(at as u64 % 20);
             assert!(receiving.open(&receiver, from_home(wall), &changed).is_err(), "byte {at}");
         }
@@ -135,7 +135,7 @@ fn datagram_is_taken_once() {
         let mut open =
             |at: usize| receiving.open(&receiver, from_home(WALL), &bytes[at]).map(|_| ());
         assert_eq!([open(5), open(5)], [Ok(()), Err(DatagramError::Replayed)]);
-        // Datagrams may overtake each other within the window.
+        // Datagrams may be reordered within the window.
         assert_eq!([open(3), open(3)], [Ok(()), Err(DatagramError::Replayed)]);
         assert_eq!(open(69), Ok(()));
         assert_eq!([open(5), open(6)], [Err(DatagramError::Replayed), Ok(())]);
@@ -145,7 +145,8 @@ fn datagram_is_taken_once() {
     }
 }
 
-/// A restart goes on above and a clock set back is forgiven after a silence.
+/// A restarted sender continues with higher numbers, and one whose clock was set back is accepted
+/// after an idle period.
 #[test]
 fn replay_window_survives_restarts_and_clock_resets() {
     let (sender, receiver) = (listed(1, &[2]), listed(2, &[1]));
@@ -163,7 +164,7 @@ fn replay_window_survives_restarts_and_clock_resets() {
     {
         let bytes = back.seal(&sender, wall, PAYLOAD);
         assert_eq!(receiving.open(&receiver, from_home(wall), &bytes).is_ok(), is_heard);
-        // The datagrams accepted before are too old by then.
+        // By then the previously accepted datagrams are too old.
         assert!(receiving.open(&receiver, from_home(wall), &later).is_err());
     }
 }
@@ -206,14 +207,14 @@ fn copy_of_the_data_directory_is_heard() {
     }
 }
 
-/// A certificate must be of this cluster key and for this cluster.
+/// A certificate must be signed by this cluster key and issued for this cluster.
 #[test]
 fn certificate_must_match_cluster_and_cluster_key() {
     let receiver = certified(2, 999, "blue");
     for stranger in [certified(1, 998, "blue"), certified(1, 999, "red"), listed(1, &[2])] {
         assert_eq!(first_heard(&receiver, &sent(&stranger)), Err(DatagramError::Untrusted));
     }
-    // Certificates are public, and useless for another node.
+    // Certificates are public but invalid for any other node.
     let mut thief = certified(1, 999, "blue");
     thief.identity = identity(3);
     assert_eq!(first_heard(&receiver, &sent(&thief)), Err(DatagramError::Untrusted));
@@ -227,7 +228,8 @@ fn certificate_is_verified_once() {
         let bytes = sending.seal(&sender, WALL, PAYLOAD);
         assert!(receiving.open(&receiver, from_home(WALL), &bytes).is_ok());
     }
-    // Certificate and signature of the first datagram, and the signatures of the others.
+    // The budget covers the first datagram's certificate and signature, and the other datagrams'
+    // signatures.
     assert!(receiving.budget.spend(WALL, 5));
     assert!(!receiving.budget.spend(WALL, 5));
 }
@@ -242,7 +244,7 @@ fn flood_is_not_verified_and_silences_nobody() {
     assert!(receiving.open(&receiver, from_home(WALL), &first).is_ok());
     let first = flood.seal(&flooded, WALL, PAYLOAD);
     assert!(receiving.open(&receiver, from_home(WALL), &first).is_ok());
-    // Forged datagrams of a known sender, and of an unknown one.
+    // Forged datagrams in the name of a known sender and of an unknown one.
     for forged in [flood.seal(&flooded, WALL, PAYLOAD), sent(&listed(4, &[2]))] {
         let mut forged = forged;
         *forged.last_mut().unwrap() ^= 1;
@@ -284,7 +286,7 @@ fn senders_share_one_total_bound() {
     assert_eq!(receiving.stats().throttled, u64::from(4 * VERIFICATIONS_PER_SENDER));
 }
 
-/// Anybody can write a member's public key into a datagram, but not from the member's address.
+/// Anyone can put a member's public key in a datagram, but not send it from the member's address.
 #[test]
 fn forgers_elsewhere_use_up_no_members_budget() {
     let receiver = listed(2, &[1, 3, 4]);
@@ -302,7 +304,7 @@ fn forgers_elsewhere_use_up_no_members_budget() {
             assert!(receiving.open(&receiver, from_elsewhere(WALL), &forged).is_err());
         }
     }
-    // One verification was for the first datagram of a sender that was not known.
+    // One verification was spent on the first datagram of a then unknown sender.
     assert_eq!(receiving.stats().forged, u64::from(VERIFICATIONS_PER_SENDER) - 1);
     for (member, sending) in [(&heard, &mut sending), (&unheard, &mut starting)] {
         let bytes = sending.seal(member, WALL, PAYLOAD);
@@ -313,7 +315,7 @@ fn forgers_elsewhere_use_up_no_members_budget() {
     }
 }
 
-/// A node may get another address at any time.
+/// A node's address may change at any time.
 #[test]
 fn senders_address_is_that_of_its_last_datagram() {
     let (sender, receiver) = (listed(1, &[2]), listed(2, &[1]));
@@ -322,7 +324,7 @@ fn senders_address_is_that_of_its_last_datagram() {
         let bytes = sending.seal(&sender, WALL, PAYLOAD);
         assert!(receiving.open(&receiver, arrival, &bytes).is_ok());
     }
-    // Both were verified as those of strangers.
+    // Both were charged to the budget for unknown sources.
     assert!(receiving.budget_of_strangers.spend(WALL, 3));
     assert!(!receiving.budget_of_strangers.spend(WALL, 3));
     let bytes = sending.seal(&sender, WALL, PAYLOAD);

@@ -19,13 +19,14 @@ fn local(seed: u8, security: Security) -> Local {
     Local { identity: identity(seed), security, cluster: "blue".to_owned() }
 }
 
-/// A node that trusts the keys made from these seeds.
+/// Returns a node that trusts the keys generated from these seeds.
 fn listed(seed: u8, trusted: &[u8]) -> Local {
     let keys = trusted.iter().map(|seed| identity(*seed).public()).collect();
     local(seed, Security::Sign(Trust::Keys(keys)))
 }
 
-/// A node with a certificate for a cluster, from the cluster key made from this seed.
+/// Returns a node with a certificate for `cluster`, signed by the cluster key generated from this
+/// seed.
 fn certified(seed: u8, cluster_key: u8, cluster: &str) -> Local {
     let certificate = Certificate::issue(&identity(cluster_key), identity(seed).public(), cluster);
     let key = identity(9).public();
@@ -45,7 +46,7 @@ struct Ends<'a> {
     responder: (&'a Local, Handshake),
 }
 
-/// Both ends, and the first message.
+/// Returns both ends and the first message.
 fn start<'a>(initiator: &'a Local, responder: &'a Local) -> (Ends<'a>, Vec<u8>) {
     let (handshake, first) = Handshake::initiate(initiator, hello(1), [11; 32], TARGET);
     let answering = Handshake::respond(responder, hello(2), [22; 32], TARGET);
@@ -72,7 +73,8 @@ impl Ends<'_> {
     }
 }
 
-/// The results of both ends when each message passes through `change` with its number.
+/// Runs a handshake, passing each message and its index through `change`, and returns both ends'
+/// results.
 fn run(
     initiator: &Local,
     responder: &Local,
@@ -193,7 +195,7 @@ fn replayed_introduction_finishes_nothing() {
     assert_ne!(second, messages[1]);
     let replayed = again.on_message(&responder, &messages[2]);
     assert_eq!(replayed.unwrap_err(), Refusal::BadSignature);
-    // The responder's earlier answer is not valid for another introduction.
+    // The responder's earlier reply is invalid for another introduction.
     let (mut other, _) = Handshake::initiate(&initiator, hello(1), [12; 32], TARGET);
     let replayed = other.on_message(&initiator, &messages[1]);
     assert_eq!(replayed.unwrap_err(), Refusal::BadSignature);
@@ -204,10 +206,10 @@ fn messages_sent_back_to_their_sender_are_refused() {
     for (initiator, responder) in pairs() {
         let (mut ends, first) = start(&initiator, &responder);
         assert_eq!(ends.tell_initiator(&first).unwrap_err(), Refusal::Malformed);
-        // A message from another connection to the same node, which is the responder there.
+        // Reflect the message to the same node on another connection, where it is the responder.
         let mut same = Handshake::respond(&initiator, hello(1), [44; 32], TARGET);
         assert_eq!(same.on_message(&initiator, &first).unwrap_err(), Refusal::Own);
-        // The responder's own signature is not valid as proof of the initiator.
+        // The responder's own signature is not a valid proof for the initiator.
         let second = send(ends.tell_responder(&first).unwrap());
         let signature = &second[second.len() - 64..];
         if let Ok(signature) = signature.try_into()
@@ -227,7 +229,7 @@ fn ended_handshake_takes_no_input() {
     assert_eq!(ends.tell_responder(&first).unwrap_err(), Refusal::Malformed);
 }
 
-/// A node that begins to sign in the middle lets nobody in unsigned.
+/// A node that enables signing during a handshake rejects the unsigned peer.
 #[test]
 fn signing_begun_midway_admits_nobody_unsigned() {
     let (initiator, responder) = (local(1, Security::Off), local(2, Security::Off));
@@ -252,7 +254,7 @@ fn strangers_are_refused_before_signature_is_looked_at() {
     assert_eq!(ends.tell_initiator(&second).unwrap_err(), expected);
 }
 
-/// A certificate must be of this cluster key and for this cluster.
+/// A certificate must be signed by this cluster key and issued for this cluster.
 #[test]
 fn certificate_must_match_cluster_and_cluster_key() {
     let responder = certified(2, 9, "blue");
@@ -294,7 +296,8 @@ fn refusals_distinguish_cluster_shard_and_security() {
     );
 }
 
-/// Two clusters of one name do not meet but a node without one may join.
+/// Two clusters with the same name cannot connect, but a node without a cluster can connect to
+/// either.
 #[test]
 fn clusters_of_one_name_stay_apart() {
     let (initiator, responder) = (listed(1, &[2]), listed(2, &[1]));
@@ -324,7 +327,7 @@ fn connection_to_self_or_clone_is_noticed() {
 #[test]
 fn part_of_key_that_fixes_secret_is_refused() {
     let (initiator, responder) = (listed(1, &[2]), listed(2, &[1]));
-    // A trusted node that misbehaves: it signs the message that it has sent.
+    // A trusted but misbehaving node signs the modified message that it sent.
     let mut one = [0; 32];
     one[0] = 1;
     for weak in [[0; 32], one] {
@@ -350,7 +353,7 @@ fn refused_peer_hears_why() {
     let heard = ends.tell_initiator(&refusal.encode().unwrap()).unwrap_err();
     assert_eq!(heard, Refusal::ByPeer(Reason::Untrusted));
     assert_eq!(heard.encode(), None);
-    assert!(heard.to_string().starts_with("the other node refuses: it does not trust"));
+    assert!(heard.to_string().starts_with("the peer refused the connection: it does not trust"));
 }
 
 #[test]

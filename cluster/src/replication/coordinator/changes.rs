@@ -1,5 +1,6 @@
-//! A coordinator's part in agreed changes: one round per key at a time, the queue behind it, and
-//! the calls to the driver that compute a new value from the old one.
+//! The coordinator's handling of read-modify-write operations: one CASPaxos round per key at a
+//! time, the queue of operations waiting for it, and the driver calls that compute a new value from
+//! the old one.
 
 use std::collections::VecDeque;
 use std::rc::Rc;

@@ -1,22 +1,23 @@
-//! Decides when a coordinator may give out versions.
+//! Decides when a coordinator may issue versions.
 //!
-//! # Relative to the clocks of other members
+//! # Agreement with other members' clocks
 //!
-//! A coordinator asks the other members for their clocks when it first knows the cluster, and again
-//! after a silence. It gives out no version, and lets operations wait, until those heard and itself
-//! are a majority. Otherwise a clock that was set wrong while the node was down would be noticed
-//! only when other replicas refuse a write. By then the node's own replica holds that write above
-//! all later ones until its time comes.
+//! A coordinator requests the other members' clocks when it first learns of the cluster, and again
+//! after a period without replies. Until it and the members that replied form a majority, it issues
+//! no versions and queues operations. Otherwise a clock that was set wrong while the node was down
+//! would be detected only when other replicas reject a write. By then the local replica would hold
+//! that write, and it would supersede all later ones until real time caught up.
 //!
-//! # Relative to the node's own past
+//! # Uniqueness across restarts
 //!
-//! A version is given out once, even by a node that keeps no copy of the key and restarts with its
-//! clock set back: otherwise two values of one version would stay, each on some replicas. The run
-//! before gave out no version further ahead of its clock than the allowed drift, and none while its
-//! clock was further ahead of the others' than that. So a restarted coordinator gives out none
-//! while its clock is behind the others' by more than the drift, nor until twice the drift has
-//! passed since it first knew the cluster. This costs a second after a start; a mark on disk would
-//! cost a second sync before each write that follows a pause.
+//! A version is never issued twice, even by a node that is not a replica of the key and restarts
+//! with its clock set back. Otherwise two values with the same version would persist on different
+//! replicas. The previous process issued no version more than the allowed drift ahead of its clock,
+//! and none while its clock was more than the drift ahead of the others. A restarted coordinator
+//! therefore issues no versions while its clock is more than the drift behind the others, nor until
+//! twice the drift has passed since it first learned of the cluster. This quiet period costs one
+//! second after startup. Persisting a high-water mark instead would cost an extra fsync before
+//! every write that follows an idle period.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -30,26 +31,27 @@ use crate::time::{Instant, Now, WallTime};
 use crate::topology::Member;
 use crate::wire::message::{Ask, AskKind, encode_key};
 
-/// Interval between requests for a clock: an answer counts for twice as long.
+/// Interval between clock requests. A reply stays valid for twice as long.
 const ASK_EVERY: Duration = Duration::from_secs(5);
-/// Interval between requests while operations wait for the answers.
+/// Interval between clock requests until a majority has replied.
 const ASK_SOON: Duration = Duration::from_millis(200);
 
-/// Clocks of other members that a coordinator waits for, or has heard.
+/// State of the startup clock check.
 #[derive(Debug, Default)]
 pub(super) struct Clocks {
-    /// True once a majority of the members was heard.
+    /// True once the clocks of a majority of the members are known.
     were_heard: bool,
-    /// End of the quiet time without new versions, which begins when the cluster is first known.
+    /// End of the quiet period, during which no versions are issued. It starts when the node first
+    /// learns of the cluster.
     quiet_until: Option<Instant>,
-    /// Time of the last request for clocks.
+    /// Time of the last clock request.
     asked_at: Option<Instant>,
-    /// Operations that need a version, and those that began after them, in order.
+    /// Operations that need a version, and those that started after them, in order.
     waiting: VecDeque<OpId>,
 }
 
 impl Clocks {
-    /// Removes an operation from the queue. Returns true when it was there.
+    /// Removes an operation from the queue. Returns true if it was queued.
     pub(super) fn forget(&mut self, id: OpId) -> bool {
         let before = self.waiting.len();
         self.waiting.retain(|it| *it != id);
@@ -66,7 +68,8 @@ impl Clocks {
 }
 
 impl Coordinator {
-    /// Reason why writes are refused or wait because of the clocks; `None` when they are accepted.
+    /// Returns the reason why clock problems reject or delay writes, or `None` if writes are
+    /// accepted.
     #[must_use]
     pub fn clock_trouble(&self, now: Now) -> Option<Why> {
         let has_cluster = self.view.as_ref().is_some_and(|view| view.own.is_some());
@@ -85,8 +88,8 @@ impl Coordinator {
         (next > now.wall + drift_max).then_some(Why::VersionsAhead)
     }
 
-    /// True when versions may be given out: a majority of the clocks was heard, and the quiet time
-    /// is over.
+    /// Returns true if versions may be issued: a majority of the clocks is known and the quiet
+    /// period has ended.
     pub(super) fn has_heard_clocks(&mut self, now: Now) -> bool {
         self.clocks.were_heard = self.clocks.were_heard || self.has_most_clocks();
         self.clocks.were_heard && self.is_past_quiet(now)
@@ -96,9 +99,11 @@ impl Coordinator {
         self.clocks.quiet_until.is_none_or(|until| until <= now.at)
     }
 
-    /// Starts the quiet time when the cluster is first known; later calls change nothing.
+    /// Starts the quiet period when the node first learns of the cluster. Later calls have no
+    /// effect.
     pub(super) fn begin_quiet(&mut self, now: Now, view: &View) {
-        // An empty store proves nothing: it may be in memory, or keep none of the keys that were written.
+        // An empty store proves nothing: it may be in memory, or may not replicate any of the keys
+        // written.
         let has_past = view.has_restarted || self.clock.latest() > Timestamp::ZERO;
         if self.clocks.quiet_until.is_none() {
             let quiet = if has_past { self.config.drift_max * 2 } else { Duration::ZERO };
@@ -106,14 +111,15 @@ impl Coordinator {
         }
     }
 
-    /// Time at which waiting operations may go on. `None` while they wait for the clocks and not for time.
+    /// Returns the time at which queued operations may resume, or `None` unless they are waiting
+    /// only for the quiet period.
     pub(super) fn quiet_ends_at(&self) -> Option<Instant> {
         let waits = self.clocks.were_heard && self.clocks.is_waited_for();
         self.clocks.quiet_until.filter(|_| waits)
     }
 
-    /// Queues an operation until versions may be given out. An operation whose deadline comes first
-    /// ends at once as not applied. Operations that begin later wait behind it, which keeps the order.
+    /// Queues an operation until versions may be issued. If its deadline would expire first, it
+    /// fails immediately as not applied. Later operations queue behind it to preserve order.
     pub(super) fn wait_for_clocks(&mut self, now: Now, id: OpId, common: Common, waiting: Waiting) {
         if self.clocks.quiet_until.is_some_and(|until| until >= common.until) {
             return self.done(id, Outcome::NotApplied(Why::ClocksUnheard));
@@ -123,7 +129,7 @@ impl Coordinator {
         self.ask_clocks(now);
     }
 
-    /// Starts the waiting operations once versions may be given out.
+    /// Starts the queued operations once versions may be issued.
     pub(super) fn go_on_if_heard(&mut self, now: Now) {
         if !self.has_heard_clocks(now) {
             return;
@@ -147,7 +153,7 @@ impl Coordinator {
         (heard + 1) * 2 > view.topology.present_members().count()
     }
 
-    /// Time of the next request for clocks.
+    /// Returns the time of the next clock request.
     pub(super) fn clocks_due_at(&self) -> Option<Instant> {
         let view = self.view.as_ref().filter(|view| view.own.is_some())?;
         let has_others = view.reachable.iter().any(|node| view.own != Some(*node));
@@ -155,7 +161,7 @@ impl Coordinator {
         has_others.then(|| self.clocks.asked_at.map_or(Instant::ZERO, |at| at + pause))
     }
 
-    /// Asks the members that were not heard lately for their clocks, when a request is due.
+    /// Requests the clocks of members that have not replied recently, if a request is due.
     pub(super) fn ask_clocks(&mut self, now: Now) {
         if self.clocks_due_at().is_none_or(|at| at > now.at) {
             return;
@@ -170,7 +176,7 @@ impl Coordinator {
         if to.is_empty() {
             return;
         }
-        // The number of the request tells when it was sent.
+        // The request ID identifies the send time.
         let id = self.ops.add();
         self.skew.mark(id, now.at);
         let ask = Ask { request: request_of(id, 0), epoch: view.epoch(), kind: AskKind::Clock };

@@ -1,4 +1,4 @@
-//! A coordinator's part in catch-up: sends missed writes to peers, one batch at a time.
+//! The coordinator's side of catch-up: sends missed writes to peers, one batch at a time.
 
 use std::rc::Rc;
 
@@ -13,26 +13,26 @@ use crate::time::Now;
 use crate::token::Slot;
 use crate::wire::message::{Ask, AskKind};
 
-/// A part of the sync log, read for a peer.
+/// A slice of the sync log, read for a peer.
 #[derive(Debug, Default)]
 pub struct LogSlice {
-    /// Archived mutations, in order: at most [`LogSlice::COUNT_MAX`].
+    /// Serialized mutations in order, at most [`LogSlice::COUNT_MAX`].
     pub entries: Vec<AlignedVec>,
-    /// Sequence number of the entry after the last one.
+    /// Sequence number of the first entry after the slice.
     pub next: u64,
-    /// Entries that were overwritten before they could be read.
+    /// Number of entries that were overwritten before they could be read.
     pub lost_count: u64,
-    /// True when the log was read to its end.
+    /// True if the slice reaches the end of the log.
     pub is_last: bool,
 }
 
 impl LogSlice {
-    /// Entries in one excerpt, at most.
+    /// Maximum number of entries in a slice.
     pub const COUNT_MAX: usize = BATCH_COUNT;
 }
 
 impl Coordinator {
-    /// Asks the driver for the log of each peer that can be fed.
+    /// Asks the driver to read the sync log for each peer that is due for catch-up.
     pub(super) fn feed_due(&mut self, now: Now) {
         if let Some(view) = &self.view {
             self.catch_up.keep(|peer| view.topology.by_node(peer).is_some());
@@ -40,7 +40,7 @@ impl Coordinator {
         while let Some((peer, from)) =
             self.catch_up.due(now.at, |peer| self.view.as_ref().is_some_and(|it| is_fed(it, peer)))
         {
-            // A batch counts as under way while the driver reads it.
+            // A batch counts as in flight while the driver reads it.
             self.catch_up.started(
                 now.at,
                 peer,
@@ -51,7 +51,8 @@ impl Coordinator {
         }
     }
 
-    /// Takes the part of the log that [`CoordinatorOutput::CatchUp`] asked for, and sends it to the peer.
+    /// Handles the slice that [`CoordinatorOutput::CatchUp`] requested and sends its entries to the
+    /// peer.
     pub fn on_log_read(&mut self, now: Now, peer: NodeId, slice: &LogSlice) {
         self.assert_drained();
         assert!(slice.entries.len() <= LogSlice::COUNT_MAX);
@@ -84,7 +85,7 @@ impl Coordinator {
         self.end_event();
     }
 
-    /// Ends the repair of one missed copy, confirmed by the peer or not.
+    /// Completes the delivery of one missed write, whether or not the peer confirmed it.
     pub(super) fn end_repair(&mut self, now: Now, id: OpId, is_confirmed: bool) {
         let Some(Entry::Repair(peer, _)) = self.ops.take(id) else {
             unreachable!("the operation is a repair")
@@ -94,7 +95,8 @@ impl Coordinator {
     }
 }
 
-/// True when a peer can be fed. This node is a peer, too: its own store may have refused a write.
+/// Returns true if a peer can receive catch-up. This node counts as a peer, because its own store
+/// may have rejected a write.
 fn is_fed(view: &View, peer: NodeId) -> bool {
     view.reachable.contains(&peer)
 }

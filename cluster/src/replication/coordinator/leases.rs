@@ -1,5 +1,6 @@
-//! A coordinator's part in [read leases](super::super::lease): it reads under those that its node holds, and parks the
-//! answers that name a lease until the holder has answered, too. To an operation, a parked answer is just a slow one.
+//! The coordinator's handling of [read leases](super::super::lease). It serves reads under the
+//! leases that its node holds, and parks any reply that names a lease until the holder has also
+//! replied. To the operation, a parked reply looks like a slow one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;

@@ -1,24 +1,26 @@
-//! Executes the client requests of one core with the help of the replicas.
+//! The coordinator: executes one core's client operations against the replicas.
 //!
 //! ```text
-//!   begin, on_answer, on_view, on_lost, handle_timeout, computed, fed
-//!                              each after poll_output is drained, which is asserted
-//!     Send     to replicas, this node's own perhaps among them
-//!     Compute  -> computed     the driver computes a new record, for a change
-//!     Log                      an entry for the core's sync log
-//!     Feed     -> fed          a part of the sync log, for a peer that was away
-//!     Record, Done             the end of an operation; each has one of them
+//!   inputs, each only after poll_output is drained (asserted):
+//!     a new operation, a reply, on_view, on_lost, handle_timeout, computed, on_log_read
+//!
+//!   outputs:
+//!     Send                      a request to replicas, possibly including the local one
+//!     Compute -> computed       the driver computes the new record of a read-modify-write
+//!     Log                       an entry for the core's sync log
+//!     CatchUp -> on_log_read    the driver reads a slice of the sync log for a lagging peer
+//!     Record, Done              the result of an operation; each has exactly one
 //! ```
 //!
 //! # Invariants
 //!
-//! - Every operation ends exactly once, at its deadline at the latest.
-//! - While a change of a key is under way, other requests for the key at this coordinator wait
-//!   behind it, in order. Plain writes and reads of one key do not wait for each other: they travel
-//!   in order, and `pipelines` keeps that order when a write is retried.
-//! - Operations under way are bounded by [`Config::op_count_max`] and [`Config::op_bytes_max`].
-//! - An operation is forgotten when it is decided. Later answers from its replicas are handled
-//!   apart: see [`Unconfirmed`] for writes, and `settle` for reads.
+//! - Every operation completes exactly once, no later than its deadline.
+//! - While a read-modify-write of a key is in flight, this coordinator queues other operations on
+//!   the key behind it, in order. Plain reads and writes of a key do not wait for each other: they
+//!   are sent in order, and `pipelines` preserves that order when a write is retried.
+//! - In-flight operations are bounded by [`Config::op_count_max`] and [`Config::op_bytes_max`].
+//! - An operation is removed once it is decided. Late replies from its replicas are handled
+//!   separately: see [`Unconfirmed`] for writes and `settle` for reads.
 
 mod changes;
 mod clocks;
@@ -64,24 +66,25 @@ use crate::token::Token;
 use crate::topology::replica_set::ReplicaSet;
 use crate::wire::message::{Ask, AskKind, Reason, Reply, ReplyKind};
 
-/// Pause before a replica with another topology is asked again.
+/// Delay before retrying a replica that has a different topology.
 const AGAIN: Duration = Duration::from_millis(10);
 
 /// Settings of a coordinator.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// Time limit of an operation.
+    /// Timeout for an operation.
     pub request_timeout: Duration,
-    /// Replica counts of [`Level::Quorum`].
+    /// Read and write quorum sizes for [`Level::Quorum`].
     pub quorums: Quorums,
-    /// Largest accepted difference between clocks.
+    /// Maximum tolerated clock offset between nodes.
     pub drift_max: Duration,
-    /// Whether this node asks for read leases and grants them: see [`Grants`](super::Grants). It respects those of
-    /// other nodes in any case.
+    /// Enables requesting and granting read leases: see [`Grants`](super::Grants). The leases of
+    /// other nodes are always honored.
     pub has_read_leases: bool,
-    /// Most operations under way.
+    /// Maximum number of in-flight operations.
     pub op_count_max: usize,
-    /// Most bytes of keys and values in them; a larger operation runs when it is alone.
+    /// Maximum total bytes of their keys and values. A larger operation is admitted if it is the
+    /// only one.
     pub op_bytes_max: usize,
 }
 
@@ -90,78 +93,80 @@ pub struct Config {
 pub enum CoordinatorOutput {
     /// Send a request to each of these nodes.
     Send {
-        /// The receivers; this node may be one of them.
+        /// The receivers, possibly including this node.
         to: SmallVec<[NodeId; 5]>,
-        /// The request, with the number to answer with.
+        /// The request header, with the ID that replies will carry.
         ask: Ask,
-        /// The archived mutation of the request.
+        /// The serialized mutation of the request.
         mutation: Archive,
-        /// A variant of the request, which other nodes than this one get in its place.
+        /// A variant of the request to send to remote nodes instead.
         brief: Option<(AskKind, Archive)>,
     },
-    /// A read has ended with this record.
+    /// A read completed with this record.
     Record {
-        /// The read that has ended.
+        /// The completed read.
         op: OpId,
-        /// An archived mutation, deletions included; `None` without a record. A value in it is
-        /// alive, whatever its expiry: the coordinator has judged it.
+        /// The serialized mutation, which may be a tombstone; `None` without a record. A value is
+        /// live regardless of its expiry, because the coordinator has already checked it.
         record: Option<Archive>,
     },
-    /// Compute the replacement of this record, then call [`Coordinator::computed`]. May be
-    /// repeated.
+    /// Compute the replacement for this record, then call [`Coordinator::computed`]. May be
+    /// repeated for the same operation.
     Compute {
-        /// The change that needs the new record.
+        /// The read-modify-write that needs the new record.
         op: OpId,
         /// As for [`CoordinatorOutput::Record`].
         record: Option<Archive>,
-        /// The version of the result, as far as it is known: [`CoordinatorOutput::Done`] has the final one.
+        /// The provisional version of the result. [`CoordinatorOutput::Done`] carries the final
+        /// one.
         version: Version,
     },
     /// Append this entry to the sync log under this sequence number.
     Log {
         /// The sequence number.
         sequence: u64,
-        /// The archived mutation.
+        /// The serialized mutation.
         mutation: Archive,
     },
-    /// Read the sync log from this entry on for a peer, then call [`Coordinator::on_log_read`].
+    /// Read the sync log for a peer, starting at this entry, then call
+    /// [`Coordinator::on_log_read`].
     CatchUp {
         /// The peer that has missed writes.
         peer: NodeId,
         /// Sequence number of the first entry to read.
         from: u64,
     },
-    /// A write or a change has ended, or a read has failed.
+    /// A write or read-modify-write completed, or a read failed.
     Done {
-        /// The operation that has ended.
+        /// The completed operation.
         op: OpId,
         /// The result of the operation.
         outcome: Outcome,
     },
 }
 
-/// Counters of a coordinator since its start.
+/// Counters of a coordinator since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stats {
-    /// Operations that clients have begun.
+    /// Operations started by clients.
     pub begun: u64,
-    /// Operations that ended as not applied.
+    /// Operations that failed without being applied.
     pub not_applied: u64,
     /// Operations with an unknown outcome.
     pub unknown: u64,
-    /// Copies sent to replicas that had older ones.
+    /// Read repairs sent to stale replicas.
     pub repairs: u64,
-    /// Retries of writes and changes.
+    /// Retries of writes and consensus rounds.
     pub retries: u64,
     /// Linearizable reads that took more than one round trip.
     pub long_reads: u64,
-    /// Linearizable reads of the own copy alone, under a lease.
+    /// Linearizable reads served from the local replica under a lease.
     pub lease_reads: u64,
-    /// Successful rounds of agreed changes.
+    /// Successful consensus rounds.
     pub rounds: u64,
-    /// Changes made in those rounds.
+    /// Operations completed in those rounds.
     pub changes: u64,
-    /// Entries of the sync log sent to peers that had missed them.
+    /// Sync log entries sent to peers that had missed them.
     pub caught_up: u64,
 }
 
@@ -181,26 +186,26 @@ impl Stats {
     }
 }
 
-/// The coordinator of one core: turns client requests into requests to replicas.
+/// The coordinator of one core. It translates client operations into requests to replicas.
 pub struct Coordinator {
     config: Config,
     view: Option<Rc<View>>,
     clock: HybridClock,
     rng: Rng,
     ops: Ops,
-    /// Bytes held by operations under way.
+    /// Bytes held by in-flight operations.
     account: Account,
-    /// Decided reads whose last replicas may still answer with an older copy.
+    /// Decided reads whose remaining replicas may still reply with a stale record.
     late: LateReads,
     unconfirmed: Unconfirmed,
     rounds: BTreeMap<OpId, Round>,
-    /// Keys with a change under way: the round, and the operations that wait behind it.
+    /// For each key with a round in flight: the round and the operations queued behind it.
     keys: BTreeMap<Rc<[u8]>, (OpId, VecDeque<OpId>)>,
     pipelines: Pipelines,
     retries: Retries,
-    /// Computations that wait for the driver, by the change that it was asked for.
+    /// Computations waiting for the driver, keyed by the operation being computed.
     computing: BTreeMap<OpId, Computing>,
-    /// Results of linearizable reads whose rounds have not ended yet.
+    /// Results of linearizable reads whose rounds have not completed.
     reads: BTreeMap<OpId, Option<Archive>>,
     catch_up: CatchUp,
     skew: Skew,
@@ -212,7 +217,8 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    /// A coordinator without a cluster. `clock` resumes above every timestamp that its node has ever used.
+    /// Creates a coordinator without a cluster. `clock` must resume above every timestamp that the
+    /// node has ever used.
     #[must_use]
     pub fn new(config: Config, clock: HybridClock, seed: u64) -> Self {
         Self {
@@ -240,62 +246,65 @@ impl Coordinator {
         }
     }
 
-    /// The clock, which the coordinator shares with the replicas on its core.
+    /// Returns the clock, which the coordinator shares with the replicas on its core.
     pub fn clock_mut(&mut self) -> &mut HybridClock {
         &mut self.clock
     }
 
-    /// The cluster as last set by [`Coordinator::on_view`].
+    /// Returns the view most recently passed to [`Coordinator::on_view`].
     #[must_use]
     pub fn view(&self) -> Option<&Rc<View>> {
         self.view.as_ref()
     }
 
-    /// The counters since the start.
+    /// Returns the counters since startup.
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.stats
     }
 
-    /// Operations under way.
+    /// Returns the number of in-flight operations.
     #[must_use]
     pub fn op_count(&self) -> usize {
         self.ops.count()
     }
 
-    /// Bytes of the keys, values and records that operations under way hold.
+    /// Returns the bytes of keys, values and records held by in-flight operations.
     #[must_use]
     pub fn op_bytes(&self) -> usize {
         self.account.bytes()
     }
 
-    /// The missed writes of each peer that has any.
+    /// Returns the missed writes of each lagging peer.
     pub fn lags(&self) -> impl Iterator<Item = (NodeId, Missed)> {
         self.catch_up.lags()
     }
 
-    /// Entries of the sync log that were overwritten before every peer had them.
+    /// Returns the number of sync log entries that were overwritten before every peer had received
+    /// them.
     #[must_use]
     pub fn lost_count(&self) -> u64 {
         self.catch_up.lost_count()
     }
 
-    /// Time before which expired records are expired by every clock, so that a replica may free their
-    /// values. `None` unless a majority of the members has lately shown that this node's clock is not ahead.
+    /// Returns the time before which an expiry has passed on every clock, so that a replica may
+    /// free the value. Returns `None` unless a majority of the members has recently confirmed that
+    /// this node's clock is not ahead.
     #[must_use]
     pub fn ended_until(&self, now: Now) -> Option<WallTime> {
         let member_count = self.view.as_ref()?.topology.present_members().count();
         let vouchers = self.skew.vouchers(now, self.config.drift_max);
-        // This node counts as one of the majority.
+        // This node counts towards the majority.
         ((vouchers + 1) * 2 > member_count).then(|| now.wall - self.config.drift_max)
     }
 
-    /// Offset of each peer's clock ahead of this node's, in milliseconds, as last heard.
+    /// Returns how far each peer's clock was ahead of this node's at the last sample, in
+    /// milliseconds.
     pub fn skews(&self) -> impl Iterator<Item = (NodeId, i64)> {
         self.skew.iter()
     }
 
-    /// The sequence number of the next entry for the sync log.
+    /// Returns the sequence number of the next sync log entry.
     #[must_use]
     pub fn next_sequence(&self) -> u64 {
         self.next_sequence
@@ -310,13 +319,14 @@ impl Coordinator {
         }
     }
 
-    /// The next output, oldest first.
+    /// Returns the next output, oldest first.
     #[must_use]
     pub fn poll_output(&mut self) -> Option<CoordinatorOutput> {
         self.outputs.pop_front()
     }
 
-    /// Time to call [`Coordinator::handle_timeout`], if no other event comes first.
+    /// Returns the time at which to call [`Coordinator::handle_timeout`] if no other event occurs
+    /// first.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let first = self.ops.due_at();
@@ -329,8 +339,9 @@ impl Coordinator {
 
     /// Starts a client's operation on one key.
     ///
-    /// To keep a client's order, the driver starts no change and no linearizable write while a plain write
-    /// of the same client and key is in flight: that write may still be retried with a larger version.
+    /// To preserve the client's order, the driver must not start a read-modify-write or a
+    /// linearizable write while a plain write by the same client to the same key is in flight,
+    /// because that write may still be retried with a higher version.
     pub fn begin(
         &mut self,
         now: Now,
@@ -353,7 +364,7 @@ impl Coordinator {
             Work::Read | Work::Change => 0,
         };
         let (bytes, held_bytes) = (key.len() + value_bytes, self.account.bytes());
-        // An operation larger than the bound runs when it is alone.
+        // An operation larger than the limit is admitted if it is the only one.
         let is_full = held_bytes > 0 && held_bytes + bytes > self.config.op_bytes_max;
         if is_full || self.ops.count() >= self.config.op_count_max {
             self.done(id, Outcome::NotApplied(Why::Overloaded));
@@ -377,7 +388,7 @@ impl Coordinator {
         id
     }
 
-    /// Starts an operation, or queues it behind the present change of its key.
+    /// Starts an operation, or queues it behind the round in flight for its key.
     fn start_in_order(&mut self, now: Now, id: OpId, common: Common, waiting: Waiting) {
         if let Some((_, queue)) = self.keys.get_mut(&common.key) {
             queue.push_back(id);
@@ -395,13 +406,14 @@ impl Coordinator {
         }
     }
 
-    /// The quorum rules of the cluster.
+    /// Returns the cluster's quorum rules.
     fn rule(&self) -> Rule {
         let copies_min = self.view.as_ref().map_or(1, |view| view.topology.copies_min());
         Rule { quorums: self.config.quorums, copies_min }
     }
 
-    /// The replicas of a token and the quorum needed; ends the operation if too few can be reached.
+    /// Returns the replicas of a token and the required quorum. Fails the operation if too few
+    /// replicas are reachable.
     fn targets(
         &mut self,
         id: OpId,
@@ -426,7 +438,7 @@ impl Coordinator {
         self.view.as_ref().is_some_and(|view| view.reachable.contains(&node))
     }
 
-    /// Sends an operation or a round to those of its replicas that were not asked yet.
+    /// Sends an operation or a round to the replicas that have not received it yet.
     fn send(&mut self, now: Now, id: OpId, mutation: Archive) {
         let entry = if self.rounds.contains_key(&id) { None } else { self.ops.get(id) };
         let asks_for_lease =
@@ -452,7 +464,7 @@ impl Coordinator {
         }
     }
 
-    /// Sends to the reachable targets that were not asked yet.
+    /// Sends a request to the reachable targets that have not received it yet or need a retry.
     fn send_to(
         &mut self,
         targets: &mut Targets,
@@ -476,7 +488,7 @@ impl Coordinator {
         }
     }
 
-    /// Takes a replica's answer. `mutation` is the record that came with it.
+    /// Handles a replica's reply. `mutation` is the accompanying record.
     pub fn on_answer(
         &mut self,
         now: Now,
@@ -495,7 +507,7 @@ impl Coordinator {
         self.end_event();
     }
 
-    /// Passes an answer to its operation.
+    /// Routes a reply to its operation.
     fn take_answer(
         &mut self,
         now: Now,
@@ -515,8 +527,8 @@ impl Coordinator {
                     self.on_read_answer(now, id, from, reply, mutation);
                 }
                 Some(Entry::Repair(peer, _)) if *peer == from => {
-                    // An outbid copy is superseded: something newer was promised or accepted, and
-                    // is on its way.
+                    // A preempted write is obsolete: a newer version was promised or accepted and
+                    // will reach the peer.
                     let is_confirmed =
                         matches!(reply.kind, ReplyKind::Written { .. } | ReplyKind::Outbid { .. });
                     self.end_repair(now, id, is_confirmed);
@@ -527,12 +539,13 @@ impl Coordinator {
         }
     }
 
-    /// Notes the wall time that another node has put into a frame. Call this before the answers in that frame.
+    /// Records the wall time in another node's frame. Call this before handling the replies in that
+    /// frame.
     pub fn on_heard(&mut self, now: Now, from: NodeId, remote: WallTime) {
         self.skew.note(now, from, remote);
     }
 
-    /// Runs retries and deadlines that are due.
+    /// Runs the retries and timeouts that are due.
     pub fn handle_timeout(&mut self, now: Now) {
         self.assert_drained();
         while let Some(id) = self.retries.pop_due(now.at) {
@@ -546,7 +559,7 @@ impl Coordinator {
                 Some(_) => self.expire(now, id),
             }
         }
-        // After the deadlines: an answer is parked no longer than its operation lasts.
+        // Runs after the timeouts, because a reply is never parked beyond its operation's deadline.
         self.end_leases(now);
         while let Some((peer, sequence)) = self.unconfirmed.pop_late(now.at) {
             self.catch_up.missed(peer, sequence);
@@ -558,7 +571,7 @@ impl Coordinator {
         self.end_event();
     }
 
-    /// Ends an operation at its deadline.
+    /// Times out an operation.
     fn expire(&mut self, now: Now, id: OpId) {
         match self.ops.get(id) {
             Some(Entry::Write(write)) => {
@@ -591,7 +604,7 @@ impl Coordinator {
         assert!(self.outputs.is_empty(), "outputs are polled before the next event");
     }
 
-    /// Drops finished operations and checks the invariants after an event.
+    /// Drops completed operations and checks the invariants after an event.
     fn end_event(&mut self) {
         self.ops.trim();
         if self.leases.has_parked() && self.ops.count() == 0 {
@@ -602,7 +615,7 @@ impl Coordinator {
 
     fn assert_invariants(&self) {
         assert_eq!(self.rounds.len(), self.keys.len(), "a key has one round");
-        assert!(self.rounds.len() * 2 <= self.ops.count(), "a round is for a change at least");
+        assert!(self.rounds.len() * 2 <= self.ops.count(), "a round has at least one operation");
         assert!(
             self.clocks.waiting_count() <= self.ops.count(),
             "operations that wait for clocks are open"
@@ -618,11 +631,11 @@ impl Coordinator {
         self.assert_rounds();
     }
 
-    /// Invariants that cost more than comparing a few numbers.
+    /// Checks the invariants that are too expensive for release builds.
     #[cfg(debug_assertions)]
     fn assert_rounds(&self) {
         for (key, (id, queue)) in &self.keys {
-            let round = self.rounds.get(id).expect("the round of a key is under way");
+            let round = self.rounds.get(id).expect("the round of a key is in flight");
             assert_eq!(*key, round.common.key);
             assert!(matches!(self.ops.look(*id), Some(Entry::Round)));
             assert!(!round.ops.is_empty(), "a round without changes has ended");
@@ -640,7 +653,7 @@ impl Coordinator {
         sequence
     }
 
-    /// Reports the outcome of an operation, and forgets it.
+    /// Reports the outcome of an operation and removes it.
     fn done(&mut self, id: OpId, outcome: Outcome) {
         self.ops.take(id);
         self.report(id, outcome);
@@ -656,24 +669,24 @@ impl Coordinator {
     }
 }
 
-/// The request number that replicas answer with: the operation and the number of the try.
+/// Returns the request ID for an attempt of an operation.
 const fn request_of(id: OpId, attempt: u8) -> u64 {
     id.0 << 8 | attempt as u64
 }
 
-/// The operation that a request is for, and the number of the try.
+/// Splits a request ID into the operation and the attempt number.
 #[must_use]
 pub const fn op_of(request: u64) -> (OpId, u8) {
     (OpId(request >> 8), (request & 0xff) as u8)
 }
 
-/// The number of the first operation. It differs between cores, so that a number names one operation of the whole
-/// cluster in all likelihood: it has up to 48 bits, and leaves room for the operations of years.
+/// Returns the first operation ID. It differs between cores, so an ID is very likely unique across
+/// the cluster. It has at most 48 bits, which leaves enough IDs for years of operations.
 const fn first_op(seed: u64) -> u64 {
     (seed >> 32 << 16) + 1
 }
 
-/// The replicas of a key; fails when fewer can be reached than the quorum needs.
+/// Returns the replicas of a key, or an error if fewer are reachable than the quorum requires.
 fn reachable(view: &View, set: &ReplicaSet, quorum: Quorum) -> Result<(Targets, Quorum), Why> {
     let mut asked = Targets::new(set);
     for (node, status) in &mut asked.nodes {
@@ -685,7 +698,7 @@ fn reachable(view: &View, set: &ReplicaSet, quorum: Quorum) -> Result<(Targets, 
     }
 }
 
-/// The status of a replica after a refusal.
+/// Maps a rejection to the replica's status.
 const fn status_of(reason: Reason) -> Status {
     match reason {
         Reason::Epoch | Reason::Frozen | Reason::NotMine => Status::Again(reason),

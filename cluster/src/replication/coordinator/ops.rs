@@ -1,7 +1,7 @@
-//! The operations under way, by number.
+//! The table of in-flight operations, indexed by ID.
 //!
-//! Numbers are given out in order, and mostly end in that order. A slow operation keeps the places
-//! behind it occupied: an empty place takes the size of a pointer.
+//! IDs are assigned sequentially, and operations mostly complete in that order. A slow operation
+//! keeps the entries after it allocated, but an empty entry is only the size of a pointer.
 
 use std::collections::VecDeque;
 
@@ -13,17 +13,17 @@ use crate::model::NodeId;
 use crate::mutation::Draft;
 use crate::time::Instant;
 
-#[expect(clippy::large_enum_variant, reason = "each is in a box of its own")]
+#[expect(clippy::large_enum_variant, reason = "each entry is boxed")]
 pub(super) enum Entry {
-    /// Waits for a change of the same key, or for the clocks.
+    /// Queued behind a round on the same key, or waiting for the clock check.
     Waiting(Common, Waiting),
     Write(QuorumWrite),
     Read(QuorumRead),
-    /// A change that is part of a round.
+    /// An operation that is part of a consensus round.
     Change(Common, ChangeKind),
-    /// A missed copy that is being sent to a peer, with its deadline.
+    /// A missed write that is being sent to a peer, with its deadline.
     Repair(NodeId, Instant),
-    /// Reserves the number of a round that is under way.
+    /// Reserves the ID of a round in flight.
     Round,
 }
 
@@ -34,7 +34,7 @@ pub(super) enum Waiting {
 }
 
 impl Entry {
-    /// The deadline; `None` for a round, which ends with its changes.
+    /// Returns the deadline, or `None` for a round, which completes with its operations.
     pub(super) fn until(&self) -> Option<Instant> {
         match self {
             Self::Waiting(common, _) | Self::Change(common, _) => Some(common.until),
@@ -46,34 +46,34 @@ impl Entry {
     }
 }
 
-/// All operations under way.
+/// All in-flight operations.
 pub(super) struct Ops {
     places: VecDeque<Option<Box<Entry>>>,
-    /// The number of the first place.
+    /// ID of the first entry.
     base: u64,
     count: usize,
 }
 
 impl Ops {
-    /// `first` is the number of the first operation.
+    /// Creates an empty table whose first ID is `first`.
     pub(super) const fn new(first: u64) -> Self {
         Self { places: VecDeque::new(), base: first, count: 0 }
     }
 
-    /// Reserves a new number with an empty place.
+    /// Allocates a new ID with an empty entry.
     pub(super) fn add(&mut self) -> OpId {
         self.places.push_back(None);
         OpId(self.base + self.places.len() as u64 - 1)
     }
 
-    /// Fills a place, or replaces its entry.
+    /// Sets or replaces the entry for `id`.
     pub(super) fn put(&mut self, id: OpId, entry: Entry) {
-        let index = self.index(id).expect("an operation that has not ended has a place");
+        let index = self.index(id).expect("an in-flight operation has an entry");
         let before = self.places[index].replace(Box::new(entry));
         self.count += usize::from(before.is_none());
     }
 
-    /// Empties a place.
+    /// Removes and returns the entry for `id`.
     pub(super) fn take(&mut self, id: OpId) -> Option<Entry> {
         let index = self.index(id)?;
         let entry = self.places[index].take()?;
@@ -86,7 +86,7 @@ impl Ops {
         self.places[index].as_deref_mut()
     }
 
-    /// As [`Ops::get`], without mutable access.
+    /// Like [`Ops::get`], but returns a shared reference.
     pub(super) fn look(&self, id: OpId) -> Option<&Entry> {
         self.places[self.index(id)?].as_deref()
     }
@@ -96,22 +96,23 @@ impl Ops {
         (index < self.places.len()).then_some(index)
     }
 
-    /// All numbers in the window, those of ended operations included.
+    /// Returns all IDs in the window, including those of completed operations.
     pub(super) fn ids(&self) -> impl Iterator<Item = OpId> + use<> {
         (self.base..self.base + self.places.len() as u64).map(OpId)
     }
 
-    /// Operations that have not ended.
+    /// Returns the number of operations that have not completed.
     pub(super) const fn count(&self) -> usize {
         self.count
     }
 
-    /// The deadline of the first operation that has one; later operations began later.
+    /// Returns the deadline of the first operation that has one. Later operations have later
+    /// deadlines.
     pub(super) fn due_at(&self) -> Option<Instant> {
         self.places.iter().flatten().find_map(|entry| entry.until())
     }
 
-    /// Drops the empty places before the oldest operation under way.
+    /// Drops the empty entries before the oldest in-flight operation.
     pub(super) fn trim(&mut self) {
         while let Some(None) = self.places.front() {
             self.places.pop_front();

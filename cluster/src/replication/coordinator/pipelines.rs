@@ -1,4 +1,5 @@
-//! A coordinator's part in [pipelines](super::super::pipelines): unblocks their operations, and retries them.
+//! The coordinator's handling of [pipelines](super::super::pipelines): unblocks and retries their
+//! operations.
 
 use std::time::Duration;
 
@@ -10,8 +11,8 @@ use crate::probe;
 use crate::time::Now;
 
 impl Coordinator {
-    /// Unblocks the operations behind a write that has ended, up to the next write. Returns that write and its
-    /// progress.
+    /// Unblocks the operations after a completed write, up to and including the next write. Returns
+    /// that write and its progress.
     pub(super) fn advance_pipeline(
         &mut self,
         now: Now,
@@ -30,22 +31,24 @@ impl Coordinator {
                     let progress = read.evaluate();
                     self.on_reading(now, id, progress);
                 }
-                // A read that has timed out.
+                // The entry belonged to a read that timed out.
                 _ => {}
             }
             ended = id;
         }
     }
 
-    /// Sends the first write of a pipeline again with a larger version, and then all operations behind it.
+    /// Resends the first write of a pipeline with a higher version, followed by all later
+    /// operations.
     pub(super) fn retry_pipeline(&mut self, now: Now, first: OpId) {
         let Some(Entry::Write(write)) = self.ops.look(first) else {
             unreachable!("the operation is a write")
         };
         let ops = self.pipelines.of(&write.common);
         assert_eq!(ops[0], first, "a blocked write is not retried by itself");
-        // Under a stream of consensus rounds, a version is outdated by the time that it arrives. So from the second
-        // retry on it is ahead of the clock by as long as the write has taken, and the next round follows it.
+        // Under a steady stream of consensus rounds, a version is obsolete by the time it arrives.
+        // From the second retry on, the version therefore leads the clock by the write's elapsed
+        // time, so that the next round is ordered after it.
         let elapsed =
             self.config.request_timeout.saturating_sub(write.common.until.saturating_since(now.at));
         let lead = if write.was_retried() {

@@ -1,4 +1,4 @@
-//! A coordinator's part in plain writes and reads: handles the answers of replicas.
+//! The coordinator's handling of plain reads and writes, which need no consensus round.
 
 use std::rc::Rc;
 
@@ -28,7 +28,8 @@ impl Coordinator {
         self.send_read(now, id, read);
     }
 
-    /// A read that has asked nobody yet; `None` when it has ended, since too few replicas can be reached.
+    /// Creates a read that has not been sent yet. Fails the operation and returns `None` if too few
+    /// replicas are reachable.
     #[inline]
     pub(super) fn new_read(&mut self, id: OpId, common: Common) -> Option<QuorumRead> {
         let (level, rule) = (common.level, self.rule());
@@ -68,7 +69,8 @@ impl Coordinator {
         self.send(now, id, proposed);
     }
 
-    /// Handles a reply to any attempt of a write. `newer` is the record for which the replica has discarded it.
+    /// Handles a reply to any attempt of a write. `newer` is the record that superseded the write
+    /// on the replica.
     pub(super) fn on_write_answer(
         &mut self,
         now: Now,
@@ -105,7 +107,7 @@ impl Coordinator {
     }
 
     pub(super) fn on_writing(&mut self, now: Now, mut id: OpId, mut progress: WriteProgress) {
-        // A loop, since the end of one write may decide the whole pipeline behind it.
+        // Completing one write may decide every later operation in its pipeline.
         while let WriteProgress::Decided(outcome) = progress {
             let common = self.end_write(now, id, outcome);
             let Some(next) = self.advance_pipeline(now, &common, id) else { return };
@@ -118,8 +120,8 @@ impl Coordinator {
         }
     }
 
-    /// Ends a write. Only one that a replica has confirmed is logged for catch-up: replaying any other would
-    /// make it appear after a deletion that found it on no replica.
+    /// Completes a write. It is logged for catch-up only if a replica confirmed it. Replaying any
+    /// other write could make it appear after a deletion that found it on no replica.
     fn end_write(&mut self, now: Now, id: OpId, outcome: Outcome) -> Common {
         let Some(Entry::Write(mut write)) = self.ops.take(id) else {
             unreachable!("the operation is a write")
@@ -156,8 +158,8 @@ impl Coordinator {
                         None => read.leasing = Leasing::No,
                     }
                 }
-                // A later write of this client must have a larger version. A timestamp too far
-                // ahead is ignored: no replica accepts one.
+                // A later write by this client must get a higher version. A timestamp too far ahead
+                // is ignored, because no replica would accept it.
                 let seen = mutation.map_or(Timestamp::ZERO, |mutation| mutation.version.timestamp);
                 let _ = self.clock.observe(seen, now.wall);
                 let rank = expiry::rank_of(mutation);
@@ -203,8 +205,8 @@ impl Coordinator {
         self.settle_read(now, id, read);
     }
 
-    /// Reports the record that a read has found, as judged now. Returns false when the read goes
-    /// on: the first linearizable read of an expired record needs a round.
+    /// Applies expiry to the record that a read found and reports it. Returns false if the read
+    /// continues, because the first linearizable read of an expired record needs a consensus round.
     pub(super) fn tell_record(&mut self, now: Now, id: OpId, record: Option<Archive>) -> bool {
         let Some(Entry::Read(read)) = self.ops.get(id) else {
             unreachable!("the operation is a read")
@@ -228,8 +230,8 @@ impl Coordinator {
         true
     }
 
-    /// True when a record has expired. Fails when this node's clock is too far off to tell: the
-    /// expiry lies between its time and that of most other clocks.
+    /// Returns true if a record has expired. Fails if this node's clock is too far off to decide,
+    /// because the expiry lies between its time and that of most other clocks.
     pub(super) fn is_over(&self, now: Now, record: Option<&Archive>) -> Result<bool, Why> {
         let Some(expires_at) = expiry::expiry_of(record) else { return Ok(false) };
         let drift_max = self.config.drift_max;
@@ -241,7 +243,8 @@ impl Coordinator {
         if is_behind { Err(Why::ClockBehind) } else { Ok(false) }
     }
 
-    /// Handles a larger version at a replica: the clock moves past it, if the drift allows.
+    /// Handles preemption by a higher version: advances the clock past it if the drift limit
+    /// allows.
     pub(super) fn outbid(&mut self, now: Now, by: Version) -> Status {
         match self.clock.observe(by.timestamp, now.wall) {
             Ok(()) => Status::Outbid,

@@ -1,17 +1,17 @@
-//! Operations that are tried again after a pause.
+//! Retry timers for operations.
 //!
 //! # Invariants
 //!
-//! - An operation has one retry at a time, at the earliest of the times asked for. Several replicas that
-//!   refuse for now are asked again together: with a retry for each refusal, their number would grow with
-//!   every round of answers, up to one request for each round trip.
+//! - An operation has at most one pending retry, at the earliest requested time. Replicas that
+//!   rejected it temporarily are retried together. With one retry per rejection, the number of
+//!   retries would grow with every round of replies, up to one request per round trip.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::op::OpId;
 use crate::time::Instant;
 
-/// The next retry of each operation that has one.
+/// The pending retry of each operation that has one.
 #[derive(Debug, Default)]
 pub(super) struct Retries {
     by_time: BTreeSet<(Instant, OpId)>,
@@ -19,7 +19,7 @@ pub(super) struct Retries {
 }
 
 impl Retries {
-    /// Schedules a retry, unless there is an earlier one.
+    /// Schedules a retry unless an earlier one is already scheduled.
     pub(super) fn add(&mut self, at: Instant, id: OpId) {
         if let Some(known) = self.by_op.get(&id).copied() {
             if known <= at {
@@ -32,7 +32,7 @@ impl Retries {
         assert_eq!(self.by_time.len(), self.by_op.len(), "an operation has one retry");
     }
 
-    /// Time of the first retry.
+    /// Returns the time of the earliest retry.
     pub(super) fn due_at(&self) -> Option<Instant> {
         self.by_time.first().map(|(at, _)| *at)
     }

@@ -1,10 +1,10 @@
-//! A coordinator's part in operations that are decided while some replicas have not answered.
+//! Handles operations that are decided before all replicas have replied, including read repair.
 //!
-//! For a write, the coordinator keeps its place in the sync log per replica that was asked and has not
-//! answered: see [`Unconfirmed`](super::super::unconfirmed). For a read, it keeps the record found while
-//! there is room: the last replica mostly answers a moment later, and gets the newer record if its own
-//! is older. Under load, or beside a replica that stands still, the oldest of these reads are dropped
-//! without a repair. Catch-up after a missed write, or a later read, then repairs the stale copies.
+//! For a write, the coordinator keeps its sync log position for each replica that has not replied:
+//! see [`Unconfirmed`](super::super::unconfirmed). For a read, it keeps the resulting record while
+//! capacity allows. The last replica usually replies a moment later and is sent the record if its
+//! own is older. Under load, or when a replica is stalled, the oldest of these reads are dropped
+//! without a repair. Catch-up or a later read then repairs the stale replicas.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -19,11 +19,11 @@ use crate::mutation::{self, Mutation};
 use crate::time::{Instant, Now};
 use crate::wire::message::{Ask, AskKind, Reply, ReplyKind, RequestId};
 
-/// Most decided reads that wait for their last replicas, and most bytes of the records they keep.
+/// Limits on the number of decided reads waiting for replies, and on the bytes of their records.
 const LATE_COUNT_MAX: usize = 1_024;
 const LATE_BYTES_MAX: usize = 1 << 20;
 
-/// Decided reads whose last replicas have not answered.
+/// Decided reads that are still waiting for some replies.
 #[derive(Debug, Default)]
 pub(super) struct LateReads {
     reads: BTreeMap<OpId, QuorumRead>,
@@ -52,7 +52,7 @@ impl LateReads {
         Some(read)
     }
 
-    /// Forgets the reads whose deadlines have passed.
+    /// Drops the reads whose deadlines have passed.
     pub(super) fn expire(&mut self, now: Instant) {
         let is_late = |(_, read): (&OpId, &QuorumRead)| read.common.until <= now;
         while self.reads.first_key_value().is_some_and(is_late) {
@@ -62,14 +62,14 @@ impl LateReads {
     }
 }
 
-/// Charges the bytes of a record that is kept.
+/// Charges the bytes of a retained record.
 pub(super) fn charge_for(account: &Account, record: Option<&Archive>) -> Option<Rc<Charge>> {
     record.map(|record| account.charge(record.len()))
 }
 
 impl Coordinator {
-    /// Settles a decided write: replicas without the copy have missed it, unless they were asked
-    /// and confirm it in time.
+    /// Tracks the replicas of a decided write. A replica that does not have it counts as having
+    /// missed it, unless a request is outstanding and is confirmed in time.
     pub(super) fn settle(
         &mut self,
         now: Now,
@@ -92,7 +92,7 @@ impl Coordinator {
         }
     }
 
-    /// Handles an answer about a write that is decided.
+    /// Handles a late reply to a decided write.
     pub(super) fn on_settled_answer(
         &mut self,
         now: Now,
@@ -108,7 +108,7 @@ impl Coordinator {
         self.catch_up.missed(from, sequence);
     }
 
-    /// Repairs stale copies, and keeps the read while more replicas may answer.
+    /// Repairs stale replicas, and retains the read while more replies may arrive.
     pub(super) fn settle_read(&mut self, now: Now, id: OpId, mut read: QuorumRead) {
         self.mend(&mut read);
         let has_found = read.record_bytes() > 0;
@@ -118,7 +118,7 @@ impl Coordinator {
         }
     }
 
-    /// Handles an answer that may belong to a decided read.
+    /// Handles a reply that may belong to a decided read.
     pub(super) fn on_late_answer(
         &mut self,
         id: OpId,
@@ -144,7 +144,7 @@ impl Coordinator {
         }
     }
 
-    /// Sends the newest copy that a read has found to the replicas with an older one.
+    /// Read repair: sends the newest record found to the replicas that returned an older one.
     fn mend(&mut self, read: &mut QuorumRead) {
         let Some((mutation, to)) = read.take_stale() else { return };
         self.stats.repairs += to.len() as u64;

@@ -1,29 +1,30 @@
-//! Detects when this node's clock is ahead of the other clocks, or behind them.
+//! Detects whether this node's clock is ahead of or behind the other members' clocks.
 //!
-//! Replicas refuse versions from too far ahead, but a node's own replica judges by the same wrong clock.
-//! So a coordinator whose clock is ahead of most others writes nothing, and lets no record expire.
+//! Replicas reject versions that are too far in the future, but the local replica uses the same
+//! wrong clock. A coordinator whose clock is ahead of most others therefore accepts no writes and
+//! expires no records.
 //!
 //! # Bounds on a peer's clock
 //!
-//! A peer's clock reading arrives late, by its time on the way: a process that stood still reads
-//! the frames of many seconds in a row. So no single reading says what the clock shows now:
+//! A peer's clock reading is delayed in transit, and a process that was paused reads many seconds'
+//! worth of frames at once. No single reading gives the peer's current time:
 //!
 //! ```text
-//!   this node    request sent at S --------.         .-----> answer read at L
+//!   this node    request sent at S --------.         .-----> reply read at L
 //!                                           \       /
-//!   the peer                                 R: its clock, when it answers
+//!   the peer                                 R: its clock when it replies
 //! ```
 //!
-//! - The reading R was taken no later than L, so the clock shows at least R now: a *lower* bound.
-//!   The largest of the recent ones counts.
-//! - The reading R was taken no sooner than S, so the clock shows at most R plus the time since S:
-//!   an *upper* bound. A frame that answers no request gives none.
+//! - R was read no later than L, so the peer's clock is now at least R. This is a *lower* bound,
+//!   and the greatest recent one is used.
+//! - R was read no earlier than S, so the peer's clock is at most R plus the time since S. This is
+//!   an *upper* bound. Only replies to requests provide one.
 //!
-//! Only an upper bound proves that this node's clock is ahead. Only a lower bound proves that it is
-//! behind, or that it is not ahead, which must hold before a value is freed for good.
+//! Only an upper bound can prove that this node's clock is ahead. Only a lower bound can prove that
+//! it is behind, or that it is not ahead, which is required before a value is freed permanently.
 //!
-//! Bounds are kept relative to the monotonic clock, so earlier readings reveal a wall clock as soon
-//! as it is set wrong.
+//! Bounds are stored relative to the monotonic clock, so earlier readings reveal a step of the wall
+//! clock immediately.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -32,11 +33,12 @@ use super::super::OpId;
 use crate::model::NodeId;
 use crate::time::{Instant, Now, WallTime};
 
-/// Time for which a reading counts.
+/// Time for which a clock reading stays valid.
 const MEMORY: Duration = Duration::from_secs(10);
-/// Shortest interval between two notes of send times.
+/// Minimum interval between recorded send times.
 const MARK_EVERY: Duration = Duration::from_millis(2);
-/// Most notes of send times. An answer to a request older than all of them gives no upper bound.
+/// Maximum number of recorded send times. A reply to a request older than all of them gives no
+/// upper bound.
 const MARK_COUNT_MAX: usize = 2_048;
 
 /// Difference between a wall clock and this node's monotonic clock, in milliseconds.
@@ -45,10 +47,10 @@ type Offset = i64;
 /// Readings of one peer's clock.
 #[derive(Clone, Copy, Debug)]
 struct Heard {
-    /// The last reading, and its distance ahead of this node's wall clock.
+    /// The last reading, and how far it was ahead of this node's wall clock.
     remote: WallTime,
     difference_ms: i64,
-    /// The largest lower bound in the present half of [`MEMORY`], and in the half before.
+    /// The greatest lower bound in the current half of [`MEMORY`] and in the previous half.
     lower: [Option<Offset>; 2],
     half_from: Instant,
     /// The latest upper bound.
@@ -58,14 +60,14 @@ struct Heard {
 #[derive(Debug, Default)]
 pub(super) struct Skew {
     heard: BTreeMap<NodeId, Heard>,
-    /// Requests with their send times. Requests with larger numbers were sent later.
+    /// Request IDs with their send times. Higher IDs were sent later.
     marks: VecDeque<(OpId, Instant)>,
 }
 
 impl Skew {
-    /// Notes that requests numbered from `id` on are sent at `at` or later.
+    /// Records that requests with IDs from `id` on are sent at `at` or later.
     pub(super) fn mark(&mut self, id: OpId, at: Instant) {
-        assert!(self.marks.back().is_none_or(|(last, _)| *last < id), "numbers only grow");
+        assert!(self.marks.back().is_none_or(|(last, _)| *last < id), "operation IDs increase");
         let is_due = |(_, last): &(OpId, Instant)| at.saturating_since(*last) >= MARK_EVERY;
         if self.marks.back().is_none_or(is_due) {
             self.marks.push_back((id, at));
@@ -75,7 +77,7 @@ impl Skew {
         }
     }
 
-    /// Notes a peer's clock reading `remote` from a frame that was just read.
+    /// Records a peer's clock reading `remote` from a frame that was just received.
     pub(super) fn note(&mut self, now: Now, from: NodeId, remote: WallTime) {
         let lower = offset(remote, now.at);
         let heard = self.heard.entry(from).or_insert(Heard {
@@ -95,7 +97,7 @@ impl Skew {
         heard.difference_ms = millis(remote) - millis(now.wall);
     }
 
-    /// Notes that the same frame answers a request.
+    /// Records that the same frame contains a reply to `request`.
     pub(super) fn note_answer(&mut self, now: Instant, from: NodeId, request: OpId) {
         let Some(heard) = self.heard.get_mut(&from) else { return };
         let next = self.marks.partition_point(|(id, _)| *id <= request);
@@ -105,19 +107,19 @@ impl Skew {
         heard.upper = Some((offset(heard.remote, *sent_at), now));
     }
 
-    /// True when a peer has ever answered a request.
+    /// Returns true if the peer has ever replied to a request.
     pub(super) fn was_bounded(&self, node: NodeId) -> bool {
         self.heard.get(&node).is_some_and(|heard| heard.upper.is_some())
     }
 
-    /// True when a peer has answered a request within `time`.
+    /// Returns true if the peer has replied to a request within the last `time`.
     pub(super) fn is_bounded_since(&self, node: NodeId, now: Instant, time: Duration) -> bool {
         let upper = self.heard.get(&node).and_then(|heard| heard.upper);
         upper.is_some_and(|(_, at)| now.saturating_since(at) < time)
     }
 
-    /// True when more than half of the peers with a recent answer are behind this node by more than
-    /// `drift_max`.
+    /// Returns true if more than half of the peers with a recent reply are more than `drift_max`
+    /// behind this node.
     pub(super) fn is_ahead(&self, now: Now, drift_max: Duration) -> bool {
         let bound = offset(now.wall - drift_max, now.at);
         let (mut count, mut behind) = (0, 0);
@@ -130,7 +132,8 @@ impl Skew {
         behind * 2 > count
     }
 
-    /// Number of peers whose recent readings show them at most `drift_max` behind this node.
+    /// Returns the number of peers whose recent readings prove that they are at most `drift_max`
+    /// behind this node.
     pub(super) fn vouchers(&self, now: Now, drift_max: Duration) -> usize {
         let bound = offset(now.wall - drift_max, now.at);
         let of_late = |heard: &&Heard| now.at.saturating_since(heard.half_from) <= MEMORY;
@@ -138,8 +141,8 @@ impl Skew {
         heard.filter(|heard| heard.lower.iter().flatten().any(|lower| *lower >= bound)).count()
     }
 
-    /// True when more than half of the recently heard clocks are ahead of this node's by more than
-    /// `drift_max`, and show at least `time` less `drift_max`.
+    /// Returns true if more than half of the recently sampled clocks are more than `drift_max`
+    /// ahead of this node's and have reached at least `time` minus `drift_max`.
     pub(super) fn is_behind(&self, now: Now, drift_max: Duration, time: WallTime) -> bool {
         let far = offset(now.wall + drift_max, now.at) + 1;
         let bound = far.max(offset(time - drift_max, now.at));
@@ -153,7 +156,8 @@ impl Skew {
         beyond * 2 > count
     }
 
-    /// Distance of each peer's clock ahead of this node's at the last reading, in milliseconds.
+    /// Returns how far each peer's clock was ahead of this node's at the last reading, in
+    /// milliseconds.
     pub(super) fn iter(&self) -> impl Iterator<Item = (NodeId, i64)> {
         self.heard.iter().map(|(node, heard)| (*node, heard.difference_ms))
     }
@@ -173,13 +177,13 @@ mod tests {
 
     const DRIFT_MAX: Duration = Duration::from_millis(500);
 
-    /// A time at a node whose wall clock is `ahead_ms` ahead.
+    /// Returns a reading on a node whose wall clock is `ahead_ms` ahead.
     fn now(at_ms: u64, ahead_ms: u64) -> Now {
         let at = Instant::ZERO + Duration::from_millis(at_ms);
         Now::new(at, WallTime::from_millis(1_000_000_000 + at_ms + ahead_ms))
     }
 
-    /// Sends and answers a request, with `way_ms` of travel each way.
+    /// Simulates a request and its reply with a one-way latency of `way_ms`.
     fn ask(skew: &mut Skew, peer: u16, request: u64, at_ms: u64, way_ms: u64, ahead_ms: u64) {
         skew.mark(OpId(request), now(at_ms, 0).at);
         let read_at = now(at_ms + 2 * way_ms, ahead_ms);
@@ -203,7 +207,7 @@ mod tests {
         assert!(!skew.is_ahead(now(11_000, 1_000), DRIFT_MAX), "that was long ago");
     }
 
-    /// A clock that is set is found out by what was heard before.
+    /// A clock step is detected against earlier samples.
     #[test]
     fn clock_jump_shows_against_earlier_samples() {
         let mut skew = Skew::default();
@@ -214,7 +218,7 @@ mod tests {
         assert_eq!(skew.vouchers(now(5, 3_600_000), DRIFT_MAX), 0);
     }
 
-    /// A clock is behind for a time that has come for most others.
+    /// A clock is behind with respect to a time that most other clocks have reached.
     #[test]
     fn clock_is_behind_when_most_have_passed() {
         let mut skew = Skew::default();
@@ -233,12 +237,12 @@ mod tests {
         assert!(!is_behind(&close, 0), "clocks may differ by that");
     }
 
-    /// What was long on its way does not make a clock ahead.
+    /// A long-delayed message does not make the local clock appear ahead.
     #[test]
     fn delayed_message_makes_no_clock_ahead() {
         let mut skew = Skew::default();
-        // An earlier request, whose answer waits while the process stands still for 3 s, and frames
-        // that answer no request.
+        // The reply to an earlier request is queued during a 3 s process pause, along with frames
+        // that are not replies.
         skew.mark(OpId(1), now(0, 0).at);
         for sent_at in [1, 100, 200] {
             skew.note(now(3_200, 0), NodeId(2), now(sent_at, 0).wall);
@@ -257,7 +261,7 @@ mod tests {
         assert_eq!(skew.vouchers(now(30_000, 0), DRIFT_MAX), 0, "that was long ago");
     }
 
-    /// An answer to what was sent long ago bounds nothing too tightly.
+    /// A reply to a very old request does not produce an overly tight bound.
     #[test]
     fn late_answer_gives_no_tight_bound() {
         let mut skew = Skew::default();
@@ -280,13 +284,13 @@ mod tests {
         skew.note_answer(now(6_001, 0).at, NodeId(2), OpId(2));
         assert!(!skew.is_ahead(now(6_010, 501), DRIFT_MAX), "it may be 500 ms ahead only");
         assert!(skew.is_ahead(now(6_010, 502), DRIFT_MAX));
-        // An answer to the first request gives a weaker bound.
+        // A reply to the first request gives a weaker bound.
         skew.note_answer(now(6_002, 0).at, NodeId(2), OpId(1));
         assert!(!skew.is_ahead(now(6_010, 3_501), DRIFT_MAX));
         assert!(skew.is_ahead(now(6_010, 3_502), DRIFT_MAX));
     }
 
-    /// The largest that a clock has shown counts for one half of the memory to all of it.
+    /// The greatest reading stays valid for between half and all of the sample lifetime.
     #[test]
     fn largest_sample_lasts_at_least_half_memory() {
         let half = u64::try_from(MEMORY.as_millis()).unwrap() / 2;
@@ -300,7 +304,7 @@ mod tests {
         }
         skew.note(now(2 * half, 0), NodeId(2), now(2 * half, 0).wall);
         assert!(!is_behind(&skew, 2 * half));
-        // A peer that was silent for two halves.
+        // The peer sends nothing for two halves.
         let mut skew = Skew::default();
         skew.note(now(0, 0), NodeId(2), now(0, 9_000).wall);
         skew.note(now(2 * half, 0), NodeId(2), now(2 * half, 0).wall);
@@ -313,12 +317,13 @@ mod tests {
             let mut skew = Skew::default();
             skew.note(now(5, 0), NodeId(2), now(5, ahead_ms).wall);
             assert_eq!(skew.is_behind(now(5, 0), DRIFT_MAX, WallTime::EPOCH), is_behind);
-            // It is not behind for a time that has not come on the other clocks.
+            // The clock is not behind with respect to a time that the other clocks have not
+            // reached.
             assert!(!skew.is_behind(now(5, 0), DRIFT_MAX, now(5, 1_002).wall));
         }
     }
 
-    /// A clock was heard within a time that is not up.
+    /// A peer's reply counts as recent until the given time has elapsed.
     #[test]
     fn clock_counts_as_heard_until_timeout() {
         let mut skew = Skew::default();

@@ -1,7 +1,7 @@
-//! A coordinator's part in changes of the cluster: reachable members, and the placement of copies.
+//! The coordinator's handling of cluster changes: member reachability and replica placement.
 //!
-//! An operation continues across a change of the topology. Where the replicas of its key have changed,
-//! all of them are asked again: see also [`Round`](super::super::round).
+//! An operation continues across a topology change. If the replica set of its key has changed, the
+//! request is resent to all replicas: see also [`Round`](super::super::round).
 
 use std::rc::Rc;
 
@@ -18,13 +18,13 @@ use crate::topology::Member;
 use crate::wire::message::encode_key;
 
 impl Coordinator {
-    /// Takes a new topology, or a new set of reachable members.
+    /// Handles a change of the topology or of the set of reachable members.
     pub fn on_view(&mut self, now: Now, view: View) {
         self.assert_drained();
         if view.own.is_some() {
             self.begin_quiet(now, &view);
         }
-        // New writes must be newer than everything that was removed.
+        // New writes must be newer than the last flush.
         self.clock.pass(view.topology.cleared().timestamp);
         let view = Rc::new(view);
         let before = self.view.replace(Rc::clone(&view));
@@ -53,7 +53,7 @@ impl Coordinator {
         self.end_event();
     }
 
-    /// Forgets the answers of members with a new store: they told of the lost one.
+    /// Discards the replies of members with a new store, because they describe the lost one.
     fn forget_stores(&mut self, now: Now, before: &View) {
         let Some(view) = self.view.clone() else { return };
         let has_lost = |member: &&Member| {
@@ -71,8 +71,8 @@ impl Coordinator {
         }
     }
 
-    /// Moves all operations to the replicas of a newer topology. A round restarts when its replicas
-    /// or their stores have changed, or when everything was removed.
+    /// Retargets all operations to the replicas of a newer topology. A round restarts if its
+    /// replicas or their stores have changed, or after a flush.
     fn move_all(&mut self, now: Now) {
         let Some(view) = self.view.clone() else { return };
         let is_moved =
@@ -95,7 +95,7 @@ impl Coordinator {
         }
     }
 
-    /// Moves a read or a write to the present replicas of its key.
+    /// Retargets a read or write to the current replicas of its key.
     fn move_op(&mut self, now: Now, id: OpId) {
         self.ask_again(now, id);
         match self.ops.get(id) {
@@ -107,13 +107,13 @@ impl Coordinator {
                 let progress = read.evaluate();
                 self.on_reading(now, id, progress);
             }
-            // A read under a lease was begun anew, and has found too few replicas.
+            // A lease read was restarted and found too few replicas.
             None => {}
             Some(_) => unreachable!("the operation is a read or a write"),
         }
     }
 
-    /// Asks the replicas of a read or a write that were not asked yet, or that want to be asked again.
+    /// Sends a read or write to the replicas that have not received it or that asked for a retry.
     pub(super) fn ask_again(&mut self, now: Now, id: OpId) {
         let Some(view) = self.view.clone() else { return };
         let rule = self.rule();
@@ -125,7 +125,7 @@ impl Coordinator {
                 write.proposed()
             }
             Some(Entry::Read(read)) => {
-                // Those who are asked again grant no lease, or one for other replicas.
+                // On a retry, replicas grant no lease, or one for a different replica set.
                 if let Leasing::Holds(_) = std::mem::replace(&mut read.leasing, Leasing::No) {
                     return self.read_majority(now, id);
                 }
@@ -157,8 +157,8 @@ impl Coordinator {
         }
     }
 
-    /// Asks a node that can be reached again about the operations under way, since the other
-    /// replicas may not answer.
+    /// Sends the in-flight operations to a node that has become reachable, because the other
+    /// replicas may not reply.
     fn find(&mut self, now: Now, node: NodeId) {
         let is_unasked = |targets: &Targets| targets.status(node) == Some(Status::Unsent);
         for id in self.ops.ids() {
@@ -179,7 +179,7 @@ impl Coordinator {
         }
     }
 
-    /// Handles the loss of a node: it will not answer its open requests.
+    /// Handles the loss of a node, whose outstanding requests will get no reply.
     pub fn on_lost(&mut self, now: Now, node: NodeId) {
         self.assert_drained();
         self.lose(now, node);

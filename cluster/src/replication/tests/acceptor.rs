@@ -1,4 +1,5 @@
-//! One replica by itself: the requests that it accepts and refuses, and the records that it is sure of.
+//! Tests of a single replica as an acceptor: which requests it accepts or rejects, and which
+//! records it reports as accepted.
 
 use std::sync::Arc;
 
@@ -35,7 +36,7 @@ impl Acceptor {
         self.replica = Replica::new(self.store.promised);
     }
 
-    /// Asks the replica about a version, in the node's epoch or another.
+    /// Sends the replica a request in the given epoch.
     fn ask_of(&mut self, epoch: u64, kind: AskKind, mutation: &Mutation<'_>) -> ReplyKind {
         let token = self.view.placement.token(mutation.key);
         let wall = WallTime::from_millis(10_000);
@@ -74,7 +75,7 @@ fn promised(is_sure: bool) -> ReplyKind {
     ReplyKind::Promised { is_sure }
 }
 
-/// What was merged below a promise is told and not as sure.
+/// A record merged below a promise is returned, but not as accepted.
 #[test]
 fn merge_below_a_promise_is_reported_unsure() {
     let mut acceptor = Acceptor::new();
@@ -93,7 +94,7 @@ fn merge_below_a_promise_is_not_accepted() {
     let mut acceptor = Acceptor::new();
     assert_eq!(acceptor.ask(AskKind::Prepare, 9), promised(true));
     assert_eq!(acceptor.ask(AskKind::Repair, 7), MERGED);
-    // The promised proposer goes on from an empty key.
+    // The promised proposer continues from an empty key.
     assert_eq!(acceptor.ask(AskKind::Accept, 7), outbid(9));
     assert_eq!(acceptor.ask(AskKind::Accept, 9), ACCEPTED);
     assert_eq!(acceptor.ask(AskKind::Accept, 9), ACCEPTED, "as often as it is asked");
@@ -116,7 +117,7 @@ fn below_floor_nothing_is_sure_and_nothing_accepted() {
     assert_eq!(acceptor.ask(AskKind::Read, 0), found(true));
 }
 
-/// The floor is the largest promise that was dropped for lack of room.
+/// The floor is the highest promise that was evicted.
 #[test]
 fn ballot_equal_to_the_bound_is_outbid() {
     let mut acceptor = Acceptor::new();

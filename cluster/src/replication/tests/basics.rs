@@ -1,4 +1,4 @@
-//! Coordinators and replicas with few faults.
+//! Basic tests of coordinators and replicas with few faults.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::time::Instant;
 use crate::topology::tests::topology;
 use crate::wire::message::{Ask, AskKind, Reason, ReplyKind};
 
-/// What is written at one node is read at every other.
+/// A write on one node is readable from every other node.
 #[test]
 fn write_is_read_at_every_node() {
     for level in [Level::One, Level::Quorum, Level::All, Level::Count(2), Level::Linearizable] {
@@ -42,7 +42,7 @@ fn concurrent_changes_of_one_key_add_up() {
     assert!(done > 0);
 }
 
-/// Too few replicas are told at once and nothing is sent.
+/// Without enough reachable replicas, an operation fails immediately and sends nothing.
 #[test]
 fn missing_quorum_fails_without_sending() {
     let mut cluster = Cluster::new(3);
@@ -64,7 +64,7 @@ fn missing_quorum_fails_without_sending() {
 #[test]
 fn silent_replica_makes_a_write_unknown_not_failed() {
     let mut cluster = Cluster::new(3);
-    // Nodes 2 and 3 are down, and node 1 does not know it.
+    // Nodes 2 and 3 are down, but node 1 has not detected it.
     cluster.down.extend([NodeId(2), NodeId(3)]);
     let end = cluster.write(1, b"k", b"one", Level::Quorum);
     assert!(matches!(end, End::Done(Outcome::Unknown(Why::TimedOut { .. }))), "{end:?}");
@@ -72,7 +72,7 @@ fn silent_replica_makes_a_write_unknown_not_failed() {
     assert!(matches!(end, End::Done(Outcome::NotApplied(_))), "{end:?}");
 }
 
-/// A peer that was away is fed what it missed.
+/// A peer that was down receives the writes it missed.
 #[test]
 fn returning_peer_gets_missed_writes() {
     let mut cluster = Cluster::new(3);
@@ -100,19 +100,19 @@ fn read_mends_replica_that_has_older_value() {
     assert_eq!(value(&cluster.nodes[&NodeId(3)].store.records[&b"k"[..]]), Some(b"new".to_vec()));
 }
 
-/// A promise that nobody comes back to does not keep a replica from being mended.
+/// An abandoned promise does not prevent a replica from being repaired.
 #[test]
 fn abandoned_promise_does_not_block_repair() {
     let mut cluster = Cluster::new(3);
     cluster.write(1, b"n", b"1", Level::All);
-    // Three replicas promise, and the proposer falls silent.
+    // Three replicas promise, and then the proposer stops.
     cluster.begin(2, b"n", Level::Linearizable, Work::Change);
     cluster.deliver_one();
     cluster.down.insert(NodeId(1));
     cluster.deliver_one();
     cluster.deliver_one();
     cluster.wire.clear();
-    // Node 3 gets a newer record, below the promises of the others.
+    // Node 3 receives a newer record that is below the outstanding promises.
     let node = cluster.nodes.get_mut(&NodeId(3)).unwrap();
     let promised = node.store.promised();
     let found = mutation::access(&node.store.records[&b"n"[..]]).unwrap();
@@ -156,7 +156,7 @@ fn unapplied_write_never_spreads() {
     for node in cluster.nodes.values_mut() {
         node.store.is_full = false;
     }
-    // This write has its place in the log, and a peer misses it.
+    // This write is appended to the sync log, and one peer misses it.
     cluster.down.insert(NodeId(3));
     assert!(is_acknowledged(&cluster.write(1, b"other", b"two", Level::Quorum)));
     cluster.down.clear();
@@ -189,7 +189,7 @@ fn first_answering_replica_is_the_preferred_proposer() {
 fn write_below_promise_is_made_again_above_it() {
     let mut cluster = Cluster::new(3);
     let change = cluster.begin(1, b"k", Level::Linearizable, Work::Change);
-    // The replicas have promised; the acceptance is still to come.
+    // The replicas have promised but not yet accepted.
     for _ in 0..3 {
         cluster.deliver_one();
     }
@@ -202,7 +202,7 @@ fn write_below_promise_is_made_again_above_it() {
     assert!([text("7"), text("8")].contains(&last), "{last:?}");
 }
 
-/// A change waits for nothing and what follows it waits for it.
+/// A read-modify-write starts immediately, and later operations on the key queue behind it.
 #[test]
 fn change_starts_at_once_and_successors_wait() {
     let mut cluster = Cluster::new(3);
@@ -232,12 +232,12 @@ fn clock_that_most_find_ahead_writes_nothing() {
     assert!(is_acknowledged(&cluster.write(1, b"k", b"one", Level::One)), "it was set right");
 }
 
-/// A node that stood still is not ahead of what was sent to it meanwhile.
+/// A paused node does not mistake delayed frames for evidence that its clock is ahead.
 #[test]
 fn paused_node_is_not_judged_ahead() {
     let mut cluster = Cluster::new(3);
     let read = cluster.begin(1, b"k", Level::All, Work::Read);
-    // Both replicas have answered and sent other frames; the node reads none of them for 3 s.
+    // Both replicas have replied and sent other frames, but the node reads none of them for 3 s.
     while cluster.wire.iter().any(|(_, to, _)| *to != NodeId(1)) {
         cluster.deliver_one();
     }
@@ -273,12 +273,14 @@ fn write_below_a_flush_is_retried_above() {
     }
 }
 
-/// A change whose time is up is unknown while its round goes on with what it has made.
+/// A read-modify-write that times out has an unknown outcome, because its round continues with its
+/// result.
 #[test]
 fn timed_out_change_stays_in_its_round() {
     let mut cluster = Cluster::new(3);
     let first = cluster.begin(1, b"n", Level::Linearizable, Work::Change);
-    // The deadline must not fall on a retry: it passes while all replicas have refused.
+    // The deadline must not coincide with a retry. It passes while all replicas have rejected the
+    // request.
     cluster.now = cluster.now + Duration::from_millis(5);
     let early = cluster.begin(1, b"n", Level::Linearizable, Work::Change);
     cluster.now = Instant::ZERO + CONFIG.request_timeout / 2;
@@ -286,7 +288,7 @@ fn timed_out_change_stays_in_its_round() {
     while !cluster.ends.contains_key(&first) {
         assert!(cluster.deliver_one());
     }
-    // The other two changes share a round, and no replica accepts its proposal for a while.
+    // The other two operations share a round, whose proposal no replica accepts for a while.
     cluster.is_frozen = true;
     cluster.run_until(Instant::ZERO + CONFIG.request_timeout * 5 / 4);
     let end = cluster.ends[&early].clone();

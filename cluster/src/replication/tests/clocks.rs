@@ -1,4 +1,4 @@
-//! A coordinator that does not know the other clocks yet, or whose own clock is wrong.
+//! Tests of a coordinator that has not sampled the other clocks yet, or whose own clock is wrong.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ fn put() -> Work {
     Work::Write(Draft::new(b"k", Some(b"v"), None))
 }
 
-/// The nodes that were asked for their clocks since the last call, with the request numbers.
+/// Returns the clock requests sent since the last call, as node and request ID.
 fn clocks_asked(script: &mut Script) -> Vec<(NodeId, u64)> {
     std::mem::take(&mut script.clocks_asked)
 }
@@ -56,7 +56,7 @@ fn timeout_waiting_for_clocks_is_not_applied() {
     assert_eq!(script.last().1.kind, AskKind::Read);
 }
 
-/// The clock was set wrong while the node was down: no replica sees one of its versions.
+/// The clock was set wrong while the node was down. No replica may see a version from it.
 #[test]
 fn clock_ahead_from_start_gives_no_version() {
     let mut script = Script::of_silent_clocks(3);
@@ -73,7 +73,7 @@ fn clock_ahead_from_start_gives_no_version() {
     assert!(script.coordinator.clock_mut().latest().wall() < script.now().wall - ahead);
 }
 
-/// Clocks are asked for again when nothing was heard for a while.
+/// Clocks are requested again after a period without replies.
 #[test]
 fn silence_makes_clocks_be_asked_again() {
     let mut script = Script::new(3);
@@ -83,7 +83,8 @@ fn silence_makes_clocks_be_asked_again() {
     script.run_for(Duration::from_secs(2));
     let asked = clocks_asked(&mut script);
     assert_eq!(asked.len(), 2);
-    // The clock was set ahead in the meantime: the next answers show it, however late they come.
+    // The local clock has been set ahead meanwhile. The next replies reveal it, however late they
+    // arrive.
     let wall = script.now().wall - Duration::from_secs(60);
     for (node, request) in asked {
         script.show_clock(node, request, wall);
@@ -92,7 +93,7 @@ fn silence_makes_clocks_be_asked_again() {
     assert_eq!(script.ends[&write], End::Done(Outcome::NotApplied(Why::ClockAhead)));
 }
 
-/// Versions that are too far ahead of the clock are not given out.
+/// Versions that are too far ahead of the clock are not issued.
 #[test]
 fn versions_far_ahead_are_withheld() {
     let mut script = Script::new(3);
@@ -115,8 +116,8 @@ fn one_that_is_alone_waits_for_nobody() {
     assert!(version.timestamp >= Timestamp::from_wall(WallTime::from_millis(1_000_000)));
 }
 
-/// The earlier run gave out versions for keys that this node does not store. Its clock was ahead by
-/// the allowed drift, and its versions were ahead of that by as much again.
+/// The earlier process issued versions for keys that this node does not store. Its clock was ahead
+/// by the allowed drift, and its versions were ahead of that by the same amount.
 #[test]
 fn versions_are_not_reused_after_restart() {
     let mut script = Script::of_past(3, Timestamp(1));
@@ -148,7 +149,7 @@ fn clock_that_is_behind_gives_out_no_version() {
     assert_eq!(script.ends[&write], End::Done(Outcome::NotApplied(Why::ClockBehind)));
 }
 
-/// Who has not shown its clock is asked again soon and nobody else.
+/// Only the members that have not replied to a clock request are retried, after a short delay.
 #[test]
 fn only_unheard_clocks_are_asked_again() {
     let mut script = Script::of_silent_clocks(5);
@@ -194,7 +195,7 @@ fn versions_may_lead_by_the_allowed_drift() {
     assert_eq!(trouble(&script), Some(Why::VersionsAhead), "the next is a millisecond later");
 }
 
-/// Another member takes its place, which was not heard either.
+/// Removing a member that has not replied reduces the majority that is needed.
 #[test]
 fn removed_members_clock_is_not_awaited() {
     let mut script = Script::of_silent_clocks(4);
@@ -210,7 +211,7 @@ fn removed_members_clock_is_not_awaited() {
     assert!(!script.ends.contains_key(&write));
 }
 
-/// A node that keeps no copy of a key has coordinated its writes all the same.
+/// A node may have coordinated writes to a key without being one of its replicas.
 #[test]
 fn restart_with_empty_stores_is_quiet_too() {
     let view = View::clone(Script::new(3).coordinator.view().unwrap());

@@ -1,4 +1,4 @@
-//! Operations under way while their key moves to other replicas.
+//! Tests of in-flight operations whose key migrates to other replicas.
 
 use super::kit::{End, is_acknowledged, text};
 use super::script::{Script, found, promised, proposed, record};
@@ -9,7 +9,7 @@ use crate::topology::tests::{member, topology};
 use crate::topology::{Change, Topology};
 use crate::wire::message::{AskKind, Reason, ReplyKind};
 
-/// A topology in which a fourth node replaces one of three, and a key that moves with that.
+/// Returns a topology with a fourth node, and a key for which that node replaces node 2.
 fn joined() -> (Topology, Vec<u8>) {
     let after = topology(4, 3);
     let placement = Placement::new(&after);
@@ -21,7 +21,7 @@ fn joined() -> (Topology, Vec<u8>) {
     (after, key)
 }
 
-/// The same three nodes, one with another address.
+/// Returns the same three nodes, one with a new address.
 fn readdressed() -> Topology {
     let before = topology(3, 3);
     let mut moved = member(3);
@@ -42,7 +42,7 @@ fn promises_of_former_replicas_lead_to_nothing() {
     assert_eq!(ask.kind, AskKind::Prepare, "it begins anew");
     assert!(to.contains(&NodeId(4)) && !to.contains(&NodeId(2)));
     assert!(proposed(&ballot).version > before);
-    // A promise of a former replica does not count, whether early or late.
+    // A promise from a former replica does not count, whether it arrives early or late.
     script.reply(2, promised(), None);
     script.reply(1, promised(), None);
     assert_eq!(script.last().1.kind, AskKind::Prepare);
@@ -67,18 +67,18 @@ fn accept_that_was_sent_before_is_uncertain_after() {
     script.reply(1, promised(), Some(&base));
     script.reply(2, promised(), Some(&base));
     assert_eq!(script.last().1.kind, AskKind::Accept);
-    // One of a majority has accepted the change, and then is no replica any more.
+    // One replica accepts the proposal and then leaves the replica set.
     script.reply(2, ReplyKind::Accepted, None);
     script.view(after);
     assert_eq!(script.last().1.kind, AskKind::Prepare);
-    // Another change came in the meantime, perhaps on top of this one.
+    // Another write has intervened, possibly based on this one.
     let other = record(&key, b"y", 70_000_000_000);
     script.reply(4, promised(), Some(&other));
     script.reply(3, promised(), Some(&other));
     assert_eq!(script.ends[&op], End::Done(Outcome::Unknown(Why::Contended)));
 }
 
-/// A change of the topology that leaves the replicas leaves a round alone.
+/// A topology change that keeps the key's replicas does not affect a round.
 #[test]
 fn unrelated_topology_change_leaves_the_round_alone() {
     let mut script = Script::new(3);
@@ -96,7 +96,7 @@ fn unrelated_topology_change_leaves_the_round_alone() {
     assert!(is_acknowledged(&script.ends[&op]));
 }
 
-/// A round begins anew where a key had other replicas for a while.
+/// A round restarts if the key had different replicas in between.
 #[test]
 fn replica_change_restarts_the_round() {
     let mut script = Script::new(3);
@@ -110,7 +110,8 @@ fn replica_change_restarts_the_round() {
     assert_eq!(script.last().1.kind, AskKind::Prepare);
 }
 
-/// What former replicas have written counts no more and is not forgotten.
+/// Acknowledgements from former replicas no longer count, but still make a failure's outcome
+/// unknown.
 #[test]
 fn former_replicas_writes_are_remembered_not_counted() {
     let (after, key) = joined();
@@ -143,7 +144,7 @@ fn former_replicas_answers_do_not_count() {
     let mut script = Script::new(3);
     let op = script.begin(&key, Level::All, Work::Read);
     let old = record(&key, b"old", 5);
-    // Two equal answers: only the first is kept whole.
+    // Of two equal replies, only the first is retained in full.
     script.reply(2, found(), Some(&old));
     script.reply(1, found(), Some(&old));
     script.view(after);

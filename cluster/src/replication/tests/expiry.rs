@@ -1,4 +1,4 @@
-//! A key with an expiry ends once, for all clients, and not before its time.
+//! Tests that a key expires exactly once, for all clients, and never early.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use crate::model::Version;
 use crate::mutation::{self, Draft, Mutation};
 use crate::time::WallTime;
 
-/// The key's copy on each node: its version, and whether it has a value.
+/// Returns the key's record on each node: its version and whether it has a value.
 fn copies(cluster: &Cluster, key: &[u8]) -> Vec<Option<(Version, bool)>> {
     let of = |node: &kit::Node| {
         let bytes = node.store.records.get(key)?;
@@ -33,7 +33,8 @@ fn read(cluster: &mut Cluster, at: u16, level: Level) -> End {
     cluster.ends[&op].clone()
 }
 
-/// Once a linearizable read has found a key ended it stays so for clocks that are behind.
+/// Once a linearizable read has seen a key as expired, it stays expired for nodes with slower
+/// clocks.
 #[test]
 fn linearizable_expiry_holds_for_lagging_clocks() {
     let mut cluster = Cluster::new(3);
@@ -63,7 +64,7 @@ fn weak_read_of_expired_key_writes_nothing() {
     assert_eq!(copies(&cluster, b"k"), before);
 }
 
-/// A linearizable read deletes no key whose time has come for a wrong clock only.
+/// A linearizable read does not delete a key that has expired only on a wrong clock.
 #[test]
 fn wrong_clock_expires_no_key_linearizably() {
     let mut cluster = Cluster::new(3);
@@ -76,7 +77,7 @@ fn wrong_clock_expires_no_key_linearizably() {
     cluster.begin(1, b"other", Level::All, Work::Read);
     cluster.run_briefly();
     cluster.ahead_ms.insert(NodeId(1), 3_600_000);
-    // Node 2 has an older copy than node 1, whose clock is an hour ahead.
+    // Node 2 has an older record than node 1, whose clock is an hour ahead.
     cluster.down.insert(NodeId(3));
     assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("1"));
     cluster.down.clear();
@@ -90,12 +91,12 @@ fn wrong_clock_expires_no_key_linearizably() {
     }
 }
 
-/// A change of a key with an expiry is made of its value until it is over for the proposer.
+/// A read-modify-write uses the key's value until it has expired on the proposer's clock.
 #[test]
 fn change_judges_expiry_by_the_proposer() {
     for ahead_ms in [-300, 0, 300] {
         let mut cluster = Cluster::new(3);
-        // The replicas that answer first have other clocks than the proposer.
+        // The replicas that reply first have clocks that differ from the proposer's.
         cluster.ahead_ms.insert(NodeId(3), ahead_ms);
         cluster.ahead_ms.insert(NodeId(1), -ahead_ms);
         write(&mut cluster, 2, Duration::from_secs(1), Level::All);
@@ -107,7 +108,7 @@ fn change_judges_expiry_by_the_proposer() {
     }
 }
 
-/// A value with a short time to live is read where a replica is ahead.
+/// A value with a short TTL is readable even if a replica's clock is ahead.
 #[test]
 fn short_lived_value_survives_a_fast_replica() {
     let mut cluster = Cluster::new(3);
@@ -119,13 +120,13 @@ fn short_lived_value_survives_a_fast_replica() {
     }
 }
 
-/// Of equal versions the one with a value counts in whatever order replicas answer.
+/// For equal versions, the record with a value wins regardless of reply order.
 #[test]
 fn value_beats_absence_at_equal_versions() {
     for (freed, level) in (1..=3).flat_map(|it| [(it, Level::All), (it, Level::Linearizable)]) {
         let mut cluster = Cluster::new(3);
         let expires_at = write(&mut cluster, 1, Duration::from_secs(60), Level::All);
-        // The copy as a replica leaves it whose clock was far ahead.
+        // Simulate a replica with a very fast clock that has freed the value.
         let store = &mut cluster.nodes.get_mut(&NodeId(freed)).unwrap().store;
         let ended = mutation::access(&store.records[&b"k"[..]]).unwrap();
         let ended = mutation::encode(&Mutation { value: None, ..ended });
@@ -152,7 +153,7 @@ fn value_that_most_replicas_have_freed_has_ended() {
     assert_eq!(copies(&cluster, b"k"), chosen, "it ends once");
 }
 
-/// A change that leaves an ended key alone ends it for everybody.
+/// A read-modify-write that leaves an expired key unchanged still deletes it for all clients.
 #[test]
 fn change_of_expired_key_deletes_it_everywhere() {
     let mut cluster = Cluster::new(3);
@@ -166,7 +167,7 @@ fn change_of_expired_key_deletes_it_everywhere() {
     assert_eq!(read(&mut cluster, 2, Level::Linearizable), End::Value(None));
 }
 
-/// Values are freed when most others say that the clock is right and not before.
+/// Values are freed only after a majority has confirmed that the clock is correct.
 #[test]
 fn expired_values_are_freed_after_clocks_agree() {
     let mut cluster = Cluster::new(3);
@@ -184,7 +185,7 @@ fn expired_values_are_freed_after_clocks_agree() {
     assert_eq!(ended(&cluster, 1), Some(cluster.wall() - drift_max));
 }
 
-/// A clock that is far behind shows nothing whose time is over for most.
+/// A very slow clock does not return a value that has expired on most other clocks.
 #[test]
 fn lagging_clock_shows_no_expired_value() {
     let mut cluster = Cluster::new(3);

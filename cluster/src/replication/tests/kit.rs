@@ -1,4 +1,4 @@
-//! The nodes of a small cluster, and the wire between them.
+//! A small test cluster and its simulated network.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -31,9 +31,9 @@ pub(super) struct Store {
     pub(super) promised: Version,
     pub(super) floor: Version,
     pub(super) is_full: bool,
-    /// The store waits for its disk.
+    /// True while the store is waiting for disk I/O.
     pub(super) is_busy: bool,
-    /// Number of times the bound of promises was raised.
+    /// Number of times the promise bound was raised.
     pub(super) promise_count: usize,
 }
 
@@ -92,7 +92,7 @@ pub(super) enum End {
     Done(Outcome),
 }
 
-/// A message on the wire.
+/// A message in flight.
 pub(super) enum Sent {
     Ask(Ask, Archive),
     Reply(Reply, Option<AlignedVec>),
@@ -104,14 +104,14 @@ pub(super) struct Cluster {
     pub(super) down: BTreeSet<NodeId>,
     /// True while no replica accepts proposals.
     pub(super) is_frozen: bool,
-    /// The result of changes, unless they add one to a number.
+    /// If set, the result of read-modify-writes. By default they increment a number.
     pub(super) computed: Option<Computed>,
-    /// Age of the messages that arrive, in milliseconds.
+    /// Age of arriving messages, in milliseconds.
     pub(super) backlog_ms: u64,
-    /// The client of the next operations.
+    /// The client that subsequent operations belong to.
     pub(super) client: ClientId,
     pub(super) now: Instant,
-    /// Distance of each node's clock ahead of the true time, in milliseconds.
+    /// How far each node's clock is ahead of true time, in milliseconds.
     pub(super) ahead_ms: BTreeMap<NodeId, i64>,
     pub(super) ends: BTreeMap<(NodeId, OpId), End>,
     keys: BTreeMap<(NodeId, OpId), Vec<u8>>,
@@ -143,7 +143,7 @@ impl Cluster {
             ends: BTreeMap::new(),
             keys: BTreeMap::new(),
         };
-        // The nodes ask each other for their clocks.
+        // The nodes exchange clock requests.
         for number in 1..=count {
             cluster.drain(NodeId(number));
         }
@@ -155,7 +155,7 @@ impl Cluster {
         WallTime::from_millis(1_000_000 + self.now.as_nanos() / 1_000_000)
     }
 
-    /// The time by a node's clock.
+    /// Returns the time on a node's clock.
     pub(super) fn now(&self, at: NodeId) -> Now {
         let ahead = self.ahead_ms.get(&at).copied().unwrap_or(0);
         let millis = self.wall().as_millis().checked_add_signed(ahead).unwrap();
@@ -178,13 +178,13 @@ impl Cluster {
         (at, op)
     }
 
-    /// Executes the outputs of a coordinator. A change adds one to a number.
+    /// Executes a coordinator's outputs. A read-modify-write increments a number.
     pub(super) fn drain(&mut self, at: NodeId) {
         let now = self.now(at);
         let node = self.nodes.get_mut(&at).unwrap();
         let mut outputs = VecDeque::new();
         loop {
-            // An output may cause new ones; they run after those that are already there.
+            // An output may produce new ones, which run after those already queued.
             outputs.extend(std::iter::from_fn(|| node.coordinator.poll_output()));
             let Some(output) = outputs.pop_front() else { break };
             match output {
@@ -272,17 +272,18 @@ impl Cluster {
         true
     }
 
-    /// Delivers all messages and runs all timers. A silent peer is not waited for: feeding it never ends.
+    /// Delivers all messages and runs timers for five seconds. The limit is needed because catch-up
+    /// of an unresponsive peer never completes.
     pub(super) fn run(&mut self) {
         self.run_until(self.now + Duration::from_secs(5));
     }
 
-    /// Delivers the messages on the wire, and runs the retries that are due soon.
+    /// Delivers the messages in flight and runs the retries that are due soon.
     pub(super) fn run_briefly(&mut self) {
         self.run_until(self.now + Duration::from_millis(70));
     }
 
-    /// Lets time pass.
+    /// Advances time.
     pub(super) fn wait(&mut self, time: Duration) {
         let until = self.now + time;
         self.run_until(until);

@@ -1,4 +1,4 @@
-//! Read leases: at their holder, at other coordinators, and at the replicas that grant them.
+//! Tests of read leases on the holder, on other coordinators, and on the granting replicas.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Coordinators and replicas of a few nodes, on a network that loses messages only when told to.
+//! Tests of coordinators and replicas on a few nodes, over a network that drops messages only on
+//! request.
 
 mod acceptor;
 mod basics;

@@ -18,7 +18,8 @@ fn replicas(cluster: &Cluster) -> Vec<u16> {
     placement.replicas(placement.token(KEY)).iter().map(|node| node.0).collect()
 }
 
-/// Five nodes, of which one with a fast clock has just written "old". Returns also a node that has not seen it.
+/// Returns five nodes, one of which has a fast clock and has just written "old", and a node that
+/// has not seen the write.
 fn after_write_with_fast_clock() -> (Cluster, u16) {
     let mut cluster = Cluster::new(5);
     let replicas = replicas(&cluster);
@@ -57,7 +58,7 @@ fn conflict_does_not_wait_for_a_frozen_replica() {
     assert_eq!(cluster.read(other, KEY, Level::Quorum), text("new"));
 }
 
-/// Before each attempt arrives, the replicas get a newer write from another node.
+/// Before each attempt arrives, the replicas receive a newer write from another node.
 #[test]
 fn concurrent_writes_cause_one_retry_at_most() {
     let (mut cluster, slow) = after_write_with_fast_clock();
@@ -107,7 +108,8 @@ fn pipeline_keeps_its_order_across_a_retry() {
     assert_eq!(cluster.read(other, KEY, Level::All), text("2"));
 }
 
-/// The second write begins with a version above the old record, while the first still has to be retried.
+/// The second write starts with a version above the old record, while the first still needs a
+/// retry.
 #[test]
 fn retried_write_does_not_overtake_its_successor() {
     let (mut cluster, other) = after_write_with_fast_clock();
@@ -140,7 +142,8 @@ fn write_refused_by_all_is_never_applied() {
     assert_eq!(cluster.read(1, KEY, Level::All), End::Value(None));
 }
 
-/// Deletes the key, which the first two replicas to reply do not have. Returns the number of records after that.
+/// Deletes the key, which the first two replicas to reply do not have. Returns the total number of
+/// records afterwards.
 fn delete_nothing(cluster: &mut Cluster) -> usize {
     cluster.now = cluster.now + Duration::from_millis(1);
     cluster.computed = Some(Computed::KeepDeleted);

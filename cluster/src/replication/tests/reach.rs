@@ -1,4 +1,4 @@
-//! Operations whose replicas cannot be reached, are lost, or refuse.
+//! Tests of operations whose replicas are unreachable, are lost, or reject requests.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ fn not_applied(why: Why) -> End {
     End::Done(Outcome::NotApplied(why))
 }
 
-/// A write that the third replica has missed because it could not be reached.
+/// Returns a script in which the third replica has missed a write because it was unreachable.
 fn missed_by_the_third() -> Script {
     let mut script = Script::new(3);
     script.reach(&[1, 2]);
@@ -56,7 +56,7 @@ fn answer_counts_after_its_replica_is_lost() {
     assert_eq!(script.ends[&op], text("v"));
 }
 
-/// Who is lost before it has answered is not waited for.
+/// An operation does not wait for a replica that is lost before it replies.
 #[test]
 fn lost_replica_is_not_waited_for() {
     let mut script = Script::new(3);
@@ -76,14 +76,14 @@ fn lost_replica_is_not_waited_for() {
     assert_eq!(script.ends[&op], not_applied(Why::TooFew { reachable: 1, needed: 2 }));
 }
 
-/// Seed 0x55d4ab3 spent its time on them: each refusal led to a retry of its own.
+/// Seed 0x55d4ab3 spent most of its time on retries, because each rejection scheduled its own.
 #[test]
 fn busy_replicas_are_asked_again_together() {
     for level in [Level::All, Level::Linearizable] {
         let mut script = Script::new(3);
         script.begin(b"k", level, Work::Read);
         script.refuse(3, Reason::Epoch);
-        // It stays refused while it cannot be asked.
+        // The replica keeps its rejected status while it is unreachable.
         script.reach(&[1, 2]);
         for _ in 0..50 {
             script.refuse(1, Reason::Epoch);
@@ -111,7 +111,7 @@ fn change_is_made_with_no_more_than_majority() {
     assert!(is_acknowledged(&script.ends[&op]));
 }
 
-/// A peer is fed when it can be reached and not before.
+/// Catch-up starts only once the peer is reachable.
 #[test]
 fn catch_up_waits_until_peer_is_reachable() {
     let mut script = missed_by_the_third();
@@ -125,7 +125,7 @@ fn catch_up_waits_until_peer_is_reachable() {
     assert_eq!((lag(&script), script.coordinator.stats().caught_up), (None, 1));
 }
 
-/// Feeding goes on when another is lost and pauses when the peer is.
+/// Catch-up continues if another node is lost, and pauses if its own peer is lost.
 #[test]
 fn catch_up_pauses_only_for_its_peer() {
     let mut script = missed_by_the_third();
@@ -146,7 +146,7 @@ fn catch_up_pauses_only_for_its_peer() {
     assert_eq!(lag(&script), None);
 }
 
-/// A copy that is not confirmed in time is sent again.
+/// A catch-up write that is not confirmed in time is resent.
 #[test]
 fn unconfirmed_copy_is_sent_again() {
     let mut script = missed_by_the_third();
@@ -160,7 +160,7 @@ fn unconfirmed_copy_is_sent_again() {
     assert_eq!(lag(&script), None);
 }
 
-/// Who could not say it yet is asked again and nobody else.
+/// Only the replicas that asked for a retry receive the request again.
 #[test]
 fn only_unready_replicas_are_asked_again() {
     let mut script = Script::new(3);
@@ -189,7 +189,7 @@ fn only_unready_replicas_are_asked_again() {
     assert!(is_acknowledged(&script.ends[&kept]));
 }
 
-/// A write below something larger is made again above it.
+/// A preempted write is retried with a higher version.
 #[test]
 fn outbid_write_is_retried_above() {
     let mut script = Script::new(3);
@@ -214,7 +214,7 @@ fn outbid_write_is_retried_above() {
     assert_eq!(script.coordinator.stats().retries, 1);
 }
 
-/// What was promised before everything was removed is no more.
+/// A flush invalidates earlier promises.
 #[test]
 fn flush_voids_earlier_promises() {
     let mut script = Script::new(3);
@@ -229,7 +229,7 @@ fn flush_voids_earlier_promises() {
     assert!(proposed(&script.last().2).version.timestamp > at, "else it would be removed, too");
 }
 
-/// Seed 0x50e0a6: an append was read, then removed with everything else, and came back.
+/// Seed 0x50e0a6: an append was read, then flushed, and then reappeared.
 #[test]
 fn flush_voids_possibly_accepted_values() {
     for is_accepted in [true, false] {
@@ -251,7 +251,7 @@ fn flush_voids_possibly_accepted_values() {
     }
 }
 
-/// A linearizable read that has to propose a record, since only one replica has it.
+/// Starts a linearizable read that must propose a record because only one replica has it.
 fn read_that_proposes(script: &mut Script) -> OpId {
     let op = script.begin(b"k", Level::Linearizable, Work::Read);
     let newer = record(b"k", b"x", 5);
@@ -263,7 +263,7 @@ fn read_that_proposes(script: &mut Script) -> OpId {
     op
 }
 
-/// A read that came to nothing was not applied whatever it has proposed.
+/// A failed read is reported as not applied, even if it proposed a record.
 #[test]
 fn failed_read_is_never_unknown() {
     let mut script = Script::new(3);
@@ -299,7 +299,7 @@ fn change_deferred_by_all_is_not_applied() {
     assert_eq!(script.ends[&op], not_applied(Why::Refused(Reason::Frozen)));
 }
 
-/// A change that was sent is unknown when its time is up.
+/// A read-modify-write that times out after it was proposed has an unknown outcome.
 #[test]
 fn sent_change_times_out_as_unknown() {
     let mut script = Script::new(3);
@@ -312,7 +312,7 @@ fn sent_change_times_out_as_unknown() {
     assert_eq!(script.ends[&op], End::Done(Outcome::Unknown(why)));
 }
 
-/// Who is outbid again and again pauses longer up to a bound.
+/// A repeatedly preempted round backs off exponentially, up to a limit.
 #[test]
 fn outbid_round_backs_off_up_to_bound() {
     let mut script = Script::new(3);
@@ -332,7 +332,8 @@ fn outbid_round_backs_off_up_to_bound() {
     assert!(pauses.iter().any(|it| *it > millis(10)), "{pauses:?}");
 }
 
-/// One replica was away and comes back; the other is silent, which the coordinator does not know yet.
+/// One replica returns after an outage. The other is unresponsive, which the coordinator has not
+/// detected yet.
 #[test]
 fn reconnected_replica_is_asked_for_pending_work() {
     for level in [Level::Quorum, Level::Linearizable] {

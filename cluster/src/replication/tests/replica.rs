@@ -1,4 +1,5 @@
-//! One replica on its store: its answers, the data that they wait for, and the end of its promises.
+//! Tests of a single replica on its store: its replies, their durability conditions, and the
+//! lifetime of its promises.
 
 use std::time::Duration;
 
@@ -41,7 +42,7 @@ impl One {
         }
     }
 
-    /// Restarts the node: only the data in its store remains.
+    /// Restarts the node. Only the data in its store survives.
     fn restart(&mut self) {
         self.replica = Replica::new(self.store.promised);
     }
@@ -69,7 +70,7 @@ impl One {
         self.handle(ask, mutation).unwrap()
     }
 
-    /// The reply to a request about the key, and the data that must be durable before it.
+    /// Returns the reply to a request and the data that must be durable before it is sent.
     fn ask(&mut self, kind: AskKind, mutation: &Mutation<'_>) -> (ReplyKind, Hold) {
         let answer = self.answer(kind, mutation);
         let Reply { request, kind, .. } = answer.reply.expect("somebody has asked");
@@ -95,7 +96,7 @@ fn version(number: u64) -> Version {
     Version { timestamp: Timestamp(Timestamp::from_wall(WALL).0 + number), node: NodeId(2) }
 }
 
-/// The key with a value, at version `number`.
+/// Returns a write of `value` at version `number`.
 fn put(value: &[u8], number: u64) -> Mutation<'_> {
     Mutation::new(b"k", Some(value), version(number))
 }
@@ -113,7 +114,7 @@ const SURE: ReplyKind = ReplyKind::Found { is_sure: true };
 const UNSURE: ReplyKind = ReplyKind::Found { is_sure: false };
 const PROMISED: ReplyKind = ReplyKind::Promised { is_sure: true };
 
-/// A write waits for what it appends or for the record that is newer.
+/// The reply to a write waits for the appended record, or for the newer record that superseded it.
 #[test]
 fn write_waits_for_its_own_or_newer_record() {
     let mut one = One::new();
@@ -124,7 +125,8 @@ fn write_waits_for_its_own_or_newer_record() {
     assert_eq!(one.read(), (SURE, Some(b"b".to_vec())));
 }
 
-/// Most clocks were an hour ahead, and were set right: what was written then stays above all writes for an hour.
+/// Most clocks were an hour ahead and were then corrected. A record from that time supersedes all
+/// writes for an hour.
 #[test]
 fn write_losing_to_future_record_is_refused() {
     let mut one = One::new();
@@ -135,7 +137,7 @@ fn write_losing_to_future_record_is_refused() {
     assert!(matches!(one.store.apply(place, &ahead), Ok(Applied::Won { .. })));
     let by = ReplyKind::Outbid { by: ahead.version.into() };
     assert_eq!(one.ask(AskKind::Write, &put(b"a", 5)), (by, Hold::Nothing));
-    // One that clocks may differ by is a write of the same time.
+    // A record within the drift limit counts as a concurrent write.
     let mut one = One::new();
     let timestamp = Timestamp::from_wall(WALL + CONFIG.drift_max);
     let ahead = Mutation { version: Version { timestamp, node: NodeId(3) }, ..put(b"ahead", 1) };
@@ -143,7 +145,7 @@ fn write_losing_to_future_record_is_refused() {
     assert_eq!(one.ask(AskKind::Write, &put(b"a", 5)), (WRITTEN, Hold::Record));
 }
 
-/// A plain write has to be above a promise and above what was removed.
+/// A plain write must exceed both the promise and the last flush.
 #[test]
 fn plain_write_must_exceed_promise_and_flush() {
     let mut one = One::new();
@@ -159,7 +161,7 @@ fn plain_write_must_exceed_promise_and_flush() {
     assert_eq!(one.read(), (SURE, Some(b"d".to_vec())));
 }
 
-/// A promise is for a ballot above all that was promised accepted or removed.
+/// A promise requires a ballot above everything promised, accepted or flushed.
 #[test]
 fn promise_needs_the_highest_ballot() {
     let mut one = One::new();
@@ -183,7 +185,7 @@ fn promise_needs_the_highest_ballot() {
     assert_eq!(one.say(AskKind::Prepare, &ballot(10)), PROMISED);
 }
 
-/// A bound of promises is durable for a lease before the first of them is given.
+/// The promise bound is persisted one lease period ahead before the first promise is made.
 #[test]
 fn promise_bound_is_durable_before_first_promise() {
     let mut one = One::new();
@@ -201,7 +203,7 @@ fn promise_bound_is_durable_before_first_promise() {
     assert!(one.store.promised > beyond);
 }
 
-/// After a restart all up to the bound counts as promised.
+/// After a restart, every ballot up to the bound counts as promised.
 #[test]
 fn restart_treats_the_bound_as_promised() {
     let mut one = One::new();
@@ -235,7 +237,7 @@ fn having_nothing_is_sure() {
     assert_eq!(one.read(), (SURE, None));
 }
 
-/// What was promised is accepted and what is below the promise is not.
+/// The promised ballot is accepted, and lower ballots are not.
 #[test]
 fn accept_needs_at_least_the_promised_ballot() {
     let mut one = One::new();
@@ -243,7 +245,7 @@ fn accept_needs_at_least_the_promised_ballot() {
     assert_eq!(one.ask(AskKind::Accept, &put(b"a", 4)), (outbid(5), Hold::Nothing));
     assert_eq!(one.ask(AskKind::Accept, &put(b"b", 5)), (ReplyKind::Accepted, Hold::Appended));
     assert_eq!(one.read(), (SURE, Some(b"b".to_vec())));
-    // This ballot was promised by other replicas, and is above all versions known here.
+    // Other replicas promised this ballot, and it is above all versions known here.
     assert_eq!(one.say(AskKind::Accept, &put(b"c", 6)), ReplyKind::Accepted);
     assert_eq!(one.say(AskKind::Accept, &put(b"b", 5)), outbid(6), "it comes too late");
     one.say(AskKind::Prepare, &ballot(7));
@@ -251,14 +253,13 @@ fn accept_needs_at_least_the_promised_ballot() {
     assert_eq!(one.read(), (SURE, Some(b"d".to_vec())));
 }
 
-/// What was accepted is accepted once more when it is asked once more.
 #[test]
 fn accept_is_idempotent() {
     let mut one = One::new();
     one.say(AskKind::Prepare, &ballot(5));
     one.say(AskKind::Accept, &put(b"a", 5));
     assert_eq!(one.ask(AskKind::Accept, &put(b"a", 5)), (ReplyKind::Accepted, Hold::Appended));
-    // The ballot was accepted before, so a larger promise to another proposer does not matter.
+    // The ballot was already accepted, so a higher promise to another proposer is irrelevant.
     one.say(AskKind::Prepare, &ballot(9));
     assert_eq!(one.say(AskKind::Accept, &put(b"a", 5)), ReplyKind::Accepted);
     assert_eq!(one.say(AskKind::Prepare, &ballot(9)), outbid(9), "which holds");
@@ -267,20 +268,20 @@ fn accept_is_idempotent() {
     assert_eq!(one.say(AskKind::Accept, &put(b"a", 5)), bound, "who can tell how it came");
 }
 
-/// What came to the store by another way is neither overwritten nor taken for accepted.
+/// A record that reached the store another way is neither overwritten nor treated as accepted.
 #[test]
 fn merged_record_is_neither_overwritten_nor_accepted() {
     let mut one = One::new();
     one.say(AskKind::Prepare, &ballot(5));
     one.store.apply(Slot::of(b"k").first(), &put(b"a", 9)).unwrap();
     assert_eq!(one.say(AskKind::Accept, &put(b"b", 5)), outbid(9));
-    // At the floor the record may have come from a merge that is forgotten.
+    // At the floor, the record may have come from a merge that is no longer tracked.
     one.replica = Replica::new(version(9));
     assert_eq!(one.say(AskKind::Accept, &put(b"a", 9)), outbid(9));
     assert_eq!(one.read(), (UNSURE, Some(b"a".to_vec())));
 }
 
-/// A copy that changes nothing leaves what was accepted sure.
+/// A repair that changes nothing leaves the record marked as accepted.
 #[test]
 fn redundant_copy_keeps_acceptance_sure() {
     let mut one = One::new();
@@ -289,7 +290,7 @@ fn redundant_copy_keeps_acceptance_sure() {
     assert_eq!(one.say(AskKind::Repair, &put(b"a", 4)), WRITTEN);
     assert_eq!(one.say(AskKind::Repair, &put(b"b", 5)), WRITTEN);
     assert_eq!(one.read(), (SURE, Some(b"b".to_vec())));
-    // After one copy has changed the record, later copies leave it unsure.
+    // Once a repair has changed the record, later repairs do not restore that mark.
     one.say(AskKind::Repair, &put(b"c", 6));
     one.say(AskKind::Repair, &put(b"c", 6));
     one.say(AskKind::Repair, &put(b"d", 7));
@@ -312,7 +313,7 @@ fn copy_that_is_not_below_promise_ends_it() {
     }
 }
 
-/// A copy of which nobody wants to hear is taken without an answer.
+/// A repair with request ID 0 is applied without a reply.
 #[test]
 fn unnumbered_repair_gets_no_answer() {
     let mut one = One::new();
@@ -321,7 +322,7 @@ fn unnumbered_repair_gets_no_answer() {
     assert_eq!(one.read(), (SURE, Some(b"a".to_vec())));
 }
 
-/// What was removed is neither promised nor accepted again.
+/// A flushed ballot is neither promised nor accepted again.
 #[test]
 fn flushed_ballots_are_refused() {
     let mut one = One::new();
@@ -329,13 +330,13 @@ fn flushed_ballots_are_refused() {
     one.store.floor = version(5);
     assert_eq!(one.say(AskKind::Accept, &put(b"a", 5)), outbid(5), "though it was promised");
     assert_eq!(one.say(AskKind::Accept, &put(b"a", 6)), ReplyKind::Accepted);
-    // A version at the removal's floor is refused even without a promise.
+    // A version at the flush floor is rejected even without a promise.
     let mut one = One::new();
     one.store.floor = version(8);
     assert_eq!(one.say(AskKind::Accept, &put(b"a", 8)), outbid(8));
 }
 
-/// A promise is forgotten when the version has reached it and not sooner.
+/// A promise is dropped exactly when the key's version reaches it.
 #[test]
 fn promise_lasts_until_a_version_reaches_it() {
     let mut one = One::new();
@@ -352,7 +353,7 @@ fn promise_lasts_until_a_version_reaches_it() {
     assert_eq!(one.replica.promise_count(), 0);
 }
 
-/// Of too many promises the oldest are kept by the floor.
+/// When the promise limit is exceeded, the floor covers the oldest ones.
 #[test]
 fn excess_promises_fold_into_the_floor() {
     let mut one = One::new();
@@ -377,7 +378,7 @@ fn excess_promises_fold_into_the_floor() {
     );
 }
 
-/// A node answers for what it serves and in its epoch only.
+/// A replica serves requests only in a serving state and in its own epoch.
 #[test]
 fn replica_serves_only_its_slots_and_epoch() {
     let kinds = [AskKind::Read, AskKind::Write, AskKind::Repair, AskKind::Prepare, AskKind::Accept];
@@ -432,7 +433,7 @@ fn clock_is_shown_to_whoever_asks() {
     assert_eq!((answer.record.is_none(), answer.hold), (true, Hold::Nothing));
 }
 
-/// A version from too far ahead is refused and one that is not is passed by the clock.
+/// A version too far in the future is rejected. Any other version advances the clock.
 #[test]
 fn versions_advance_the_clock_unless_too_far() {
     let far = Timestamp::from_wall(WALL + CONFIG.drift_max + Duration::from_millis(1));
@@ -450,7 +451,7 @@ fn versions_advance_the_clock_unless_too_far() {
     assert_eq!(one.clock.latest(), Timestamp::ZERO, "what is read has no version yet");
 }
 
-/// What a store cannot do is refused and what it will do later is asked again.
+/// A store error causes a rejection, and a busy store causes a retry.
 #[test]
 fn store_errors_refuse_and_busy_stores_retry() {
     for kind in [AskKind::Write, AskKind::Repair, AskKind::Accept] {

@@ -1,4 +1,4 @@
-//! The outcome that a change has told its client holds, however often its round is tried.
+//! The outcome reported for a read-modify-write stays valid however often its round is retried.
 
 use super::kit::{CONFIG, End, is_acknowledged};
 use super::script::{Script, promised, proposed, record};
@@ -7,10 +7,11 @@ use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::Mutation;
 use crate::wire::message::{AskKind, ReplyKind};
 
-/// Two appends that share a round: "a" begins first, and has less time left.
+/// Starts two appends that share a round. The first has the earlier deadline.
 fn two_in_a_round(script: &mut Script) -> (OpId, OpId) {
     let before = script.begin(b"k", Level::Linearizable, Work::Read);
-    // The replicas disagree about the first read, so it starts a round, and the two changes wait behind it.
+    // The replicas disagree on the first read, so it starts a round and the two appends queue
+    // behind it.
     script.reply(1, script::found(), None);
     script.reply(2, script::found(), Some(&record(b"k", b"x", 5)));
     assert_eq!(script.last().1.kind, AskKind::Prepare);
@@ -26,14 +27,14 @@ fn two_in_a_round(script: &mut Script) -> (OpId, OpId) {
     (early, late)
 }
 
-/// What may have been accepted is proposed again with all its changes.
+/// A possibly accepted value is proposed again with all its operations.
 #[test]
 fn possibly_accepted_round_keeps_all_its_changes() {
     let mut script = Script::new(3);
     let (early, late) = two_in_a_round(&mut script);
     let base = record(b"k", b"x", 5);
     let letters = |script: &Script| script.made[&late].clone();
-    // Replica 3 accepts the first try, the other two refuse it.
+    // Replica 3 accepts the first attempt, and the other two reject it.
     script.reply(1, promised(), Some(&base));
     script.reply(2, promised(), Some(&base));
     let first = script.last().2.clone();
@@ -42,11 +43,11 @@ fn possibly_accepted_round_keeps_all_its_changes() {
     script.outbid(1);
     script.outbid(2);
     script.reply(3, ReplyKind::Accepted, None);
-    // The deadline of the first change passes.
+    // The first operation's deadline passes.
     script.now = script.now + CONFIG.request_timeout / 2;
     script.run_until_asked(AskKind::Prepare);
     assert!(matches!(script.ends[&early], End::Done(Outcome::Unknown(_))), "{:?}", script.ends);
-    // The majority of the second try lacks the first one, and no replica accepts the second try.
+    // The second attempt's majority has not seen the first, and no replica accepts the second.
     script.reply(1, promised(), Some(&base));
     script.reply(2, promised(), Some(&base));
     assert_eq!(script.last().1.kind, AskKind::Accept);
@@ -56,7 +57,7 @@ fn possibly_accepted_round_keeps_all_its_changes() {
     script.outbid(1);
     script.outbid(2);
     script.outbid(3);
-    // The third majority finds the first try.
+    // The third majority finds the first attempt.
     script.run_until_asked(AskKind::Prepare);
     script.reply(1, promised(), Some(&base));
     let found = Mutation { ..proposed(&first) };
@@ -75,7 +76,7 @@ fn possibly_accepted_round_keeps_all_its_changes() {
 fn unapplied_change_is_in_no_later_try() {
     let mut script = Script::new(3);
     let (early, late) = two_in_a_round(&mut script);
-    // No replica promises before the deadline of the first change.
+    // No replica promises before the first operation's deadline.
     script.outbid(1);
     script.outbid(2);
     script.outbid(3);
@@ -91,7 +92,7 @@ fn unapplied_change_is_in_no_later_try() {
     assert_eq!(script.coordinator.stats().retries, 1, "the first tries are none");
 }
 
-/// Lets two replicas without a record promise, and accept what is proposed.
+/// Makes two replicas without a record promise and accept.
 fn agree(script: &mut Script) {
     for kind in [promised(), ReplyKind::Accepted] {
         script.reply(1, kind, None);
@@ -99,13 +100,14 @@ fn agree(script: &mut Script) {
     }
 }
 
-/// With one version for all, a compare-and-set on an earlier result would replace the later ones.
+/// If all results shared a version, a compare-and-set on an earlier result would overwrite the
+/// later ones.
 #[test]
 fn results_of_one_round_have_rising_versions() {
     let mut script = Script::new(3);
     let between = script.begin(b"k", Level::Linearizable, Work::Read);
     let [before, first] = [(); 2].map(|()| script.begin(b"k", Level::Linearizable, Work::Change));
-    // The replicas disagree about the read, so it joins the changes that wait for the next round.
+    // The replicas disagree on the read, so it joins the operations queued for the next round.
     script.asked.swap(0, 1);
     script.reply(1, script::found(), None);
     script.reply(2, script::found(), Some(&record(b"k", b"x", 5)));
@@ -124,7 +126,7 @@ fn results_of_one_round_have_rising_versions() {
     assert_eq!(proposed(&script.records[&between]).version, written(first));
 }
 
-/// Another node's record lies between the versions that the round has taken for its results.
+/// Another node's record lies among the versions that the round reserved for its results.
 #[test]
 fn round_without_room_for_versions_tries_again() {
     let mut script = Script::new(3);

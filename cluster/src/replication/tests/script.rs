@@ -1,4 +1,4 @@
-//! One coordinator, with replicas whose answers the test writes.
+//! A test harness for one coordinator with scripted replica replies.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -16,25 +16,25 @@ use crate::topology::Topology;
 use crate::topology::tests::topology;
 use crate::wire::message::{Ask, AskKind, Reason, Reply, ReplyKind};
 
-/// The letters that changes append.
+/// The letters that read-modify-writes append.
 const LETTERS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
-/// Most timeouts handled in one call.
+/// Maximum number of timeouts handled in one call.
 const TURNS_MAX: usize = 10_000;
 
 pub(super) struct Script {
     pub(super) coordinator: Coordinator,
     pub(super) now: Instant,
-    /// All requests, the latest last.
+    /// All requests, oldest first.
     pub(super) asked: Vec<(Vec<NodeId>, Ask, Archive)>,
     pub(super) ends: BTreeMap<OpId, End>,
-    /// The last value that the driver computed for each change.
+    /// The last value that the driver computed for each read-modify-write.
     pub(super) made: BTreeMap<OpId, Vec<u8>>,
     /// The record that each read has returned.
     pub(super) records: BTreeMap<OpId, Archive>,
     pub(super) logged: Vec<Archive>,
-    /// Requests for clocks: node and request number. Each node answers at once unless the clocks
-    /// are silent.
+    /// Pending clock requests, as node and request ID. They are answered immediately unless
+    /// `clocks_are_silent` is set.
     pub(super) clocks_asked: Vec<(NodeId, u64)>,
     pub(super) clocks_are_silent: bool,
     /// The key of each operation, and its letter.
@@ -42,14 +42,15 @@ pub(super) struct Script {
 }
 
 impl Script {
-    /// A coordinator at node 1, in a cluster of nodes `members`, which show their clocks.
+    /// Creates a coordinator on node 1 of a cluster of `members` nodes that reply to clock
+    /// requests.
     pub(super) fn new(members: u16) -> Self {
         let mut script = Self::empty();
         script.view(topology(members, 3));
         script
     }
 
-    /// As [`Script::new`], for a node that has used versions up to `past`.
+    /// Like [`Script::new`], for a node that has used versions up to `past`.
     pub(super) fn of_past(members: u16, past: Timestamp) -> Self {
         let mut script = Self::empty();
         script.coordinator.clock_mut().pass(past);
@@ -77,7 +78,7 @@ impl Script {
         }
     }
 
-    /// As [`Script::new`], with members that do not show their clocks.
+    /// Like [`Script::new`], with members that do not reply to clock requests.
     pub(super) fn of_silent_clocks(members: u16) -> Self {
         let mut script = Self::empty();
         script.clocks_are_silent = true;
@@ -123,7 +124,7 @@ impl Script {
         op
     }
 
-    /// Executes the coordinator's outputs. A change appends its letter.
+    /// Executes the coordinator's outputs. A read-modify-write appends its letter.
     pub(super) fn drain(&mut self) {
         let now = self.now();
         let mut outputs = VecDeque::new();
@@ -172,7 +173,7 @@ impl Script {
         }
     }
 
-    /// Answers a request for a node's clock.
+    /// Replies to a clock request.
     pub(super) fn show_clock(&mut self, node: NodeId, request: u64, wall: WallTime) {
         let (now, kind) = (self.now(), ReplyKind::Clock);
         self.coordinator.on_heard(now, node, wall);
@@ -180,12 +181,12 @@ impl Script {
         self.drain();
     }
 
-    /// The latest request.
+    /// Returns the latest request.
     pub(super) fn last(&self) -> &(Vec<NodeId>, Ask, Archive) {
         self.asked.last().unwrap()
     }
 
-    /// Answers a request as a node.
+    /// Replies to a request on behalf of a node.
     pub(super) fn answer(
         &mut self,
         from: u16,
@@ -198,13 +199,13 @@ impl Script {
         self.drain();
     }
 
-    /// Answers the latest request as a node.
+    /// Replies to the latest request on behalf of a node.
     pub(super) fn reply(&mut self, from: u16, kind: ReplyKind, record: Option<&Mutation<'_>>) {
         let request = self.last().1.request;
         self.answer(from, request, kind, record);
     }
 
-    /// Refuses the latest try because of a larger promise.
+    /// Preempts the latest attempt with a higher promise.
     pub(super) fn outbid(&mut self, from: u16) {
         let by = mutation::access(&self.last().2).unwrap().version;
         self.reply(from, ReplyKind::Outbid { by: by.into() }, None);
@@ -221,7 +222,7 @@ impl Script {
         while !self.asked[before..].iter().any(|(_, ask, _)| ask.kind == kind) {
             turns += 1;
             assert!(turns < TURNS_MAX, "it is asked at some time");
-            let at = self.coordinator.poll_timeout().expect("something is under way");
+            let at = self.coordinator.poll_timeout().expect("an operation is in flight");
             self.now = self.now.max(at);
             let now = self.now();
             self.coordinator.handle_timeout(now);

@@ -19,7 +19,7 @@ fn lag(script: &Script) -> Option<u64> {
     script.coordinator.lags().find(|(peer, _)| *peer == NodeId(3)).map(|(_, missed)| missed.from)
 }
 
-/// A replica that stands still holds up nothing and is fed all when it goes on.
+/// A stalled replica delays no write and catches up completely when it resumes.
 #[test]
 fn paused_replica_delays_nothing_and_catches_up() {
     const WRITE_COUNT: usize = 100_000;
@@ -33,13 +33,13 @@ fn paused_replica_delays_nothing_and_catches_up() {
         script.answer(1, request, WRITTEN, None);
         script.answer(2, request, WRITTEN, None);
         assert!(is_acknowledged(&script.ends[&op]), "{number}: {:?}", script.ends[&op]);
-        // 50,000 writes in a second, each with a deadline of one second.
+        // 50,000 writes per second, each with a timeout of one second.
         script.run_for(Duration::from_micros(20));
         script.asked.clear();
     }
-    assert!(most_count <= 1 + LogSlice::COUNT_MAX, "{most_count} operations under way");
-    assert!(most_bytes <= 1_000, "{most_bytes} bytes under way");
-    // The replica goes on, and confirms all copies that it gets.
+    assert!(most_count <= 1 + LogSlice::COUNT_MAX, "{most_count} operations in flight");
+    assert!(most_bytes <= 1_000, "{most_bytes} bytes in flight");
+    // The replica resumes and confirms every write that it receives.
     let mut fed = 0;
     while lag(&script).is_some() {
         let asked = std::mem::take(&mut script.asked);
@@ -54,7 +54,7 @@ fn paused_replica_delays_nothing_and_catches_up() {
     assert!(fed >= WRITE_COUNT - 128, "{fed} of {WRITE_COUNT} were fed");
 }
 
-/// A copy that is confirmed late is not missed and one that is refused is.
+/// A write that is confirmed late is not missed, but a rejected one is.
 #[test]
 fn refused_copy_is_missed_but_late_is_not() {
     let mut script = Script::new(3);
@@ -78,7 +78,7 @@ fn refused_copy_is_missed_but_late_is_not() {
     }
 }
 
-/// A copy that is not confirmed by its deadline or by the loss of its peer is missed.
+/// A write counts as missed if its deadline passes or its peer is lost before confirmation.
 #[test]
 fn unconfirmed_copy_counts_as_missed() {
     for is_lost in [false, true] {
@@ -99,13 +99,13 @@ fn unconfirmed_copy_counts_as_missed() {
             script.run_for(CONFIG.request_timeout);
         }
         assert_eq!(lag(&script), Some(2), "from its place in the log on");
-        // Later answers do not matter.
+        // Later replies are ignored.
         script.answer(3, request, WRITTEN, None);
         assert_eq!(lag(&script), Some(2));
     }
 }
 
-/// What a round has chosen is missed by who has not confirmed it.
+/// A replica that does not confirm a chosen value has missed it.
 #[test]
 fn unconfirmed_round_result_counts_as_missed() {
     for is_confirmed in [false, true] {
@@ -126,7 +126,7 @@ fn unconfirmed_round_result_counts_as_missed() {
     }
 }
 
-/// A replica that tells something older after a read is decided is mended.
+/// A replica that returns an older record after the read is decided is repaired.
 #[test]
 fn late_stale_answer_triggers_read_repair() {
     let mut script = Script::new(3);
@@ -166,7 +166,7 @@ fn operations_under_way_are_bounded_in_bytes() {
     assert_eq!(script.ends.get(&ops[3]), Some(&refused));
     assert_eq!(script.ends.get(&ops[4]), Some(&refused));
     assert!(script.coordinator.op_bytes() <= CONFIG.op_bytes_max);
-    // Records in the answers count, too.
+    // Records in replies also count.
     script.run_for(CONFIG.request_timeout);
     assert_eq!(script.coordinator.op_bytes(), 0);
     let read = script.begin(b"k", Level::All, Work::Read);
@@ -181,7 +181,7 @@ fn operations_under_way_are_bounded_in_bytes() {
     assert_eq!(script.ends.get(&alone), None, "one that is alone may be larger");
 }
 
-/// A read that is decided by two equal answers with this value. Returns its request number.
+/// Runs a read that two matching replies decide. Returns its request ID.
 fn decided_read(script: &mut Script, key: &[u8], value: &[u8]) -> u64 {
     let op = script.begin(key, Level::Quorum, Work::Read);
     let (request, new) = (script.last().1.request, record(key, value, 9));
@@ -191,7 +191,7 @@ fn decided_read(script: &mut Script, key: &[u8], value: &[u8]) -> u64 {
     request
 }
 
-/// True when the coordinator repairs the third replica after it returns an older record.
+/// Returns true if the coordinator repairs the third replica after it returns an older record.
 fn is_mended(script: &mut Script, key: &[u8], request: u64) -> bool {
     let before = script.asked.len();
     script.answer(3, request, found(), Some(&record(key, b"old", 5)));
@@ -237,7 +237,7 @@ fn read_repair_lasts_until_the_deadline() {
     assert!(is_mended(&mut script, b"k", late));
 }
 
-/// Each late replica of a read that one has decided is mended.
+/// Each late replica of a read at level `one` is repaired.
 #[test]
 fn read_at_one_repairs_each_late_replica() {
     let mut script = Script::new(3);
@@ -270,7 +270,7 @@ fn read_that_has_found_nothing_leaves_nothing() {
     assert!(!is_mended(&mut script, b"k", request));
 }
 
-/// A late answer that something larger was there moves the clock.
+/// A late preemption advances the clock.
 #[test]
 fn late_outbid_advances_the_clock() {
     let mut script = Script::new(3);

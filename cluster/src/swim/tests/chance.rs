@@ -1,10 +1,10 @@
-//! Random tests: damaged bytes for one machine.
+//! Property tests that feed corrupted packets to a single state machine.
 
 use proptest::prelude::*;
 
 use super::*;
 
-/// The visible state of a machine.
+/// Returns the observable state of a state machine.
 fn known(swim: &Swim) -> (Vec<Member>, u32, Option<Instant>) {
     (swim.members().copied().collect(), swim.local_health(), swim.poll_timeout())
 }

@@ -1,8 +1,8 @@
-//! Actions of one machine on its own: probes, conclusions from silence, and the members that it tells.
+//! Tests of timer-driven behavior: probes, suspicions and dissemination.
 
 use super::*;
 
-/// Member 1, which knows all members up to number `last` and has no news to spread.
+/// Returns member 1 after it has learned of all members up to number `last`.
 fn acquainted(last: u64) -> (Swim, Instant) {
     let mut swim = alone(Config::lan());
     let claims: Vec<Member> = (3..=last).map(|id| member(id, State::Alive, 0)).collect();
@@ -19,7 +19,7 @@ fn acquainted(last: u64) -> (Swim, Instant) {
     (swim, AT)
 }
 
-/// Runs the machine's timers until it sends the packet that `is_it` looks for.
+/// Runs timers until the state machine sends a packet that matches `is_it`.
 fn next(
     swim: &mut Swim,
     now: &mut Instant,
@@ -40,7 +40,7 @@ fn is_ping(body: &Body) -> bool {
     matches!(body, Body::Ping { .. })
 }
 
-/// The silent are pinged again and through others then suspected and told.
+/// An unresponsive member is pinged again, probed indirectly, then suspected and notified.
 #[test]
 fn silent_member_is_probed_indirectly_then_suspected() {
     let (mut swim, mut now) = acquainted(5);
@@ -61,11 +61,11 @@ fn silent_member_is_probed_indirectly_then_suspected() {
     let again = next(&mut swim, &mut now, |it| *it == Body::Correction);
     assert!(again.iter().any(|(to, _)| *to == target), "it may have been lost");
     assert_eq!(swim.member(id).unwrap().state, State::Suspect);
-    // None of the members asked has answered: the fault may be here.
+    // None of the intermediaries replied, so this node may be the unhealthy one.
     assert_eq!(swim.local_health(), 3);
 }
 
-/// A refusal shows that the fault is not here and an ack ends the probe.
+/// A nack shows that this node is healthy, and an ack completes the probe.
 #[test]
 fn nack_clears_self_and_ack_ends_probe() {
     for (is_acked, failed_count) in [(false, 1), (true, 0)] {
@@ -83,7 +83,7 @@ fn nack_clears_self_and_ack_ends_probe() {
     }
 }
 
-/// An ack of another or of another probe is none.
+/// An ack from another member or for another probe is ignored.
 #[test]
 fn foreign_ack_is_ignored() {
     let (mut swim, mut now) = acquainted(2);
@@ -98,7 +98,7 @@ fn foreign_ack_is_ignored() {
     assert_eq!(swim.stats().failed_probe_count, 1);
 }
 
-/// A probe for another passes on an answer and makes none.
+/// An intermediary relays the target's ack and never generates one.
 #[test]
 fn indirect_probe_only_relays_the_answer() {
     let (mut swim, now) = acquainted(3);
@@ -133,7 +133,7 @@ fn refutation_is_spread() {
     assert_eq!(claims[0], member(1, State::Alive, 1));
 }
 
-/// Who is behind with what it is believed to be is told.
+/// A member whose own state is stale receives a correction.
 #[test]
 fn outdated_member_hears_its_believed_state() {
     let (mut swim, now) = acquainted(3);
@@ -158,11 +158,11 @@ fn suspicion_does_not_end_while_the_machine_sleeps() {
     assert_eq!(swim.member(MemberId(2)), Some(&refuted));
 }
 
-/// One of the dead that answers again is asked for all it knows.
+/// A dead member that acks again is asked for a full exchange.
 #[test]
 fn revived_member_is_asked_for_an_exchange() {
     let (mut swim, mut now) = acquainted(2);
-    // A member that was just heard by its link is not dead.
+    // A member that was just heard over its link is not declared dead.
     now = now + Config::lan().probe_interval;
     let dead = member(2, State::Dead, 0);
     datagram(&mut swim, now, &packet(member(3, State::Left, 0), Body::Gossip, &[dead]));
@@ -185,7 +185,7 @@ fn newcomer_does_not_spread_what_all_know() {
     assert_eq!(claims, [member(2, State::Alive, 0)], "only whom it met itself");
 }
 
-/// Others may call a member dead whose datagrams they do not get.
+/// Other nodes may declare a member dead because they miss its datagrams.
 #[test]
 fn member_heard_by_link_is_not_called_dead() {
     let (mut swim, start) = acquainted(3);

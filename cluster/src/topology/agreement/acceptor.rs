@@ -1,61 +1,63 @@
-//! One member's vote on the next topology.
+//! The Paxos acceptor: a member's durable vote on the next topology.
 //!
 //! # Invariants
 //!
-//! - Promises and accepted changes are handed out for storage before the answer that contains them.
-//! - A vote is about the epoch after the latest known one, and ends when that epoch arrives.
+//! - A promise or an accepted change is output for persistence before the reply that reports it.
+//! - A vote applies to the epoch after the latest known one, and is discarded when that epoch is
+//!   learned.
 
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
 use crate::topology::{Change, DecodeError, Topology};
 
-/// The number of an attempt: larger ones prevail.
+/// A Paxos ballot number. Higher ballots preempt lower ones.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize,
 )]
-#[rkyv(archived = ArchivedBallot, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedBallot, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Ballot {
-    /// Time by the proposer's clock.
+    /// Timestamp from the proposer's clock.
     pub timestamp: u64,
-    /// The low half of the proposer's identity.
+    /// The proposer's member identity, which breaks ties.
     pub proposer: u64,
 }
 
 impl Ballot {
-    /// Largest timestamp of a ballot, in the year 6429, which leaves room for larger ones.
+    /// Maximum ballot timestamp, in the year 6429. It leaves headroom so that increments cannot
+    /// overflow.
     pub(super) const TIMESTAMP_MAX: u64 = u64::MAX / 2;
 
-    /// True when a proposer can have created this ballot.
+    /// Returns true if a correct proposer could have created this ballot.
     pub(super) const fn is_valid(self) -> bool {
         self.timestamp <= Self::TIMESTAMP_MAX
     }
 }
 
-/// The vote of one member: its promise, and the change that it has accepted.
+/// An acceptor's state: the highest promised ballot and the last accepted change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedVote, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedVote, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub(super) struct Vote {
     pub(super) promised: Ballot,
     pub(super) accepted: Option<(Ballot, Change)>,
 }
 
-/// The data that a member keeps on disk.
+/// The consensus state that a member persists on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedKept, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedKept, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub(super) struct Kept {
-    /// The latest topology that was decided.
+    /// The latest chosen topology.
     pub(super) current: Option<Topology>,
     /// The vote on the next topology.
     pub(super) vote: Vote,
 }
 
 impl Kept {
-    /// The epoch that the vote is about.
+    /// Returns the epoch that the vote applies to, which identifies the Paxos instance.
     pub(super) fn slot(&self) -> u64 {
         self.current.as_ref().map_or(0, |current| current.epoch) + 1
     }
 
-    /// Installs a decided topology. Returns false when it is not newer than the present one.
+    /// Installs a chosen topology. Returns false if it is not newer than the current one.
     pub(super) fn install(&mut self, topology: &Topology) -> bool {
         if topology.epoch < self.slot() {
             return false;
@@ -83,27 +85,28 @@ impl Kept {
     }
 }
 
-/// The secret for tokens in the bytes that a node has stored; `None` without a topology in them.
+/// Returns the token secret from a node's persisted state, or `None` if the state has no topology.
 #[must_use]
 pub fn kept_token_secret(kept: &[u8]) -> Option<[u8; 16]> {
     Some(Kept::decode(kept).ok()?.current?.token_secret)
 }
 
-/// The protocol version that all members spoke, from the bytes that a node has stored; `None` when
-/// they hold no topology.
+/// Returns the cluster's protocol version from a node's persisted state, or `None` if the state has
+/// no topology.
 #[must_use]
 pub fn kept_version(kept: &[u8]) -> Option<u16> {
     Some(Kept::decode(kept).ok()?.current?.version)
 }
 
-/// The bytes that a node stores when it knows this topology and has not voted since.
+/// Returns the persisted state of a node that has learned this topology and has not voted since.
 #[must_use]
 pub fn kept_of(topology: &Topology) -> Vec<u8> {
     Kept { current: Some(topology.clone()), vote: Vote::default() }.encode()
 }
 
 impl Vote {
-    /// Promises to accept nothing below `ballot`. Returns false when it has promised as much before.
+    /// Phase 1b: promises to accept nothing below `ballot`. Returns false if an equal or higher
+    /// ballot was already promised.
     pub(super) fn promise(&mut self, ballot: Ballot) -> bool {
         if ballot <= self.promised {
             return false;
@@ -112,7 +115,7 @@ impl Vote {
         true
     }
 
-    /// Accepts a change. Returns false when a larger ballot was promised.
+    /// Phase 2b: accepts a change. Returns false if a higher ballot was promised.
     pub(super) fn accept(&mut self, ballot: Ballot, change: &Change) -> bool {
         if ballot < self.promised {
             return false;
@@ -133,7 +136,7 @@ mod tests {
         Ballot { timestamp, proposer: 1 }
     }
 
-    /// A member that has promised does not vote for older ballots, in either round.
+    /// After a promise, an acceptor rejects lower ballots in both phases.
     #[test]
     fn promise_refuses_all_lower_ballots() {
         let (mut vote, change) = (Vote::default(), Change::Clear(7, 1));
@@ -146,7 +149,7 @@ mod tests {
         assert_eq!(vote.accepted, Some((ballot(7), Change::Nothing)));
     }
 
-    /// A vote ends with what was agreed on and with nothing older.
+    /// A vote is discarded only when a newer topology is installed.
     #[test]
     fn vote_ends_only_with_the_agreed_topology() {
         let mut kept = Kept::default();
@@ -162,7 +165,7 @@ mod tests {
         assert_eq!(kept.vote, Vote::default());
     }
 
-    /// What is kept comes back and what nobody can have kept does not.
+    /// Valid state round-trips, and impossible state is rejected.
     #[test]
     fn stored_state_round_trips_and_is_validated() {
         let known = Kept { current: Some(topology(3, 3)), vote: Vote::default() };

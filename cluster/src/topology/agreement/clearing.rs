@@ -1,9 +1,11 @@
-//! Removals of everything that are decided, and whose change requests still wait for their results.
+//! Delays the result of a chosen flush (`FLUSHALL`) until all clocks have passed its cutoff.
 //!
-//! A member that was silent when the others decided takes writes until it hears of the removal. For its sake the
-//! removal lies ahead of the clocks ([`Proposal::press`](super::proposal::Proposal::press)), so that a write which
-//! that member takes a moment later would be removed, too. The change request is over once no clock can give a version
-//! that is removed: whatever begins after the result, on any node, stays.
+//! A member that was unreachable during the decision keeps accepting writes until it learns of the
+//! flush. To cover those writes, the cutoff is set ahead of the clocks
+//! ([`Proposal::press`](super::proposal::Proposal::press)), which means that a write accepted
+//! shortly afterwards would also be removed. The change request therefore completes only when no
+//! clock can issue a version below the cutoff. Any write that starts after the result, on any node,
+//! survives.
 
 use std::time::Duration;
 
@@ -13,17 +15,18 @@ use crate::model::Timestamp;
 use crate::time::Instant;
 use crate::topology::{Epoch, Refusal};
 
-/// A change request that everything be removed, which is fulfilled.
+/// A chosen flush whose change request is waiting for the clocks to pass the cutoff.
 pub(super) struct Clearing {
     change_request: ChangeRequest,
     epoch: Epoch,
     cut: Timestamp,
-    /// When every clock may have passed the cut.
+    /// Earliest time at which every clock may have passed the cutoff.
     look_at: Instant,
 }
 
 impl Agreement {
-    /// Ends the change requests that an attempt has fulfilled: at once, or when all clocks have passed what it removes.
+    /// Completes the change requests that a chosen proposal satisfies: immediately, or for a flush,
+    /// once all clocks have passed `cut`.
     pub(super) fn fulfil(
         &mut self,
         now: Instant,
@@ -42,12 +45,12 @@ impl Agreement {
         self.end_clearings(now);
     }
 
-    /// Time at which the next of these change requests may be over.
+    /// Returns the earliest time at which a pending flush may complete.
     pub(super) fn clearing_at(&self) -> Option<Instant> {
         self.clearings.iter().map(|clearing| clearing.look_at).min()
     }
 
-    /// Ends the change requests whose removal all clocks have passed.
+    /// Completes the pending flushes whose cutoff all clocks have passed.
     pub(super) fn end_clearings(&mut self, now: Instant) {
         let drift_max = self.own.drift_max;
         for clearing in std::mem::take(&mut self.clearings) {
@@ -55,13 +58,14 @@ impl Agreement {
                 self.clearings.push(clearing);
                 continue;
             }
-            // Until then a clock that is behind may give versions that are removed.
+            // Until then, a slow clock may issue versions that the flush removes.
             let clear_at = clearing.cut.wall() + drift_max;
             let left = clear_at.saturating_since(self.wall);
             if self.wall > clear_at {
                 self.end_change_request(&clearing.change_request, Ok(clearing.epoch));
             } else if left > WISH + drift_max * 3 {
-                // Some clock is wrong by more than the limit: nobody waits for an hour.
+                // A clock is off by more than the drift limit. Fail instead of waiting, possibly
+                // for hours.
                 let change_request = ChangeRequest { is_voted_on: true, ..clearing.change_request };
                 self.end_change_request(&change_request, Err(Refusal::ClocksApart));
             } else {
@@ -73,9 +77,11 @@ impl Agreement {
 }
 
 impl Proposal {
-    /// The last timestamp that the attempt removes, if clocks of members may not have passed it when it is decided.
+    /// Returns the flush cutoff if members' clocks may not have passed it when the proposal is
+    /// chosen.
     pub(super) fn open_cut(&self) -> Option<Timestamp> {
-        // Members that have promised take no writes before their clocks have passed the others' of that time.
+        // A member that has promised accepts no writes until its clock has passed the other
+        // members' clocks at the time of the promise.
         let are_all_still = !self.is_pressed && self.drift_max + ATTEMPT <= FREEZE;
         let is_open = self.change.removes() && !are_all_still;
         is_open.then_some(Timestamp(self.value.cleared_timestamp))

@@ -1,4 +1,4 @@
-//! Inputs and outputs of the agreement.
+//! Inputs and outputs of the consensus state machine.
 
 use std::net::SocketAddr;
 
@@ -8,58 +8,59 @@ use crate::state::Survey;
 use crate::topology::slots::Filled;
 use crate::topology::{Change, Epoch, Refusal, Topology};
 
-/// The way back for an answer, named by the driver, except for [`Via::OWN_SURVEY`].
+/// Identifies where to send a reply. Assigned by the driver, except for [`Via::OWN_SURVEY`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Via(pub u64);
 
 impl Via {
-    /// The survey of a newcomer by itself, which has no way back.
+    /// Marks a joining node's survey of its own data, which needs no reply.
     pub const OWN_SURVEY: Self = Self(u64::MAX);
 }
 
-/// Identifies a change whose result is awaited, named by the driver.
+/// Identifies a change request whose result is awaited. Assigned by the driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tag(pub u64);
 
-/// An event for the machine.
+/// An input event for the state machine.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// The time of [`Agreement::poll_timeout`](super::Agreement::poll_timeout) has come.
+    /// The deadline returned by [`Agreement::poll_timeout`](super::Agreement::poll_timeout) has
+    /// passed.
     Timeout,
     /// Another node sent a request.
     Request(Via, Request),
-    /// The node at this address answers.
+    /// The node at this address replied.
     Answer(SocketAddr, Answer),
-    /// The answer to [`AgreementOutput::Survey`].
+    /// The result of [`AgreementOutput::Survey`].
     Surveyed(Via, Survey),
-    /// This node wants a change, and waits for the result.
+    /// Propose a change and report the result.
     ChangeRequest(Tag, Change),
-    /// As [`Input::ChangeRequest`], even if acknowledged writes are lost by the change.
+    /// Like [`Input::ChangeRequest`], but proceed even if the change loses acknowledged writes.
     ChangeRequestWithLoss(Tag, Change),
-    /// This node wants a change, and does not wait for the result.
+    /// Propose a change without reporting the result.
     Want(Change),
     /// The node at this address has a newer topology.
     Heard(SocketAddr, Epoch),
-    /// The seeds from here on: a newcomer asks them to join.
+    /// Replaces the seeds that a joining node contacts.
     Seeds(Vec<SocketAddr>),
     /// This node has recovered the writes that it had acknowledged in a lost store.
     CaughtUp,
-    /// This node has filled slots that it has to keep.
+    /// This node has backfilled slots that are migrating to it.
     Filled(Vec<Filled>),
-    /// This node has compared all its copies in a round of the collection; all writes up to the
-    /// timestamp had arrived before.
+    /// This node has completed its comparisons in a garbage collection round. All writes up to the
+    /// timestamp had arrived before the round.
     Settled(u64, Timestamp),
 }
 
-/// Reason why the result of a change is not success, and the state that this leaves.
+/// The reason why a change request failed, and whether the change can still take effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
-    /// No vote for the change was requested, or another change was decided in its place: it will
-    /// not take effect.
+    /// The change will never take effect: no accept request was sent for it, or another change was
+    /// chosen instead.
     #[error("{0}")]
     Refused(Refusal),
-    /// Votes for the change were requested, and any member that finds one completes the change: it
-    /// may hold already, or later.
+    /// Accept requests were sent, and any proposer that finds the accepted change completes it. The
+    /// change may already have taken effect or may do so later.
     #[error("{0}")]
     Unknown(Refusal),
 }
@@ -67,33 +68,34 @@ pub enum Failure {
 /// An action for the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AgreementOutput {
-    /// Store these bytes durably before executing any later output.
+    /// Persist these bytes durably before executing any later output.
     Keep(Vec<u8>),
     /// Send a request to the node at this address, which may be this node.
     Ask(SocketAddr, Request),
-    /// Send an answer.
+    /// Send a reply.
     Answer(Via, Answer),
-    /// Take no writes until [`AgreementOutput::Thaw`] or [`AgreementOutput::Install`], and report the node's data.
+    /// Stop accepting writes until [`AgreementOutput::Thaw`] or [`AgreementOutput::Install`], and
+    /// report the state of the node's data.
     Survey(Via),
-    /// Take writes again.
+    /// Resume accepting writes.
     Thaw,
-    /// Use this topology from here on.
+    /// Use this topology from now on.
     Install(Topology),
-    /// The result of a change that this node wanted.
+    /// The result of a change that this node requested.
     Done(Tag, Result<Epoch, Failure>),
-    /// A member has refused this node.
+    /// A member has rejected this node.
     Rejected(SocketAddr, Refusal),
-    /// This node has left the topology, as it was told to.
+    /// This node has left the topology as requested.
     Left,
 }
 
-/// Decides when a node without a cluster forms one.
+/// Determines when a node without a cluster bootstraps a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forming {
-    /// Never: it joins the cluster of its seeds.
+    /// Never. The node joins the cluster of its seeds.
     Never,
-    /// After it has listened without hearing of a cluster: see [`LISTEN`](super::LISTEN).
+    /// After listening without detecting an existing cluster: see [`LISTEN`](super::LISTEN).
     Unheard,
-    /// At once: it was told to, and has no node to ask.
+    /// Immediately. The node is configured to bootstrap and has no other node to contact.
     AtOnce,
 }

@@ -1,8 +1,9 @@
-//! Collects the slots that members have filled: each change is a new epoch for all nodes, so one
-//! member proposes them together.
+//! Batches backfill reports. Every change is a new epoch for all nodes, so one member proposes the
+//! reports of all members together.
 //!
-//! A member that has filled slots tells one voter, the same as all others do, and also keeps the
-//! change as a change request. If that voter is gone, the member proposes the change itself.
+//! A member that has backfilled slots reports them to one voter, which all members choose in the
+//! same way. It also queues the report as its own change request, and proposes it itself if that
+//! voter is unavailable.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,15 +16,16 @@ use crate::time::Instant;
 use crate::topology::Change;
 use crate::topology::slots::{FILLED_COUNT_MAX, Filled};
 
-/// Time for which filled slots are collected before they are proposed.
+/// Time for which backfill reports are batched before they are proposed.
 pub(super) const GATHER: Duration = Duration::from_millis(100);
 
-/// A member that told another one waits [`GATHER`] times the number of members that fill slots, up
-/// to this factor.
+/// A member that has forwarded its report waits [`GATHER`] times the number of backfilling members,
+/// up to this factor, before proposing it itself.
 const PATIENCE_MAX: usize = 16;
 
 impl Agreement {
-    /// Reports slots that this node has filled, so that the members agree on their move.
+    /// Reports slots that this node has backfilled, so that the members can agree to complete their
+    /// migration.
     pub(super) fn on_filled(&mut self, now: Instant, filled: Vec<Filled>) {
         let own = self.own.member.id;
         let news = self.gather(now, filled.into_iter().map(|it| (own, it)).collect());
@@ -32,8 +34,8 @@ impl Agreement {
         }
     }
 
-    /// Collects slots that members have filled. Returns those that were new, as far as there is
-    /// room; the others are reported again.
+    /// Adds backfill reports to the batch. Returns the new ones, up to the size limit of a change;
+    /// the rest will be reported again.
     pub(super) fn gather(
         &mut self,
         now: Instant,
@@ -74,8 +76,8 @@ impl Agreement {
         news
     }
 
-    /// Pause before the first change request is proposed when no attempt is under way: it leaves time for
-    /// more filled slots, or for the member that was told.
+    /// Returns the delay before the first queued change is proposed while no proposal is in flight.
+    /// The delay leaves time for more backfill reports, or for the batching voter to propose.
     pub(super) fn pause(&self) -> Duration {
         let Some(Change::Fill(filled)) =
             self.requested.front().map(|change_request| &change_request.change)
@@ -93,8 +95,8 @@ impl Agreement {
                 .expect("the count is clamped")
     }
 
-    /// The voter that proposes filled slots for all members, if it is another one and more than
-    /// this node fills slots. It changes with each epoch.
+    /// Returns the address of the voter that batches backfill reports, unless that is this node or
+    /// only one member is backfilling. The role rotates with each epoch.
     fn gatherer(&self) -> Option<SocketAddr> {
         let current = self.kept.current.as_ref()?;
         let voters: Vec<NodeId> = current.voters().collect();

@@ -1,4 +1,4 @@
-//! The agreement and its messages under arbitrary input: see [`crate::fuzz`].
+//! Fuzzes the consensus state machine and its messages: see [`crate::fuzz`].
 
 use std::collections::BTreeSet;
 
@@ -7,7 +7,7 @@ use crate::fuzz::{self, Source};
 use crate::topology::slots::Filled;
 use crate::topology::tests::member as plain;
 
-/// Values from the machine's own messages, which take it further than random ones.
+/// Values taken from the state machine's own messages. They reach deeper states than random values.
 #[derive(Default)]
 pub(crate) struct Known {
     ballots: Vec<Ballot>,
@@ -88,7 +88,7 @@ impl Known {
 
     pub(crate) fn request(&self, source: &mut Source<'_>) -> Request {
         match source.below(8) {
-            0 => Request::Ask(self.stamp(source)),
+            0 => Request::Fetch(self.stamp(source)),
             7 => match self.change(source) {
                 Change::Fill(filled) => Request::Filled(filled),
                 _ => Request::Filled(Vec::new()),
@@ -126,7 +126,7 @@ impl Known {
                 latest: source.number(),
             },
             3 => Answer::Accepted { voter: member(source).id, ballot: self.ballot(source) },
-            4 => Answer::Refused(self.ballot(source)),
+            4 => Answer::Nack(self.ballot(source)),
             5 => Answer::Pending,
             _ => Answer::Rejected(source.pick(&[
                 Refusal::HoldsOwnData,
@@ -210,7 +210,7 @@ pub(crate) fn change(source: &mut Source<'_>) -> Change {
     }
 }
 
-/// Passes a request through its encoding; `None` when it cannot be decoded.
+/// Encodes a request, possibly corrupts it, and decodes it. Returns `None` if decoding fails.
 pub(crate) fn request_on_the_wire(source: &mut Source<'_>, known: &Known) -> Option<Request> {
     let mut bytes = known.request(source).encode();
     source.damage(&mut bytes);
@@ -230,7 +230,7 @@ struct Rig {
     wall: WallTime,
     kept: Option<Vec<u8>>,
     known: Known,
-    /// Requests that were not answered yet.
+    /// Requests that have no reply yet.
     open: BTreeSet<Via>,
     surveys: Vec<Via>,
     via_count: u64,
@@ -292,7 +292,7 @@ impl Rig {
         self.drain();
     }
 
-    /// Restarts the machine with the bytes that it has stored.
+    /// Restarts the state machine from its persisted state.
     fn restart(&mut self) {
         let kept = self.kept.as_deref();
         let started = Agreement::new(self.own.clone(), kept, 7, 1, self.now);
@@ -352,7 +352,7 @@ fn fuzz_agreement_decoders_reject_arbitrary_bytes() {
             Topology::decode(&bytes).is_ok(),
             Kept::decode(&bytes).is_ok(),
         ];
-        // Any bytes must be readable without a panic.
+        // No input may cause a panic.
         std::hint::black_box(read);
     });
 }

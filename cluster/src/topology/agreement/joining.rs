@@ -1,4 +1,4 @@
-//! Joining a cluster: the requests of a newcomer, and the answers of members.
+//! Joining a cluster: the joining node's requests and the members' replies.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use crate::time::Instant;
 use crate::topology::{Change, Epoch, Member, Refusal, Topology, nowhere};
 use crate::wire::VERSION_LOSS;
 
-/// What a node says of itself when it asks to join.
+/// The statements that a node makes about itself in a join request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct JoinClaim<'a> {
     pub(super) cluster: u64,
@@ -22,7 +22,7 @@ pub(super) struct JoinClaim<'a> {
 }
 
 impl Agreement {
-    /// True when the topology does not contain this node as it is.
+    /// Returns true if the topology does not contain this node's current description.
     #[must_use]
     pub fn must_join(&self) -> bool {
         let Some(current) = &self.kept.current else { return true };
@@ -31,18 +31,19 @@ impl Agreement {
         *known != Member { node: known.node, place: known.place, ..own.clone() }
     }
 
-    /// Sets the present addresses of the members that are elsewhere than the topology says, and of other nodes.
+    /// Sets the current addresses of members whose address differs from the topology, and of
+    /// non-member nodes.
     pub fn set_moved(&mut self, moved: BTreeMap<MemberId, SocketAddr>) {
         self.moved = moved;
     }
 
-    /// The address at which a member, or a newcomer, is reached.
+    /// Returns the current address of a member or joining node.
     pub(super) fn address_of(&self, member: &Member) -> SocketAddr {
         self.moved.get(&member.id()).copied().unwrap_or(member.address)
     }
 
-    /// The change that has to come before a member can have an address: in the topology another member may be there
-    /// that has moved. That one tells its own address in its turn.
+    /// Returns the change needed to free an address that the topology still assigns to another
+    /// member that has moved. That member later announces its new address itself.
     fn make_way(&self, current: &Topology, newcomer: &Member) -> Option<Change> {
         current.member(newcomer.id())?;
         let is_there = |it: &&Member| it.id != newcomer.id && it.address == newcomer.address;
@@ -51,18 +52,18 @@ impl Agreement {
         has_moved.then(|| Change::Join(Member { address: nowhere(before.node), ..before.clone() }))
     }
 
-    /// True when this node is no member in a topology, so that no other node has its data.
+    /// Returns true if this node is not a member of `topology`, so no other node has its data.
     pub(super) fn is_new_to(&self, topology: &Topology) -> bool {
         topology.member(self.own.member.id()).is_none()
     }
 
-    /// Gives this node's store a new identity, and tells the members.
+    /// Assigns this node's store a new identity and schedules its announcement to the members.
     pub fn on_data_loss_suspected(&mut self, now: Instant, store: u64) {
         self.own.member.store = store;
         self.ask_at = Some(now);
     }
 
-    /// Proposes that this node has recovered all that it may have lost.
+    /// Proposes that this node's recovery is complete.
     pub(super) fn on_caught_up(&mut self, now: Instant) {
         let change = Change::Heal(self.own.member.id, self.own.member.store);
         if !self.requested.iter().any(|it| it.change == change) {
@@ -70,7 +71,7 @@ impl Agreement {
         }
     }
 
-    /// Reports that this node has compared all its copies.
+    /// Proposes that this node has completed its comparisons in a garbage collection round.
     pub(super) fn on_settled(&mut self, now: Instant, round: u64, floor: Timestamp) {
         let own = self.own.member.id;
         let change = Change::Settled(own, round, floor.0);
@@ -82,41 +83,43 @@ impl Agreement {
         }
     }
 
-    /// True when this node is known to hold no data.
+    /// Returns true if this node is known to hold no data.
     pub(super) fn is_empty_newcomer(&self) -> bool {
         self.holds.is_some_and(|survey| survey.is_empty)
     }
 
-    /// True when this node holds keys that are not in this cluster, and belongs to none.
+    /// Returns true if this node belongs to no cluster and holds keys that are not in this one.
     pub(super) fn is_full_newcomer_to(&self, topology: &Topology) -> bool {
         let is_full = self.holds.is_some_and(|survey| !survey.is_empty);
         is_full && self.kept.current.is_none() && self.is_new_to(topology)
     }
 
-    /// Takes the result of the node's survey of itself.
+    /// Handles the result of the node's survey of its own data.
     pub(super) fn on_own_survey(&mut self, now: Instant, survey: Survey) {
         self.holds = Some(survey);
         self.ask_at = self.must_join().then_some(now);
     }
 
-    /// Asks a node for the newer topology that it has.
+    /// Requests the newer topology from the node that reported it.
     pub(super) fn on_heard(&mut self, now: Instant, from: SocketAddr, epoch: Epoch) {
         if epoch.0 < self.kept.slot() {
             return;
         }
         self.note_live(from);
         self.heard = Some((from, epoch, now + ASK));
-        self.outputs.push_back(AgreementOutput::Ask(from, Request::Ask(self.stamp)));
+        self.outputs.push_back(AgreementOutput::Ask(from, Request::Fetch(self.stamp)));
     }
 
-    /// Notes that a cluster of this name lives, so that this node forms none.
+    /// Records that a cluster with this name exists, which prevents this node from bootstrapping
+    /// one.
     pub(super) fn note_live(&mut self, from: SocketAddr) {
         if self.listening.take().is_some() {
             self.outputs.push_back(AgreementOutput::Rejected(from, Refusal::ClusterLives));
         }
     }
 
-    /// Counts one more pause without news of a live cluster; after the last one, this node forms a cluster.
+    /// Counts one listening interval in which no cluster was detected. After the last one,
+    /// bootstraps a new cluster.
     pub(super) fn look(&mut self, now: Instant) {
         let Some((looks_left, _)) = self.listening else { return };
         if looks_left > 0 {
@@ -129,7 +132,7 @@ impl Agreement {
         assert_eq!(self.kept.current, Some(first));
     }
 
-    /// Asks the next node that may admit this one.
+    /// Sends a join request to the next candidate node.
     pub(super) fn ask_to_join(&mut self, now: Instant) {
         if !self.must_join() {
             self.ask_at = None;
@@ -149,7 +152,7 @@ impl Agreement {
         let seeds = self.own.seeds.iter().copied();
         let mut others: Vec<SocketAddr> = seeds.chain(known.iter().copied()).collect();
         others.retain(|address| *address != own.address);
-        // The only member of a cluster admits itself, unless one of the others has a newer topology.
+        // The sole member of a cluster admits itself, unless one of the seeds has a newer topology.
         if known.is_empty() && self.kept.current.is_some() {
             others.push(own.address);
         }
@@ -168,8 +171,9 @@ impl Agreement {
         self.ask_at = Some(now + ASK);
     }
 
-    /// Asks for a newer topology until it arrives: first the node that has it, then all members and all
-    /// other known nodes in turn, which may have joined since. The first node is reported only once.
+    /// Retries the request for a newer topology until it arrives. It goes round-robin to the node
+    /// that reported it, all members, and all other known nodes, which may have joined since. The
+    /// retries are needed because an epoch is reported only once.
     pub(super) fn ask_for_newer(&mut self, now: Instant) {
         let Some((from, epoch, _)) = self.heard.take() else { return };
         if epoch.0 < self.kept.slot() {
@@ -181,13 +185,13 @@ impl Agreement {
         let mut others: Vec<SocketAddr> = std::iter::once(from).chain(known).collect();
         others.retain(|address| *address != self.own.member.address);
         if let Some(address) = others.get(self.ask_count % others.len().max(1)) {
-            self.outputs.push_back(AgreementOutput::Ask(*address, Request::Ask(self.stamp)));
+            self.outputs.push_back(AgreementOutput::Ask(*address, Request::Fetch(self.stamp)));
         }
         self.ask_count += 1;
         self.heard = Some((from, epoch, now + ASK));
     }
 
-    /// Handles a request to join from a node of this cluster, or of none.
+    /// Handles a join request from a node that belongs to this cluster or to none.
     pub(super) fn on_join(
         &mut self,
         now: Instant,
@@ -196,47 +200,47 @@ impl Agreement {
         JoinClaim { cluster, is_empty, replaces }: JoinClaim<'_>,
     ) {
         let Some(current) = &self.kept.current else {
-            return self.answer(via, Answer::Told(News::Nothing));
+            return self.respond(via, Answer::Told(News::Nothing));
         };
         if cluster != 0 && cluster != current.cluster {
-            return self.answer(via, Answer::Rejected(Refusal::OtherCluster));
+            return self.respond(via, Answer::Rejected(Refusal::OtherCluster));
         }
         if !self.is_member(current) {
-            // This node is no member, so it names the members that can admit the newcomer.
+            // This node is not a member, so it redirects the joining node by sending the topology.
             let whole = News::Whole(Box::new(current.clone()));
-            return self.answer(via, Answer::Told(whole));
+            return self.respond(via, Answer::Told(whole));
         }
         let (id, version) = (member.id(), member.version);
         let is_new = current.member(id).is_none();
         let change = if is_new && !replaces.is_empty() {
             let Some(old) = current.called(replaces) else {
-                return self.answer(via, Answer::Rejected(Refusal::Unknown));
+                return self.respond(via, Answer::Rejected(Refusal::Unknown));
             };
             Change::Replace(member, old.id)
         } else {
             self.make_way(current, &member).unwrap_or(Change::Join(member))
         };
         let would_lose = current.lost_by(&change) > 0;
-        // A node that is older than this refusal could not read it.
+        // Older nodes cannot decode this refusal.
         let is_told = version >= VERSION_LOSS;
         match current.after(&change) {
             Ok(Some(_)) if would_lose => {
                 let refusal = if is_told { Refusal::WouldLose } else { Refusal::TooFewLeft };
-                self.answer(via, Answer::Rejected(refusal));
+                self.respond(via, Answer::Rejected(refusal));
             }
             Ok(None) => {
                 let whole = News::Whole(Box::new(current.clone()));
-                self.answer(via, Answer::Told(whole));
+                self.respond(via, Answer::Told(whole));
             }
-            Err(refusal) => self.answer(via, Answer::Rejected(refusal)),
+            Err(refusal) => self.respond(via, Answer::Rejected(refusal)),
             Ok(Some(_)) if is_new && !is_empty => {
                 let was_member = cluster == current.cluster;
                 let refusal = if was_member { Refusal::WasRemoved } else { Refusal::HoldsOwnData };
-                self.answer(via, Answer::Rejected(refusal));
+                self.respond(via, Answer::Rejected(refusal));
             }
             Ok(Some(_)) => {
                 let answer = self.rejected.remove(&id).map_or(Answer::Pending, Answer::Rejected);
-                self.answer(via, answer);
+                self.respond(via, answer);
                 if !self.requested.iter().any(|it| it.change == change) {
                     self.request_change(now, ChangeOptions::default(), change);
                 }
@@ -245,7 +249,7 @@ impl Agreement {
     }
 }
 
-/// The topology of a cluster that this node forms.
+/// Returns the initial topology of a cluster that this node bootstraps.
 pub(super) fn first_topology(own: &Own, cluster: u64) -> Topology {
     let member = own.member.clone();
     let first = Topology::first(cluster, own.token_secret, own.replica_count, member);

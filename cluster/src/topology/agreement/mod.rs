@@ -1,48 +1,54 @@
-//! The agreement of members on the next topology.
+//! Topology consensus: the members agree on each new topology with Paxos.
 //!
-//! Each epoch's topology is decided once (single-decree Paxos, Lamport, "The Part-Time Parliament", 1998),
-//! by a majority of the voters of the topology before it and a majority of its own voters. So the
-//! topologies form one chain, whichever member proposes, and no node uses one before it is decided.
+//! Each epoch is one instance of single-decree Paxos (Lamport, "The Part-Time Parliament", 1998). A
+//! value is chosen when a majority of the previous topology's voters and a majority of the new
+//! topology's voters have accepted it. The topologies therefore form a single chain regardless of
+//! which member proposes, and no node uses a topology before it is chosen.
 //!
 //! ```text
-//!   newcomer --Join--> member --Prepare--> voters --Promised--> member --Accept--> voters, newcomer
-//!                                                                  |
-//!               all nodes <--Chosen-- member <--Accepted-----------+
+//!   joining node --Join------> proposer
+//!   proposer     --Prepare---> voters                 phase 1a
+//!   voters       --Promised--> proposer               phase 1b
+//!   proposer     --Accept----> voters, joining node   phase 2a
+//!   voters       --Accepted--> proposer               phase 2b
+//!   proposer     --Learn-----> all nodes
 //! ```
 //!
-//! Every request has one answer, sent at once; lost ones are repeated. Votes are about a change to
-//! the present topology, and members send each other changes: see [`news`].
+//! Every request has exactly one reply, which is sent immediately, and lost requests are retried.
+//! The proposed value is a change to the current topology, and members also catch up by exchanging
+//! changes: see [`news`].
 //!
-//! # Changes that remove everything
+//! # Flushes
 //!
-//! All members are asked to take no writes and to report the latest timestamps of their clocks
-//! ([`AgreementOutput::Survey`]): the removal lies above all of them. A member accepts such a change only at
-//! the ballot for which it has stopped, and only if it has taken no writes since. Then it takes
-//! none until the epoch is decided. So no older record survives the removal. An attempt that finds
-//! such a change accepted, and has to complete it, stops the members again; the member that wanted
-//! the removal repeats it until an attempt of its own is decided.
+//! To flush all data, the proposer asks every member to stop accepting writes and to report its
+//! latest clock timestamp ([`AgreementOutput::Survey`]), and sets the cutoff above all of them. A
+//! member accepts a flush only at the ballot for which it froze, and only if it has accepted no
+//! writes since. It then stays frozen until the epoch is decided, so no older record survives the
+//! flush. A proposer that finds an accepted flush and must complete it freezes the members again.
+//! The member that requested the flush retries until one of its own proposals is chosen.
 //!
-//! # Newcomers
+//! # Joining
 //!
-//! A newcomer must not bring data. It first surveys its own store, and tells the result when it
-//! asks to join. It installs the topology of a cluster that does not know it only while it holds
-//! nothing, so the result still holds when it is asked to accept.
+//! A joining node must not bring data. It first surveys its own store and includes the result in
+//! its join request. It installs the topology of a cluster that it is not a member of only while it
+//! is empty, so the result is still valid when the accept request arrives.
 //!
-//! # A cluster is formed once
+//! # A cluster is bootstrapped once
 //!
-//! A data directory that was in a cluster remembers it, and its node forms no other. A node with a new
-//! directory cannot tell whether it is the first, or replaces a lost one. So it listens for a while
-//! ([`LISTEN`]): if a member had its address, the others of that cluster probe and dial it. When it
-//! hears of a live cluster of this name it forms none, reports that, and asks to join that cluster.
+//! A data directory records the cluster it belongs to, and its node never bootstraps another. A
+//! node with a new directory cannot tell whether it is the first node or replaces a lost one, so it
+//! listens for a while ([`LISTEN`]): if its address belonged to a member, the other members probe
+//! and dial it. If it detects a live cluster with its name, it reports that and asks to join
+//! instead of bootstrapping.
 //!
 //! # Invariants
 //!
-//! - [`AgreementOutput::Keep`] comes before every answer that depends on it.
-//! - A topology is current only if it was decided.
-//! - A change request is refused only if it will never take effect. Once votes for it were requested, its
-//!   result is unknown until a topology is decided for that epoch.
+//! - [`AgreementOutput::Keep`] precedes every reply that depends on it.
+//! - Only a chosen topology becomes current.
+//! - A change request is refused only if it can never take effect. Once accept requests have been
+//!   sent for it, its result is unknown until a topology is chosen for that epoch.
 
-#![allow(missing_docs, reason = "what rkyv derives beside an enum has none")]
+#![allow(missing_docs, reason = "rkyv generates undocumented items")]
 
 mod acceptor;
 mod clearing;
@@ -78,118 +84,124 @@ pub use self::events::{AgreementOutput, Failure, Forming, Input, Tag, Via};
 pub use self::request::{Answer, Request};
 use crate::state::Survey;
 
-/// Time for which a node that may form a cluster listens for an existing one of this name. If a
-/// member had this address, the others dial it at least once a second, and probe it.
+/// Time for which a node listens for an existing cluster with its name before bootstrapping one. If
+/// its address belonged to a member, the other members probe it and dial it at least once per
+/// second.
 pub const LISTEN: Duration = Duration::from_millis(1_500);
-/// Number of looks into which this time is divided, so that a pause of the process counts as one look.
+/// Number of intervals into which the listening time is divided, so that a process pause counts as
+/// only one.
 const LOOK_COUNT: u32 = 10;
-/// Time for which a member takes no writes after its promise.
+/// Time for which a member accepts no writes after promising a flush.
 pub const FREEZE: Duration = Duration::from_secs(2);
-/// Time limit of an attempt.
+/// Timeout for one proposal, covering both phases.
 const ATTEMPT: Duration = Duration::from_millis(800);
-/// Time for which an attempt waits for all members when a majority is enough.
+/// Time for which a flush waits for promises from all members before settling for a majority.
 const PRESS: Duration = Duration::from_millis(250);
-/// Pause in favour of another member's attempt, plus up to as much again: each of its two rounds
-/// may wait for a member that does not answer. Otherwise members that all complete accepted changes
-/// would stop each other for ever.
+/// Minimum backoff after seeing another member's ballot; random jitter adds up to as much again.
+/// Each of that proposer's two phases may wait for an unreachable member. Without the backoff,
+/// dueling proposers that all try to complete an accepted change would preempt each other forever.
 const GIVE_WAY: Duration = PRESS.saturating_mul(2);
-/// Time for which a change is tried.
+/// Time for which a change request is retried.
 const WISH: Duration = Duration::from_secs(4);
-/// Pause between two requests to join, or two requests for a newer topology.
+/// Interval between join requests, and between requests for a newer topology.
 const ASK: Duration = Duration::from_millis(300);
-/// Most changes that wait.
+/// Maximum number of queued change requests.
 const REQUESTED_COUNT_MAX: usize = 64;
-/// Most requests for a promise that wait for a survey.
+/// Maximum number of prepare requests waiting for a survey.
 const PREPARE_COUNT_MAX: usize = 64;
 
-/// The node's description of itself.
+/// The local node's description and consensus settings.
 #[derive(Clone, Debug)]
 pub struct Own {
-    /// The node as a member, without its number.
+    /// The node's member record, without its number.
     pub member: Member,
-    /// Addresses of the nodes that it asks to join.
+    /// Addresses of the nodes to send join requests to.
     pub seeds: Vec<SocketAddr>,
-    /// When the node forms a cluster of its own.
+    /// When the node bootstraps a new cluster.
     pub forming: Forming,
-    /// Number of copies of each key, in a cluster that this node forms.
+    /// Replication factor of a cluster that this node bootstraps.
     pub replica_count: u8,
-    /// Fewest copies with which a write is acknowledged, in such a cluster; 0 for more than half of them.
+    /// Minimum number of replicas that must acknowledge a write in such a cluster; 0 means a
+    /// majority.
     pub copies_min: u8,
-    /// Secret from which tokens are computed, in such a cluster.
+    /// Token secret of such a cluster.
     pub token_secret: [u8; 16],
     /// Name or identity of the member that this node replaces; empty for none.
     pub replaces: String,
-    /// Largest difference between the clocks of two members.
+    /// Maximum clock offset between two members.
     pub drift_max: Duration,
 }
 
-/// Time after which a member completes a change that it has accepted, if no other member has. Up to
-/// as much again is added at random.
+/// Time after which an acceptor proposes to complete a change that it has accepted, unless another
+/// member has done so. Random jitter adds up to as much again.
 const FINISH: Duration = Duration::from_secs(2);
 
 struct ChangeRequest {
     tag: Option<Tag>,
     change: Change,
-    /// True when acknowledged writes may be lost by it: see [`Topology::lost_by`].
+    /// True if the change may lose acknowledged writes: see [`Topology::lost_by`].
     accepts_loss: bool,
     until: Instant,
-    /// True when votes for it were requested, for the epoch after the present one.
+    /// True if accept requests have been sent for the change in the next epoch.
     is_voted_on: bool,
 }
 
-/// A time without writes.
+/// A period during which this node accepts no writes.
 #[derive(Clone, Copy, Debug)]
 struct Freeze {
-    /// End of that time, unless an accepted change is still undecided.
+    /// End of the freeze. It is extended while an accepted flush is undecided.
     until: Instant,
-    /// The ballot promised since the freeze began: only its attempt may remove everything.
+    /// The ballot promised since the freeze began. A flush is accepted only at this ballot.
     promised: Option<Ballot>,
 }
 
-/// The agreement of one node: acceptor, proposer and learner.
+/// The Paxos state machine of one node: proposer, acceptor and learner.
 pub struct Agreement {
     own: Own,
     kept: Kept,
     /// Stamp of the latest topology.
     stamp: Stamp,
-    /// The changes that led to it.
+    /// The most recent changes that led to the latest topology.
     history: History,
     /// See [`Agreement::set_moved`].
     moved: BTreeMap<MemberId, SocketAddr>,
-    /// Nodes that were sent what they lacked, since the last attempt or topology.
+    /// Nodes that have been sent their missing updates since the last proposal or topology change.
     told: BTreeSet<SocketAddr>,
     rng: Rng,
-    /// Ballots of this node have larger timestamps.
+    /// This node's next ballot must have a higher timestamp than this.
     ballot_min: u64,
     wall: WallTime,
     proposal: Option<(Proposal, Instant)>,
-    /// End of the wait for promises that are not strictly needed.
+    /// Time at which to stop waiting for promises beyond a majority.
     press_at: Option<Instant>,
     requested: VecDeque<ChangeRequest>,
     clearings: Vec<Clearing>,
-    /// Time of the next attempt for the first change request.
+    /// Time of the next proposal for the first queued change request.
     retry_at: Option<Instant>,
-    /// End of the pause in favour of another member's attempt, unless its result is known earlier.
+    /// End of the backoff for another member's proposal. Cleared early if a value is learned.
     gives_way_until: Option<Instant>,
-    /// True when the next attempt must stop writes, because it completes a removal of everything.
+    /// True if the next proposal must freeze writes because it completes an accepted flush.
     must_freeze: bool,
-    /// Set while writes are not taken.
+    /// Set while this node accepts no writes.
     freeze: Option<Freeze>,
     has_restarted: bool,
-    /// True when this node has left the cluster, as it was told to.
+    /// True if this node has left the cluster as requested.
     has_left: bool,
-    /// Time at which the voters are told again that it has: see [`leaving`].
+    /// Time at which to notify the voters again of this node's departure: see [`leaving`].
     hand_over_at: Option<Instant>,
     ask_at: Option<Instant>,
-    /// Looks left until the node forms a cluster, and the time of the next one.
+    /// Listening intervals left before this node bootstraps a cluster, and the end of the current
+    /// one.
     listening: Option<(u32, Instant)>,
-    /// Number of a cluster that this node forms.
+    /// ID for a cluster that this node bootstraps.
     new_cluster: u64,
-    /// The data of this node while it is a newcomer; it takes no writes, so this stays true.
+    /// Survey of this node's data while it is joining. It stays valid because a joining node
+    /// accepts no writes.
     holds: Option<Survey>,
-    /// The node that has reported a newer topology, its epoch, and the time of the next request for it.
+    /// The node that reported a newer topology, that epoch, and the time of the next request for
+    /// it.
     heard: Option<(SocketAddr, Epoch, Instant)>,
-    /// Requests to join, and requests for a newer topology: each kind goes to all nodes in turn.
+    /// Separate round-robin counters for join requests and for requests for a newer topology.
     join_count: usize,
     ask_count: usize,
     rejected: BTreeMap<MemberId, Refusal>,
@@ -198,11 +210,11 @@ pub struct Agreement {
 }
 
 impl Agreement {
-    /// The machine of a node that starts. `kept` are the bytes that it has stored last.
+    /// Creates the state machine at startup. `kept` is the most recently persisted state.
     ///
     /// # Errors
     ///
-    /// [`DecodeError`] when `kept` is damaged.
+    /// Returns [`DecodeError`] if `kept` is corrupt.
     pub fn new(
         own: Own,
         kept: Option<&[u8]>,
@@ -256,36 +268,36 @@ impl Agreement {
         machine.ask_at = machine.must_join().then_some(now);
         machine.retry_at = machine.has_accepted().then_some(now);
         if machine.has_accepted_a_removal() {
-            // A removal was under way when the node stopped: no write is taken before it is decided.
+            // A flush was in progress when the node stopped. Accept no writes until it is decided.
             machine.freeze = Some(Freeze { until: now, promised: None });
         }
         Ok(machine)
     }
 
-    /// This node's description of itself.
+    /// Returns the local node's description.
     #[must_use]
     pub const fn own(&self) -> &Own {
         &self.own
     }
 
-    /// The latest topology that was decided.
+    /// Returns the latest chosen topology.
     #[must_use]
     pub fn current(&self) -> Option<&Topology> {
         self.kept.current.as_ref()
     }
 
-    /// True when the node knew a topology at its start.
+    /// Returns true if the node had a persisted topology at startup.
     pub(crate) const fn has_restarted(&self) -> bool {
         self.has_restarted
     }
 
-    /// True while writes must not be taken.
+    /// Returns true while the node must not accept writes.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
         self.freeze.is_some()
     }
 
-    /// True while this node listens for an existing cluster before it forms one.
+    /// Returns true while this node listens for an existing cluster before bootstrapping one.
     #[must_use]
     pub fn is_listening(&self) -> bool {
         self.listening.is_some()
@@ -322,35 +334,36 @@ impl Agreement {
         self.assert_invariants();
     }
 
-    /// The next output, oldest first.
+    /// Returns the next output, oldest first.
     #[must_use]
     pub fn poll_output(&mut self) -> Option<AgreementOutput> {
         self.outputs.pop_front()
     }
 
-    /// Time to call `handle(now, Input::Timeout)`, if no other event comes first.
+    /// Returns the time at which to call `handle(now, Input::Timeout)` if no other event occurs
+    /// first.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let attempt = self.proposal.as_ref().map(|(_, until)| *until);
         let heard = self.heard.map(|(.., at)| at);
         let thaw = self.freeze.map(|freeze| freeze.until);
-        let look = self.listening.map(|(_, at)| at);
-        // The next attempt waits for the end of the present one.
+        let listen = self.listening.map(|(_, at)| at);
+        // The next proposal waits for the current one to complete.
         let retry = self.retry_at.filter(|_| self.proposal.is_none());
         let times =
-            [attempt, self.press_at, retry, thaw, self.ask_at, heard, look, self.clearing_at()];
+            [attempt, self.press_at, retry, thaw, self.ask_at, heard, listen, self.clearing_at()];
         times.into_iter().flatten().chain(self.hand_over_at).min()
     }
 
     fn on_request(&mut self, now: Instant, via: Via, request: Request) {
         match request {
-            Request::Ask(known) => {
+            Request::Fetch(known) => {
                 let news = self.news_since(known);
-                self.answer(via, Answer::Told(news));
+                self.respond(via, Answer::Told(news));
             }
             Request::Tell(news) => {
-                let lacks = self.take(now, &news).err();
-                self.answer(via, lacks.map_or(Answer::Told(News::Nothing), Answer::Lacks));
+                let lacks = self.apply_update(now, &news).err();
+                self.respond(via, lacks.map_or(Answer::Told(News::Nothing), Answer::Lacks));
             }
             Request::Join { member, cluster, is_empty, replaces } => {
                 self.on_join(
@@ -362,10 +375,10 @@ impl Agreement {
             }
             Request::Prepare { news, base, ballot, is_barrier } => {
                 if let Some(answer) = self.meet(now, &news, base) {
-                    return self.answer(via, answer);
+                    return self.respond(via, answer);
                 }
                 if ballot <= self.kept.vote.promised {
-                    return self.answer(via, Answer::Refused(self.kept.vote.promised));
+                    return self.respond(via, Answer::Nack(self.kept.vote.promised));
                 }
                 self.give_way(now, ballot);
                 if !is_barrier {
@@ -375,27 +388,29 @@ impl Agreement {
                 self.prepares.insert(via, (base, ballot));
                 self.outputs.push_back(AgreementOutput::Survey(via));
                 if self.prepares.len() > PREPARE_COUNT_MAX {
-                    // Its survey may have been lost. A proposer that still wants the promise asks again.
+                    // Its survey may have been lost. A proposer that still needs the promise
+                    // retries.
                     let (oldest, _) = self.prepares.pop_first().expect("a prepare is waiting");
-                    self.answer(oldest, Answer::Refused(self.kept.vote.promised));
+                    self.respond(oldest, Answer::Nack(self.kept.vote.promised));
                 }
             }
             Request::Accept { news, base, ballot, change } => {
                 if let Some(answer) = self.meet(now, &news, base) {
-                    return self.answer(via, answer);
+                    return self.respond(via, answer);
                 }
                 self.on_accept(now, via, ballot, &change);
             }
             Request::Filled(filled) => {
                 self.gather(now, filled);
-                self.answer(via, Answer::Told(News::Nothing));
+                self.respond(via, Answer::Told(News::Nothing));
             }
         }
     }
 
-    /// Installs the news of a request. Returns the answer when its base is not the latest topology here.
+    /// Applies the update attached to a request. Returns the reply to send if the request's base is
+    /// not this node's latest topology.
     fn meet(&mut self, now: Instant, news: &News, base: Stamp) -> Option<Answer> {
-        if let Err(lacks) = self.take(now, news) {
+        if let Err(lacks) = self.apply_update(now, news) {
             return Some(Answer::Lacks(lacks));
         }
         if base == self.stamp {
@@ -417,14 +432,14 @@ impl Agreement {
             self.is_empty_newcomer()
         };
         if !can_be || !may || !self.kept.vote.accept(ballot, change) {
-            return self.answer(via, Answer::Refused(self.kept.vote.promised));
+            return self.respond(via, Answer::Nack(self.kept.vote.promised));
         }
         if change.removes() {
             self.freeze_on(now);
         }
         self.keep();
-        self.answer(via, Answer::Accepted { voter: self.own.member.id, ballot });
-        // The proposer may stop before it has told any node the result.
+        self.respond(via, Answer::Accepted { voter: self.own.member.id, ballot });
+        // The proposer may crash before it has notified any learner.
         let finish_at = now + FINISH + FINISH.mul_f64(self.rng.f64());
         self.retry_at = Some(self.retry_at.map_or(finish_at, |at| at.min(finish_at)));
     }
@@ -440,27 +455,27 @@ impl Agreement {
         let Some((base, ballot)) = self.prepares.remove(&via) else { return };
         if base != self.stamp {
             let news = self.news_since(base);
-            return self.answer(via, Answer::Told(news));
+            return self.respond(via, Answer::Told(news));
         }
         if ballot <= self.kept.vote.promised {
-            return self.answer(via, Answer::Refused(self.kept.vote.promised));
+            return self.respond(via, Answer::Nack(self.kept.vote.promised));
         }
         self.freeze.as_mut().expect("a surveyed node is frozen").promised = Some(ballot);
         self.promise(via, ballot, survey.latest);
     }
 
-    /// Begins or extends the time without writes.
+    /// Starts or extends the write freeze.
     fn freeze_on(&mut self, now: Instant) {
         let promised = self.freeze.and_then(|freeze| freeze.promised);
         self.freeze = Some(Freeze { until: now + FREEZE, promised });
     }
 
-    /// Takes writes again, which makes earlier surveys invalid.
+    /// Resumes accepting writes, which invalidates earlier surveys.
     fn thaw(&mut self) {
         self.freeze = None;
         self.outputs.push_back(AgreementOutput::Thaw);
         for via in std::mem::take(&mut self.prepares).into_keys() {
-            self.answer(via, Answer::Refused(self.kept.vote.promised));
+            self.respond(via, Answer::Nack(self.kept.vote.promised));
         }
     }
 
@@ -469,7 +484,7 @@ impl Agreement {
         assert!(self.kept.vote.promise(ballot), "the ballot is above the promise");
         self.keep();
         let voter = self.own.member.id;
-        self.answer(via, Answer::Promised { voter, ballot, accepted, latest });
+        self.respond(via, Answer::Promised { voter, ballot, accepted, latest });
     }
 
     fn on_answer(&mut self, now: Instant, from: SocketAddr, answer: Answer) {
@@ -485,8 +500,8 @@ impl Agreement {
                 self.outputs.push_back(AgreementOutput::Rejected(from, Refusal::HoldsOwnData));
             }
             Answer::Told(news) => {
-                if self.take(now, &news).is_err() && self.told.insert(from) {
-                    self.outputs.push_back(AgreementOutput::Ask(from, Request::Ask(Stamp::NONE)));
+                if self.apply_update(now, &news).is_err() && self.told.insert(from) {
+                    self.outputs.push_back(AgreementOutput::Ask(from, Request::Fetch(Stamp::NONE)));
                 }
                 if let News::Whole(topology) = &news {
                     self.on_stored(from, topology);
@@ -497,7 +512,7 @@ impl Agreement {
             Answer::Rejected(refusal) => {
                 self.outputs.push_back(AgreementOutput::Rejected(from, refusal));
             }
-            Answer::Refused(ballot) => {
+            Answer::Nack(ballot) => {
                 self.ballot_min = self.ballot_min.max(ballot.timestamp);
                 let is_mine = self.proposal.as_ref().is_some_and(|(mine, _)| mine.ballot < ballot);
                 if is_mine {
@@ -522,7 +537,7 @@ impl Agreement {
         self.kept.current.as_ref().is_some_and(|current| current.cluster != topology.cluster)
     }
 
-    /// The changes decided since the topology that another node knows.
+    /// Returns the update that brings a node from topology `known` to the latest one.
     fn news_since(&self, known: Stamp) -> News {
         if known == self.stamp {
             return News::Nothing;
@@ -534,12 +549,12 @@ impl Agreement {
         self.history.since(known, self.stamp).unwrap_or_else(whole)
     }
 
-    /// Installs decided changes.
+    /// Applies an update of chosen changes.
     ///
     /// # Errors
     ///
-    /// The stamp from which the changes would have to start.
-    fn take(&mut self, now: Instant, news: &News) -> Result<(), Stamp> {
+    /// Returns the stamp from which an update must start for this node to apply it.
+    fn apply_update(&mut self, now: Instant, news: &News) -> Result<(), Stamp> {
         let (base, changes, latest) = match news {
             News::Nothing => return Ok(()),
             News::Whole(topology) => {
@@ -568,8 +583,8 @@ impl Agreement {
         Ok(())
     }
 
-    /// Installs a decided topology, with the changes since the latest one if they are known.
-    /// Returns false when it is not news.
+    /// Learns a chosen topology. `steps` are the changes since the previous one, if known. Returns
+    /// false if the topology was not installed.
     fn learn(
         &mut self,
         now: Instant,
@@ -587,7 +602,7 @@ impl Agreement {
         }
         self.stamp = stamp;
         self.told.clear();
-        // The node may not have heard that it was removed.
+        // The node may have been removed without knowing it.
         if let Some(before) = before.as_ref().filter(|it| self.is_member(it))
             && !self.is_member(topology)
         {
@@ -602,13 +617,13 @@ impl Agreement {
         self.outputs.push_back(AgreementOutput::Install(topology.clone()));
         for (via, (base, _)) in std::mem::take(&mut self.prepares) {
             let news = self.news_since(base);
-            self.answer(via, Answer::Told(news));
+            self.respond(via, Answer::Told(news));
         }
         self.ask_at = self.must_join().then_some(now + ASK);
         let requested = std::mem::take(&mut self.requested);
         let has_removed = before.is_some_and(|it| it.cleared() < topology.cleared());
-        // A node that joined and has left since must not be admitted again by an old change request: it asks
-        // again itself.
+        // A stale change request must not readmit a node that has joined and left in the meantime.
+        // A node that still wants to join repeats its request.
         let may_be_over = |change_request: &ChangeRequest| {
             let id = change_request.change.newcomer().filter(|_| change_request.tag.is_none());
             let was_let_in =
@@ -618,8 +633,9 @@ impl Agreement {
         for change_request in
             requested.into_iter().filter(|change_request| !may_be_over(change_request))
         {
-            // Votes for the change request ended with their epoch. Those for a removal may have led to this
-            // topology, so that everything was removed, but not as this change request wanted.
+            // Votes for the change request expired with their epoch. Votes for a flush may have
+            // produced this topology, however, in which case data was flushed, but not with the
+            // cutoff that this request needs.
             let is_removal = matches!(change_request.change, Change::Clear(..));
             let is_voted_on = change_request.is_voted_on && is_removal && has_removed;
             let change_request = ChangeRequest { is_voted_on, ..change_request };
@@ -642,7 +658,7 @@ impl Agreement {
         }
         if self.freeze.is_some_and(|freeze| freeze.until <= now) {
             if self.has_accepted_a_removal() {
-                // The proposer did not complete the removal, so this node does.
+                // The proposer did not complete the flush, so this node takes over.
                 self.freeze_on(now);
                 self.must_freeze = true;
                 self.retry_at.get_or_insert(now);
@@ -673,17 +689,21 @@ impl Agreement {
         self.outputs.push_back(AgreementOutput::Keep(self.kept.encode()));
     }
 
-    fn answer(&mut self, via: Via, answer: Answer) {
+    fn respond(&mut self, via: Via, answer: Answer) {
         self.outputs.push_back(AgreementOutput::Answer(via, answer));
     }
 
     fn assert_invariants(&self) {
         assert!(
             self.listening.is_none() || self.kept.current.is_none(),
-            "a cluster is formed once"
+            "a cluster is bootstrapped once"
         );
         if let Some((proposal, _)) = &self.proposal {
-            assert_eq!(proposal.base.epoch + 1, self.kept.slot(), "an attempt is about the next");
+            assert_eq!(
+                proposal.base.epoch + 1,
+                self.kept.slot(),
+                "a proposal is for the next epoch"
+            );
         }
         assert!(self.requested.len() <= REQUESTED_COUNT_MAX);
         assert!(self.prepares.len() <= PREPARE_COUNT_MAX);

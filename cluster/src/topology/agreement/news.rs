@@ -1,8 +1,8 @@
-//! News of decided topologies: the changes since the one that a node knows, or the whole topology.
+//! Topology updates for learners: the changes since a known topology, or a full snapshot.
 //!
-//! A topology of a hundred nodes takes hundreds of kilobytes, a change some dozen bytes. So nodes
-//! name a topology by its [`Stamp`], vote on changes, and send each other changes. A node that
-//! knows another topology than the one before the changes gets the whole one.
+//! A topology of a hundred nodes takes hundreds of kilobytes, but a change only a few dozen bytes.
+//! Nodes therefore identify a topology by its [`Stamp`], vote on changes and exchange changes. A
+//! node whose topology is not the base of the changes receives a full snapshot.
 
 use std::collections::VecDeque;
 
@@ -11,48 +11,48 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::super::{Change, Topology};
 
-/// Most changes that are remembered, and that are sent at once.
+/// Maximum number of changes that are retained, and that are sent in one update.
 const CHANGE_COUNT_MAX: usize = 256;
 
-/// Identifies a topology: different topologies of one epoch have different stamps.
+/// Identifies a topology. Different topologies with the same epoch have different stamps.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize,
 )]
-#[rkyv(archived = ArchivedStamp, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedStamp, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Stamp {
-    /// Number of the topology.
+    /// Epoch of the topology.
     pub epoch: u64,
-    /// Hash of the topology's bytes.
+    /// Hash of the serialized topology.
     pub hash: u64,
 }
 
 impl Stamp {
-    /// The stamp of a node that knows no topology.
+    /// The stamp of a node that has no topology.
     pub const NONE: Self = Self { epoch: 0, hash: 0 };
 
-    /// The stamp of a topology.
+    /// Computes the stamp of a topology.
     #[must_use]
     pub fn of(topology: &Topology) -> Self {
         Self { epoch: topology.epoch, hash: xxh3_64(&topology.encode()) }
     }
 }
 
-/// Decided topologies, in a message to another node.
+/// An update that brings another node to the latest chosen topology.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedNews, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedNews, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub enum News {
-    /// The receiver knows the latest topology.
+    /// The receiver is up to date.
     Nothing,
-    /// Changes that were made one after the other.
+    /// A sequence of chosen changes.
     Changes {
-        /// The topology before them.
+        /// The topology before the changes.
         base: Stamp,
-        /// The changes, each of which makes an epoch.
+        /// The changes, one per epoch.
         changes: Vec<Change>,
-        /// The topology after them.
+        /// The topology after the changes.
         latest: Stamp,
     },
-    /// The whole latest topology.
+    /// A full snapshot of the latest topology.
     Whole(Box<Topology>),
 }
 
@@ -73,26 +73,26 @@ impl News {
 /// A change, with the stamp of the topology before it.
 pub(super) type Step = (Stamp, Change);
 
-/// The latest changes, oldest first: each applies to the result of the one before.
+/// The most recent chosen changes, oldest first. Each applies to the result of its predecessor.
 #[derive(Debug, Default)]
 pub(super) struct History {
     steps: VecDeque<Step>,
 }
 
 impl History {
-    /// Appends decided changes.
+    /// Appends chosen changes.
     pub(super) fn extend(&mut self, steps: Vec<Step>) {
         self.steps.extend(steps);
         let surplus = self.steps.len().saturating_sub(CHANGE_COUNT_MAX);
         self.steps.drain(..surplus);
     }
 
-    /// Forgets all changes, since the latest ones are not known.
+    /// Discards the history. Called when the changes leading to the latest topology are unknown.
     pub(super) fn clear(&mut self) {
         self.steps.clear();
     }
 
-    /// The changes since a topology, if they are still remembered.
+    /// Returns the changes since `base` if they are still retained.
     pub(super) fn since(&self, base: Stamp, latest: Stamp) -> Option<News> {
         let from = self.steps.iter().position(|(before, _)| *before == base)?;
         let changes = self.steps.range(from..).map(|(_, change)| change.clone()).collect();
@@ -100,7 +100,8 @@ impl History {
     }
 }
 
-/// Applies changes. Returns the last topology and the steps to it; `None` if a change is not possible.
+/// Applies changes in order. Returns the final topology, its stamp and the steps taken, or `None`
+/// if a change does not apply.
 pub(super) fn follow(
     base: &Topology,
     stamp: Stamp,
@@ -122,7 +123,7 @@ mod tests {
     use super::*;
     use crate::topology::Member;
 
-    /// A stamp is that of the bytes wherever they were read.
+    /// A topology has the same stamp after a serialization round trip.
     #[test]
     fn stamp_depends_on_the_bytes_alone() {
         let one = topology(3, 3);

@@ -1,14 +1,14 @@
-//! One attempt to decide a topology: two rounds of requests, and the evaluation of their answers.
+//! One Paxos proposal: the prepare and accept phases at a single ballot.
 //!
-//! A leaf: it sends nothing; each call returns the progress of the attempt.
+//! A proposal sends nothing itself. Each call returns its progress.
 //!
 //! # Invariants
 //!
-//! - A change that any member may have accepted at a smaller ballot, as far as the promises tell,
-//!   comes before all others: it may have been decided.
-//! - A removal of everything is decided only after a majority of the voters has stopped writes and
-//!   reported their clocks.
-//! - A change is decided when majorities of the old and of the new voters have accepted it.
+//! - If the promises show that a change may have been chosen at a lower ballot, that change is
+//!   proposed in preference to any other.
+//! - A flush is chosen only after a majority of the voters have frozen writes and reported their
+//!   clocks.
+//! - A change is chosen when majorities of both the old and the new voters have accepted it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,42 +23,43 @@ use crate::topology::{CLEARED_TIMESTAMP_MAX, Change, Member, Topology};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ProposalProgress {
     Pending,
-    /// The second round can begin.
+    /// Phase 1 is complete, and phase 2 can start.
     Promised,
-    /// The change is decided.
+    /// The change is chosen.
     Chosen,
-    /// Other members have accepted a removal of everything, which may be decided: only an attempt
-    /// that stops writes can complete it.
+    /// Acceptors have accepted a flush that may have been chosen. Only a proposal that freezes
+    /// writes can complete it.
     MustFreeze,
 }
 
-/// A member's promise.
+/// An acceptor's phase 1 reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Promise {
     pub(super) accepted: Option<(Ballot, Change)>,
-    /// The latest timestamp of its clocks, when it takes no writes; otherwise 0.
+    /// The acceptor's latest clock timestamp if it has frozen writes; otherwise 0.
     pub(super) latest: u64,
 }
 
 pub(super) struct Proposal {
     pub(super) base: Topology,
-    /// The stamp of the present topology.
+    /// Stamp of `base`.
     stamp: Stamp,
     pub(super) ballot: Ballot,
     pub(super) change: Change,
     /// The topology after the change.
     pub(super) value: Topology,
-    /// True when members have to stop writes and report their clocks, for a removal of everything.
+    /// True if members must freeze writes and report their clocks, as a flush requires.
     pub(super) is_barrier: bool,
-    /// True while the attempt proposes its own change, and not one that others had accepted.
+    /// True while the value is this proposer's own change, not one adopted from a promise.
     pub(super) is_own: bool,
-    /// Time by the clock at the start of the attempt, as a timestamp.
+    /// Wall clock at the start of the proposal, as a timestamp.
     pub(super) begun_at: u64,
-    /// Largest difference between two clocks.
+    /// Maximum clock offset between two members.
     pub(super) drift_max: Duration,
-    /// True when members were silent whose clocks the removal has to cover.
+    /// True if phase 1 ended without all promises, so the flush must cover the clocks of
+    /// unreachable members.
     pub(super) is_pressed: bool,
-    /// Number of change requests at the start of the attempt, the one that it is for included.
+    /// Number of change requests queued when the proposal started, including the proposed one.
     pub(super) requested_count: usize,
     promises: BTreeMap<NodeId, Promise>,
     accepted: Vec<NodeId>,
@@ -66,7 +67,7 @@ pub(super) struct Proposal {
 }
 
 impl Proposal {
-    /// Proposes a change from `base` to `value`.
+    /// Creates a proposal for the change from `base` to `value`.
     pub(super) fn new(
         base: Topology,
         stamp: Stamp,
@@ -93,7 +94,7 @@ impl Proposal {
         }
     }
 
-    /// The request of the present round, for a node that lacks `news`.
+    /// Returns the request for the current phase, with `news` attached for a lagging receiver.
     pub(super) fn request(&self, news: News) -> Request {
         let (base, ballot) = (self.stamp, self.ballot);
         if self.is_accepting {
@@ -103,7 +104,8 @@ impl Proposal {
         }
     }
 
-    /// Receivers of the present round's request; the flag marks nodes that are no members yet.
+    /// Returns the receivers of the current phase's request. The flag is true for nodes that are
+    /// not members yet.
     pub(super) fn receivers(&self) -> impl Iterator<Item = (&Member, bool)> {
         self.targets().into_iter().map(|node| {
             let known = self.base.by_node(node);
@@ -112,14 +114,14 @@ impl Proposal {
         })
     }
 
-    /// Proposes another change. Returns false when it is not possible.
+    /// Replaces the proposed change. Returns false if it does not apply to the base.
     fn set_change(&mut self, change: Change) -> bool {
         let Ok(Some(value)) = self.base.after(&change) else { return false };
         (self.change, self.value) = (change, value);
         true
     }
 
-    /// Members that the present round asks.
+    /// Returns the nodes that the current phase is sent to.
     fn targets(&self) -> Vec<NodeId> {
         let mut targets: Vec<NodeId> = if self.is_barrier && !self.is_accepting {
             self.base.members.iter().map(Member::node).collect()
@@ -134,12 +136,12 @@ impl Proposal {
         targets
     }
 
-    /// Takes the promise of a member.
+    /// Handles an acceptor's promise.
     pub(super) fn on_promise(&mut self, from: NodeId, promise: Promise) -> ProposalProgress {
         if self.is_accepting {
             return ProposalProgress::Pending;
         }
-        // An impossible change cannot have been accepted.
+        // A change that does not apply to the base cannot have been accepted.
         let can_be = |change: &Change| matches!(self.base.after(change), Ok(Some(_)));
         let accepted = promise.accepted.filter(|(_, change)| can_be(change));
         self.promises.insert(from, Promise { accepted, ..promise });
@@ -151,10 +153,13 @@ impl Proposal {
         self.choose_value()
     }
 
-    /// Stops waiting for promises that are not strictly needed. The clocks of the silent members may
-    /// have been ahead of this node's by the limit of the drift, or have given a few versions above the last
-    /// removal, if they have not reached that yet. (The timestamps given out do not count otherwise: each
-    /// removal would move all versions further ahead. This one moves them by less than the time that it takes.)
+    /// Stops waiting for promises beyond a majority.
+    ///
+    /// The cutoff must then cover the unreachable members. Their clocks may be ahead of this node's
+    /// by the drift limit, and if they have not reached the previous cutoff yet, they may have
+    /// issued a few versions above it. Issued timestamps are otherwise ignored, because each flush
+    /// would then push all versions further ahead. This rule advances them by less time than the
+    /// flush takes.
     pub(super) fn press(&mut self) -> ProposalProgress {
         let has_promised = |node: &NodeId| self.promises.contains_key(node);
         if !self.can_be_pressed() || !is_majority(self.base.voters(), has_promised) {
@@ -170,12 +175,12 @@ impl Proposal {
         self.choose_value()
     }
 
-    /// True while the attempt waits for more promises than it strictly needs.
+    /// Returns true while the proposal waits for more promises than a majority.
     pub(super) fn can_be_pressed(&self) -> bool {
         self.is_barrier && !self.is_accepting
     }
 
-    /// Decides which change to propose, from the promises.
+    /// Selects the value for phase 2 from the promises.
     fn choose_value(&mut self) -> ProposalProgress {
         let accepted = self.promises.values().filter_map(|it| it.accepted.as_ref());
         let found = accepted.max_by_key(|(ballot, _)| *ballot);
@@ -194,12 +199,12 @@ impl Proposal {
         ProposalProgress::Promised
     }
 
-    /// True when a change accepted at the largest ballot may have been decided: together with the
-    /// silent voters, those that accepted it are a majority. (If an earlier ballot had been
-    /// decided, its voters would have accepted that change, or the same again since.)
+    /// Returns true if the change accepted at the highest ballot may have been chosen: its
+    /// acceptors and the voters that have not replied form a majority. If a value had been chosen
+    /// at a lower ballot, its acceptors would have accepted that change, then or again since.
     fn may_be_chosen(&self, change: &Change) -> bool {
-        // A lone member is the only proposer, and stores a decision before it tells it. So it need not
-        // wait for the vote of a newcomer that is gone.
+        // A sole member is the only proposer and persists a decision before announcing it, so it
+        // need not wait for the vote of a joining node that has disappeared.
         if self.base.members.len() == 1 {
             return false;
         }
@@ -210,18 +215,18 @@ impl Proposal {
         is_majority(self.base.voters(), may_have_accepted)
     }
 
-    /// Moves the removal above the clocks of all members that have promised. So it covers all that
-    /// they have ever accepted, and they take no writes before the decision is known.
+    /// Raises the flush cutoff above the clocks of all members that have promised. It then covers
+    /// every write that they have accepted, and they accept no more until the decision is known.
     fn raise_cut(&mut self) {
         let Change::Clear(cut, node) = self.change else { return };
         let latest = self.promises.values().map(|promise| promise.latest).max().unwrap_or(0);
         if latest < CLEARED_TIMESTAMP_MAX {
             let can_be = self.set_change(Change::Clear(cut.max(latest + 1), node));
-            assert!(can_be, "more than before is removed");
+            assert!(can_be, "a higher cutoff is a valid change");
         }
     }
 
-    /// Notes that a member has accepted the change.
+    /// Handles an acceptor's acceptance of the change.
     pub(super) fn on_accepted(&mut self, from: NodeId) -> ProposalProgress {
         if !self.is_accepting {
             return ProposalProgress::Pending;
@@ -263,7 +268,7 @@ mod tests {
         Proposal::new(base.clone(), Stamp::of(base), change.clone(), value, BALLOT)
     }
 
-    /// A newcomer is let in by majorities of those before and after.
+    /// A join needs majorities of both the old and the new voters.
     #[test]
     fn join_needs_old_and_new_majorities() {
         let base = topology(3, 3);
@@ -295,7 +300,7 @@ mod tests {
         assert_eq!(proposal.on_accepted(NodeId(2)), ProposalProgress::Chosen);
     }
 
-    /// All members are asked to take no writes and the voters for everything else.
+    /// The prepare request of a flush goes to all members. Every other request goes to the voters.
     #[test]
     fn freeze_asks_members_and_votes_ask_voters() {
         let base = topology(9, 3);
@@ -312,7 +317,7 @@ mod tests {
         }
     }
 
-    /// A clock that leaves no room above it raises no cut.
+    /// A clock at the maximum timestamp does not raise the cutoff.
     #[test]
     fn exhausted_clock_raises_no_cut() {
         let base = topology(3, 3);
@@ -327,7 +332,7 @@ mod tests {
         }
     }
 
-    /// The members took writes after they had accepted the removal, and these must not survive it.
+    /// The members accepted writes after accepting the flush, and those writes must not survive it.
     #[test]
     fn flush_proceeds_only_while_members_are_frozen() {
         let base = topology(3, 3);
@@ -350,7 +355,8 @@ mod tests {
         }
     }
 
-    /// Its proposer was silent while the others waited for it, and went on taking writes.
+    /// The original proposer was unreachable while the others waited for it, and kept accepting
+    /// writes.
     #[test]
     fn retried_flush_raises_its_cut() {
         let base = topology(3, 3);
@@ -364,7 +370,7 @@ mod tests {
         assert_eq!(proposal.on_promise(NodeId(3), promise(None)), ProposalProgress::Promised);
         assert!(proposal.is_own && proposal.value.cleared_timestamp == 101);
 
-        // The third member may have accepted the change, too: then it is decided.
+        // The third member may also have accepted the change, in which case it is chosen.
         let mut proposal = begun();
         proposal.on_promise(NodeId(1), promise(accepted()));
         proposal.on_promise(NodeId(2), promise(None));
@@ -391,7 +397,7 @@ mod tests {
         assert_eq!(proposal.on_accepted(NodeId(2)), ProposalProgress::Chosen);
     }
 
-    /// What is removed is all that those who promise have accepted.
+    /// The flush covers every write that the promising members have accepted.
     #[test]
     fn flush_covers_all_that_promisers_accepted() {
         let base = topology(3, 3);
@@ -411,11 +417,12 @@ mod tests {
         assert_eq!(pressed.value.epoch, base.epoch + 1);
     }
 
-    /// Who does not answer may be as far ahead as clocks differ.
+    /// An unreachable member's clock may be ahead by the drift limit.
     #[test]
     fn silent_member_may_lead_by_the_drift() {
         let at = |millis| Timestamp::from_wall(WallTime::from_millis(millis)).0;
-        // The last removal lies ahead of the clocks: the silent member may have given later versions since.
+        // If the previous cutoff is ahead of the clocks, the unreachable member may have issued
+        // versions above it.
         for (latest, cleared, cut) in [
             (900, 7, at(10_500) + 1),
             (at(10_600), 7, at(10_600) + 1),
@@ -444,7 +451,7 @@ mod tests {
         assert_eq!(proposal.change, theirs);
     }
 
-    /// What cannot be done is not proposed whoever says that it was accepted.
+    /// An invalid change is never adopted, even if a promise reports it as accepted.
     #[test]
     fn invalid_accepted_change_is_not_proposed() {
         let base = topology(3, 3);

@@ -1,4 +1,4 @@
-//! The proposer: proposes the changes that this node wants, one attempt at a time.
+//! The Paxos proposer: proposes this node's queued change requests, one proposal at a time.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use crate::model::{MemberId, NodeId};
 use crate::time::Instant;
 use crate::topology::{Change, EPOCH_MAX, Epoch, Refusal, Topology};
 
-/// Who hears the outcome of a change, and whether it may lose data.
+/// Options of a change request: the tag for reporting its result, and whether it may lose data.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ChangeOptions {
     pub(super) tag: Option<Tag>,
@@ -24,8 +24,8 @@ pub(super) struct ChangeOptions {
 }
 
 impl ChangeRequest {
-    /// The change to propose for the change request, and the topology after it. A removal always goes above the
-    /// last one, since it also has to remove the writes after that.
+    /// Returns the change to propose for this request and the resulting topology. A flush always
+    /// gets a cutoff above the previous one, because it must also remove the writes made since.
     pub(super) fn after(&self, base: &Topology) -> Result<Option<(Change, Topology)>, Refusal> {
         let change = match self.change {
             Change::Clear(timestamp, node) => {
@@ -68,7 +68,8 @@ impl Agreement {
         }
     }
 
-    /// Starts an attempt for the first change request, or to complete a change that was accepted here.
+    /// Starts a proposal for the first queued change request, or to complete a change that this
+    /// node has accepted.
     pub(super) fn propose(&mut self, now: Instant) {
         if let Some(until) = self.gives_way_until.filter(|until| *until > now) {
             self.retry_at = Some(until);
@@ -94,7 +95,7 @@ impl Agreement {
         let wall = (self.wall.as_millis() << 16).min(Ballot::TIMESTAMP_MAX - 1);
         let above = self.ballot_min.max(self.kept.vote.promised.timestamp).max(wall);
         if above >= Ballot::TIMESTAMP_MAX {
-            // Some node has used up all timestamps, so nothing can be decided any more.
+            // A node has exhausted the ballot space, so no further value can be chosen.
             for change_request in std::mem::take(&mut self.requested) {
                 self.end_change_request(&change_request, Err(Refusal::NoMajority));
             }
@@ -113,7 +114,7 @@ impl Agreement {
         self.ask_targets();
     }
 
-    /// Pauses in favour of another member's attempt.
+    /// Backs off so that another member's proposal can complete.
     pub(super) fn give_way(&mut self, now: Instant, ballot: Ballot) {
         if ballot.proposer != self.own.member.id {
             let pause = GIVE_WAY + GIVE_WAY.mul_f64(self.rng.f64());
@@ -121,7 +122,7 @@ impl Agreement {
         }
     }
 
-    /// Lets the change requests of a node that is no member wait until it is one, or until their time is up.
+    /// Holds the change requests of a non-member until it becomes a member or they time out.
     fn wait_for_membership(&mut self, now: Instant) {
         while self.requested.front().is_some_and(|it| it.until <= now) {
             let change_request = self.requested.pop_front().expect("a change is requested");
@@ -130,7 +131,7 @@ impl Agreement {
         self.retry_at = self.requested.front().map(|it| it.until);
     }
 
-    /// Stops waiting for promises that are not strictly needed.
+    /// Stops waiting for promises beyond a majority.
     pub(super) fn press(&mut self, now: Instant) {
         self.press_at = None;
         let Some((proposal, _)) = &mut self.proposal else { return };
@@ -141,7 +142,8 @@ impl Agreement {
         self.on_progress(now, progress);
     }
 
-    /// Notes that votes for the first change request are requested, if the attempt is for it.
+    /// Records that accept requests are being sent for the first change request, if it is the
+    /// proposed value.
     fn note_vote(&mut self) {
         let is_own = self.proposal.as_ref().is_some_and(|(proposal, _)| proposal.is_own);
         if let Some(change_request) = self.requested.front_mut().filter(|_| is_own) {
@@ -149,7 +151,7 @@ impl Agreement {
         }
     }
 
-    /// Sends the request of the present round. A newcomer also gets the present topology.
+    /// Sends the request for the current phase. A joining node also receives the current topology.
     pub(super) fn ask_targets(&mut self) {
         let (proposal, _) = self.proposal.as_ref().expect("a proposal is open");
         for (member, is_new) in proposal.receivers() {
@@ -160,8 +162,9 @@ impl Agreement {
         }
     }
 
-    /// Sends a node the news that it lacks, with the request if there is one. Each node gets this
-    /// once until there is other news, since it may be unable to install it.
+    /// Sends a lagging node the topology updates it missed, with the pending proposal, if any. This
+    /// happens once per node until the next proposal or topology, because the node may be unable to
+    /// apply them.
     pub(super) fn on_lacks(&mut self, from: SocketAddr, known: Stamp) {
         if !self.told.insert(from) {
             return;
@@ -176,8 +179,8 @@ impl Agreement {
         self.outputs.push_back(AgreementOutput::Ask(from, request));
     }
 
-    /// The attempt with this ballot, and the number of the voter. A node that is no member has no
-    /// vote, even at the address of a former member, which may have voted otherwise.
+    /// Returns the proposal with this ballot and the voter's node number. A non-member has no vote,
+    /// even at the address of a former member, which may have voted differently.
     pub(super) fn proposal_of(
         &mut self,
         voter: u64,
@@ -209,9 +212,9 @@ impl Agreement {
         }
     }
 
-    /// Removes the change requests that an attempt has fulfilled. A removal of everything fulfils all such
-    /// change requests that came before members were asked to stop writes: many clients that ask at once
-    /// cost one epoch, not one each.
+    /// Removes and returns the change requests that a chosen proposal satisfies. A flush satisfies
+    /// all flush requests queued before the members were asked to freeze, so concurrent requests
+    /// share one epoch.
     fn take_fulfilled(&mut self, proposal: &Proposal) -> Vec<ChangeRequest> {
         if !proposal.is_own {
             return Vec::new();
@@ -226,7 +229,7 @@ impl Agreement {
         fulfilled
     }
 
-    /// Tells all members, and this node, that a change was decided.
+    /// Announces the chosen change to all members and learns it locally.
     fn tell_all(&mut self, now: Instant, proposal: Proposal) {
         let Proposal { base, value, change, .. } = proposal;
         let (before, latest) = (self.stamp, Stamp::of(&value));
@@ -244,7 +247,8 @@ impl Agreement {
             AgreementOutput::Ask(address, Request::Tell(news))
         };
         let mut tells: VecDeque<AgreementOutput> = addresses.into_iter().map(tell).collect();
-        // A lone member takes a change that it has not stored for undecided, so its news waits for the disk.
+        // A sole member treats an unpersisted change as not chosen, so it must persist before it
+        // announces.
         if base.members.len() > 1 {
             self.outputs.append(&mut tells);
         }
@@ -255,7 +259,7 @@ impl Agreement {
         self.outputs.append(&mut tells);
     }
 
-    /// Ends the attempt. The change request is tried again until its time is up.
+    /// Aborts the current proposal. The change request is retried until it times out.
     pub(super) fn give_up(&mut self, now: Instant, refusal: Refusal) {
         self.proposal = None;
         let is_late = self.requested.front().is_some_and(|it| it.until <= now);
@@ -285,12 +289,12 @@ impl Agreement {
         }
     }
 
-    /// True when this node has accepted a removal of everything that is not known to be decided.
+    /// Returns true if this node has accepted a flush that is not known to be chosen.
     pub(super) fn has_accepted_a_removal(&self) -> bool {
         self.kept.vote.accepted.as_ref().is_some_and(|(_, change)| change.removes())
     }
 
-    /// True when this node has accepted a change that is not known to be decided.
+    /// Returns true if this node has accepted a change that is not known to be chosen.
     pub(super) fn has_accepted(&self) -> bool {
         self.kept.vote.accepted.is_some()
     }

@@ -1,4 +1,4 @@
-//! Requests between nodes about the topology, and their answers, in bytes.
+//! Topology consensus requests and replies, and their wire encoding.
 
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
@@ -9,80 +9,83 @@ use crate::model::MemberId;
 use crate::topology::slots::{FILLED_COUNT_MAX, Filled};
 use crate::topology::{Change, DecodeError, Member, NAME_BYTES_MAX, Refusal};
 
-/// A request to another node. Every request has one [`Answer`].
+/// A request to another node. Every request has exactly one [`Answer`].
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedRequest, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedRequest, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub enum Request {
-    /// Send the latest topology; the sender knows this one.
-    Ask(Stamp),
-    /// Promise to accept nothing below the ballot, for the epoch after `base`.
+    /// Requests the latest topology. The stamp identifies the sender's.
+    Fetch(Stamp),
+    /// Phase 1a: promise to accept nothing below the ballot for the epoch after `base`.
     Prepare {
-        /// News that lead to `base`, if the receiver lacks it.
+        /// The update that brings a lagging receiver to `base`.
         news: News,
-        /// The latest topology.
+        /// The proposer's latest topology.
         base: Stamp,
-        /// The ballot of the attempt.
+        /// The ballot of the proposal.
         ballot: Ballot,
-        /// Stop taking writes, and report the clocks: everything will be removed.
+        /// If true, freeze writes and report the clocks, in preparation for a flush.
         is_barrier: bool,
     },
-    /// Accept a change for the epoch after `base`.
+    /// Phase 2a: accept a change for the epoch after `base`.
     Accept {
-        /// News that lead to `base`, if the receiver lacks it.
+        /// The update that brings a lagging receiver to `base`.
         news: News,
-        /// The latest topology.
+        /// The proposer's latest topology.
         base: Stamp,
-        /// The ballot of the attempt.
+        /// The ballot of the proposal.
         ballot: Ballot,
         /// The proposed change.
         change: Change,
     },
-    /// These changes were decided.
+    /// Announces chosen changes to a learner.
     Tell(News),
-    /// Admit the sender to the cluster.
+    /// Requests admission of the sender to the cluster.
     Join {
-        /// The sender as a member; its number is 0 if it has none.
+        /// The sender's member record. Its number is 0 if it has none.
         member: Member,
-        /// Number of the cluster that the sender knows; 0 for none.
+        /// ID of the sender's cluster; 0 for none.
         cluster: u64,
-        /// True when the sender holds no keys and no tombstones; matters only if it is no member.
+        /// True if the sender holds no keys and no tombstones. Relevant only for non-members.
         is_empty: bool,
         /// Name or identity of the member that the sender replaces; empty for none.
         replaces: String,
     },
-    /// The members with these identities have filled slots: propose that together with other such reports.
+    /// Reports that the members with these identities have backfilled slots. The receiver batches
+    /// the reports into one proposal.
     Filled(Vec<(u64, Filled)>),
 }
 
-/// The answer to a [`Request`].
+/// The reply to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedAnswer, attr(allow(missing_docs, reason = "as in what it archives")))]
+#[rkyv(archived = ArchivedAnswer, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub enum Answer {
-    /// The latest topology that this node knows.
+    /// The update that brings the requester to this node's latest topology.
     Told(News),
-    /// This node does not know the base of the request; its latest topology is this one.
+    /// This node is lagging behind the request's base. The stamp identifies its latest topology.
     Lacks(Stamp),
-    /// The promise is given.
+    /// Phase 1b: the acceptor has promised.
     Promised {
-        /// Identity of the voter: a newcomer may have the address of a former member.
+        /// Identity of the voter. The address is not enough, because a joining node may reuse a
+        /// former member's.
         voter: u64,
-        /// The ballot of the attempt.
+        /// The ballot of the proposal.
         ballot: Ballot,
         /// The last change that the voter has accepted, with its ballot.
         accepted: Option<(Ballot, Change)>,
-        /// The latest timestamp of the voter's clocks; 0 when it was not asked for.
+        /// The voter's latest clock timestamp; 0 if it was not requested.
         latest: u64,
     },
-    /// The change is accepted.
+    /// Phase 2b: the acceptor has accepted the change.
     Accepted {
         /// Identity of the voter.
         voter: u64,
-        /// The ballot of the attempt.
+        /// The ballot of the proposal.
         ballot: Ballot,
     },
-    /// The voter has promised this larger ballot.
-    Refused(Ballot),
-    /// The request is being handled: ask again.
+    /// The acceptor declined a prepare or accept request. Carries the highest ballot that it has
+    /// promised.
+    Nack(Ballot),
+    /// The request is being processed and should be repeated.
     Pending,
     /// The request cannot be granted.
     Rejected(Refusal),
@@ -91,18 +94,18 @@ pub enum Answer {
 macro_rules! bytes_of {
     ($($type:ty),*) => {$(
         impl $type {
-            /// The bytes of the value.
+            /// Serializes the message.
             #[must_use]
             pub fn encode(&self) -> Vec<u8> {
                 let bytes = rkyv::to_bytes::<rancor::Error>(self);
                 bytes.expect("writing into memory does not fail").to_vec()
             }
 
-            /// Parses the bytes, which need no alignment.
+            /// Parses a message. The bytes need not be aligned.
             ///
             /// # Errors
             ///
-            /// [`DecodeError`] on anything else.
+            /// Returns [`DecodeError`] for any other input.
             pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
                 let mut aligned: rkyv::util::AlignedVec =
                     rkyv::util::AlignedVec::with_capacity(bytes.len());
@@ -118,12 +121,12 @@ macro_rules! bytes_of {
 bytes_of!(Request, Answer);
 
 impl Request {
-    /// True unless the request speaks for another node than its sender. Nodes propose changes, ask to
-    /// join, and report what they have filled for themselves only.
+    /// Returns false if the request acts on behalf of a node other than its sender. A node may
+    /// propose, join and report backfills only for itself.
     #[must_use]
     pub fn may_come_from(&self, sender: Sender) -> bool {
         match self {
-            Self::Ask(_) | Self::Tell(_) => true,
+            Self::Fetch(_) | Self::Tell(_) => true,
             Self::Prepare { ballot, .. } | Self::Accept { ballot, .. } => {
                 sender.may_be(MemberId(ballot.proposer))
             }
@@ -136,7 +139,7 @@ impl Request {
 
     fn is_valid(&self) -> bool {
         match self {
-            Self::Ask(_) => true,
+            Self::Fetch(_) => true,
             Self::Join { member, replaces, .. } => {
                 crate::topology::is_valid(member) && replaces.len() <= NAME_BYTES_MAX
             }
@@ -155,7 +158,7 @@ impl Request {
 }
 
 impl Answer {
-    /// True unless the answer contains the vote of another node than its sender.
+    /// Returns false if the reply contains the vote of a node other than its sender.
     #[must_use]
     pub fn may_come_from(&self, sender: Sender) -> bool {
         match self {
@@ -173,7 +176,7 @@ impl Answer {
                 let is_valid = |it: &(Ballot, Change)| it.0.is_valid() && it.1.is_valid();
                 ballot.is_valid() && accepted.as_ref().is_none_or(is_valid)
             }
-            Self::Accepted { ballot, .. } | Self::Refused(ballot) => ballot.is_valid(),
+            Self::Accepted { ballot, .. } | Self::Nack(ballot) => ballot.is_valid(),
             Self::Lacks(_) | Self::Pending | Self::Rejected(_) => true,
         }
     }

@@ -12,21 +12,21 @@ fn outputs(agreement: &mut Agreement) -> Vec<AgreementOutput> {
     std::iter::from_fn(|| agreement.poll_output()).collect()
 }
 
-/// Runs the next timeout, and returns the outputs.
+/// Fires the next timeout and returns the outputs.
 fn next(agreement: &mut Agreement, now: &mut Instant) -> Vec<AgreementOutput> {
     *now = agreement.poll_timeout().expect("something is due").max(*now);
     agreement.handle(*now, WallTime::EPOCH, Input::Timeout);
     outputs(agreement)
 }
 
-/// The change to propose for a change request, and the topology after it.
+/// Returns the change to propose for a change request and the resulting topology.
 fn after(base: &Topology, change: &Change) -> Result<Option<(Change, Topology)>, Refusal> {
     let change = change.clone();
     let (tag, until) = (None, Instant::ZERO);
     ChangeRequest { tag, change, accepts_loss: false, until, is_voted_on: false }.after(base)
 }
 
-/// A request for a promise about the epoch after `base`.
+/// Returns a prepare request for the epoch after `base`.
 fn prepare(base: &Topology, ballot: Ballot) -> Request {
     Request::Prepare { news: News::Nothing, base: Stamp::of(base), ballot, is_barrier: true }
 }
@@ -35,7 +35,7 @@ fn accept(base: &Topology, ballot: Ballot, change: Change) -> Request {
     Request::Accept { news: News::Nothing, base: Stamp::of(base), ballot, change }
 }
 
-/// A request to join, from a newcomer without data.
+/// Returns a join request from an empty node.
 fn join(number: u16) -> Request {
     let (member, replaces) = (member(number), String::new());
     Request::Join { member, cluster: 0, is_empty: true, replaces }
@@ -48,7 +48,7 @@ fn newer_topology_is_requested_until_it_arrives() {
     outputs(&mut agreement);
     let (other, wall) = (member(2).address, WallTime::from_millis(1_000_000));
     let known = Stamp::of(agreement.current().unwrap());
-    let ask = AgreementOutput::Ask(other, Request::Ask(known));
+    let ask = AgreementOutput::Ask(other, Request::Fetch(known));
     agreement.handle(Instant::ZERO, wall, Input::Heard(other, Epoch(2)));
     assert_eq!(outputs(&mut agreement), std::slice::from_ref(&ask));
     for _ in 0..3 {
@@ -80,13 +80,14 @@ fn endless_prepares_cost_a_bounded_amount() {
         for output in outputs(&mut agreement) {
             match output {
                 AgreementOutput::Survey(via) => surveyed.push(via),
-                AgreementOutput::Answer(via, Answer::Refused(_)) => refused.push(via),
+                AgreementOutput::Answer(via, Answer::Nack(_)) => refused.push(via),
                 other => panic!("{other:?}"),
             }
         }
     }
     assert_eq!((surveyed.len(), refused.len()), (5_000, 5_000 - PREPARE_COUNT_MAX));
-    // The latest requests still wait for surveys; the refused ones get no second answer.
+    // The most recent requests are still waiting for surveys. The rejected ones get no second
+    // reply.
     for via in surveyed {
         agreement.handle(
             Instant::ZERO,
@@ -100,7 +101,7 @@ fn endless_prepares_cost_a_bounded_amount() {
     }
 }
 
-/// It asks the others first, as one of them may have a newer topology.
+/// The member asks its seeds first, because one of them may have a newer topology.
 #[test]
 fn lone_moved_member_agrees_on_its_address() {
     let mut before = Agreement::new(net::own(1), None, 7, 1, Instant::ZERO).unwrap();
@@ -122,7 +123,7 @@ fn lone_moved_member_agrees_on_its_address() {
     assert_eq!(asked.collect::<Vec<_>>(), [newcomer, here]);
 }
 
-/// The second member of two, and their topology.
+/// Returns the second of two members and their topology.
 fn second_of_two() -> (Agreement, Topology) {
     let mut agreement = Agreement::new(net::own(2), None, 7, 1, Instant::ZERO).unwrap();
     let base = crate::topology::tests::topology(2, 3);
@@ -145,8 +146,8 @@ const REMOVAL: Change = Change::Clear(77, 1);
 const EARLY: Ballot = Ballot { timestamp: 5, proposer: 1 };
 const LATE: Ballot = Ballot { timestamp: 6, proposer: 1 };
 
-/// The proposer has gone. The freeze of the member that has accepted its change ends again and
-/// again while that member's own attempt is under way.
+/// The proposer has disappeared. The acceptor's freeze expires repeatedly while its own proposal is
+/// in flight.
 #[test]
 fn finishing_an_accepted_change_does_not_spin() {
     let (mut agreement, base) = second_of_two();
@@ -171,7 +172,7 @@ fn finishing_an_accepted_change_does_not_spin() {
     }
 }
 
-/// A slow core reports its data as it was before writes were taken again.
+/// A slow core delivers a survey that was taken before writes resumed.
 #[test]
 fn survey_expires_with_its_freeze() {
     let (mut agreement, base) = second_of_two();
@@ -181,18 +182,18 @@ fn survey_expires_with_its_freeze() {
     assert!(agreement.is_frozen());
     now = now + FREEZE;
     agreement.handle(now, wall, Input::Timeout);
-    let refused = AgreementOutput::Answer(Via(2), Answer::Refused(Ballot::default()));
+    let refused = AgreementOutput::Answer(Via(2), Answer::Nack(Ballot::default()));
     assert_eq!(outputs(&mut agreement), [AgreementOutput::Thaw, refused]);
     agreement.handle(now, wall, Input::Request(Via(3), prepare(&base, LATE)));
     assert_eq!(outputs(&mut agreement), [AgreementOutput::Survey(Via(3))]);
     agreement.handle(now, wall, Input::Surveyed(Via(2), Survey { is_empty: true, latest: 0 }));
     assert_eq!(outputs(&mut agreement), [], "it was answered");
     agreement.handle(now, wall, Input::Request(Via(4), accept(&base, EARLY, REMOVAL)));
-    let refused = AgreementOutput::Answer(Via(4), Answer::Refused(Ballot::default()));
+    let refused = AgreementOutput::Answer(Via(4), Answer::Nack(Ballot::default()));
     assert_eq!(outputs(&mut agreement), [refused]);
 }
 
-/// The newcomer was a node alone, or its directory was restored.
+/// The joining node ran standalone before, or its directory was restored.
 #[test]
 fn newcomer_with_keys_is_refused_harmlessly() {
     let mut net = Net::of(3);
@@ -219,8 +220,8 @@ fn newcomer_with_keys_is_refused_harmlessly() {
     assert_eq!(net.node(4).current().map(|it| it.members.len()), Some(4));
 }
 
-/// The admitting member relies on the newcomer's word that it is empty, so that must still hold
-/// when it is asked to accept.
+/// The admitting member relies on the joining node's claim to be empty, so the claim must still
+/// hold when the accept request arrives.
 #[test]
 fn newcomer_accepts_admission_only_while_empty() {
     let base = crate::topology::tests::topology(2, 3);
@@ -250,7 +251,7 @@ fn newcomer_accepts_admission_only_while_empty() {
     }
 }
 
-/// A node that may be the first of its cluster.
+/// Returns a node that may be the first of its cluster.
 fn perhaps_first() -> (Agreement, WallTime) {
     let own = Own { forming: Forming::Unheard, ..net::own(1) };
     let agreement = Agreement::new(own, None, 7, 1, Instant::ZERO).unwrap();
@@ -258,7 +259,7 @@ fn perhaps_first() -> (Agreement, WallTime) {
     (agreement, WallTime::EPOCH)
 }
 
-/// Runs until a given time. Returns all outputs, and the time at which the node had a topology.
+/// Runs until `to`. Returns all outputs and the time at which the node first had a topology.
 fn run(
     agreement: &mut Agreement,
     from: Instant,
@@ -285,7 +286,7 @@ fn run(
     }
 }
 
-/// The first node forms a cluster once it has listened for one.
+/// The first node bootstraps a cluster after listening for an existing one.
 #[test]
 fn first_node_listens_before_forming_a_cluster() {
     let (mut agreement, _) = perhaps_first();
@@ -311,7 +312,7 @@ fn cluster_takes_its_first_nodes_settings() {
     assert_eq!(kept_token_secret(&kept_of(&first)), Some([7; 16]));
 }
 
-/// Who is told to form a cluster does so at once and who joins one never.
+/// A node configured to bootstrap does so immediately, and a joining node never does.
 #[test]
 fn founder_forms_at_once_and_joiner_never() {
     let agreement = Agreement::new(net::own(1), None, 7, 1, Instant::ZERO).unwrap();
@@ -323,7 +324,7 @@ fn founder_forms_at_once_and_joiner_never() {
     );
 }
 
-/// The node lost its directory, and the same command started it again: the other members still
+/// The node lost its directory and was restarted with the same command. The other members still
 /// probe or dial it.
 #[test]
 fn live_cluster_is_joined_instead_of_formed() {
@@ -333,16 +334,16 @@ fn live_cluster_is_joined_instead_of_formed() {
     assert_eq!(had_at, None);
     let (other, lost) = (member(2).address, Member { id: 99, ..member(1) });
     agreement.handle(now, wall, Input::Heard(other, Epoch(2)));
-    let told = AgreementOutput::Rejected(other, Refusal::ClusterLives);
+    let received = AgreementOutput::Rejected(other, Refusal::ClusterLives);
     assert_eq!(
         outputs(&mut agreement),
-        [told.clone(), AgreementOutput::Ask(other, Request::Ask(Stamp::NONE))]
+        [received.clone(), AgreementOutput::Ask(other, Request::Fetch(Stamp::NONE))]
     );
     let end = now + Duration::from_secs(3_600);
     let (seen, had_at) = run(&mut agreement, now, end);
     assert_eq!(had_at, None);
-    assert!(!seen.contains(&told), "it is told once");
-    // It asks to join in place of the member that has its address.
+    assert!(!seen.contains(&received), "it is told once");
+    // The node asks to join the cluster in which a member has its address.
     let topology = Topology::first(5, [5; 16], 3, lost);
     let topology = topology.after(&Change::Join(member(2))).unwrap().unwrap();
     let answer = Answer::Told(News::Whole(Box::new(topology.clone())));
@@ -368,7 +369,7 @@ fn pause_of_the_process_is_no_listening() {
     assert!(!agreement.is_listening());
 }
 
-/// A newcomer without a topology is not a cluster.
+/// A joining node without a topology does not count as a cluster.
 #[test]
 fn other_loners_do_not_prevent_forming() {
     let (mut agreement, wall) = perhaps_first();
@@ -383,7 +384,7 @@ fn other_loners_do_not_prevent_forming() {
     );
 }
 
-/// A node that is no member names the members.
+/// A non-member replies with the topology, which lists the members.
 #[test]
 fn nonmember_redirects_newcomers_to_members() {
     let mut agreement = Agreement::new(net::own(3), None, 7, 1, Instant::ZERO).unwrap();
@@ -395,33 +396,33 @@ fn nonmember_redirects_newcomers_to_members() {
     agreement.handle(Instant::ZERO, wall, known);
     outputs(&mut agreement);
     agreement.handle(Instant::ZERO, wall, Input::Request(Via(1), join(4)));
-    let told = AgreementOutput::Answer(Via(1), Answer::Told(News::Whole(Box::new(topology))));
-    assert!(outputs(&mut agreement).contains(&told));
+    let received = AgreementOutput::Answer(Via(1), Answer::Told(News::Whole(Box::new(topology))));
+    assert!(outputs(&mut agreement).contains(&received));
 }
 
-/// A ballot without room above it would end the proposer with an overflow, and all votes for ever.
+/// A ballot at the integer limit would overflow in the proposer and block all votes forever.
 #[test]
 fn exhausted_ballot_is_malformed() {
     let base = crate::topology::tests::topology(2, 3);
     let room = Ballot { timestamp: Ballot::TIMESTAMP_MAX, proposer: 9 };
     for (ballot, is_valid) in [(room, true), (Ballot { timestamp: u64::MAX, proposer: 0 }, false)] {
         assert_eq!(Request::decode(&prepare(&base, ballot).encode()).is_ok(), is_valid);
-        assert_eq!(Answer::decode(&Answer::Refused(ballot).encode()).is_ok(), is_valid);
+        assert_eq!(Answer::decode(&Answer::Nack(ballot).encode()).is_ok(), is_valid);
     }
     let last = Topology { epoch: u64::MAX, ..base };
     assert!(Request::decode(&Request::Tell(News::Whole(Box::new(last))).encode()).is_err());
 
-    // After the largest ballot was used, a node reports that nothing can be decided.
+    // Once the maximum ballot has been used, a node reports that no change can be chosen.
     let mut agreement = Agreement::new(net::own(1), None, 7, 1, Instant::ZERO).unwrap();
     outputs(&mut agreement);
-    let (wall, refused) = (WallTime::EPOCH, Answer::Refused(room));
+    let (wall, refused) = (WallTime::EPOCH, Answer::Nack(room));
     agreement.handle(Instant::ZERO, wall, Input::Answer(member(2).address, refused));
     agreement.handle(Instant::ZERO, wall, Input::ChangeRequest(Tag(1), Change::Clear(1, 1)));
     let done = AgreementOutput::Done(Tag(1), Err(Failure::Refused(Refusal::NoMajority)));
     assert_eq!(outputs(&mut agreement), [done]);
 }
 
-/// One epoch never has two decided topologies: a message about another one is forged.
+/// An epoch never has two chosen topologies, so a message about a second one is forged.
 #[test]
 fn votes_need_the_current_base() {
     let (mut agreement, base) = second_of_two();
@@ -434,7 +435,7 @@ fn votes_need_the_current_base() {
     }
 }
 
-/// The member was away during a change, or a message was lost.
+/// The member was unreachable during a change, or a message was lost.
 #[test]
 fn lagging_voter_catches_up_within_the_attempt() {
     let (mut agreement, base) = second_of_two();
@@ -454,7 +455,8 @@ fn lagging_voter_catches_up_within_the_attempt() {
     assert_eq!(outputs(&mut agreement).last(), Some(&AgreementOutput::Answer(Via(3), promised)));
 }
 
-/// The proposer sends missing changes once, so a node that cannot install them costs no more.
+/// The proposer sends missing changes once, so a node that cannot apply them causes no further
+/// traffic.
 #[test]
 fn lagging_voter_is_updated_once() {
     let mut net = Net::of(3);
@@ -466,29 +468,30 @@ fn lagging_voter_is_updated_once() {
         net.handle(1, Input::Answer(second, Answer::Lacks(Stamp::NONE)));
     }
     let sent: Vec<Packet> = net.packets.drain(..).map(|sent| sent.packet).collect();
-    let [Packet::Request(_, Request::Prepare { news: News::Whole(told), .. })] = &sent[..] else {
+    let [Packet::Request(_, Request::Prepare { news: News::Whole(received), .. })] = &sent[..]
+    else {
         panic!("{sent:?}");
     };
-    assert_eq!(**told, base);
+    assert_eq!(**received, base);
 }
 
-/// Changes that do not lead to what was decided are asked for as a whole.
+/// If the changes do not produce the chosen topology, the node requests a full snapshot.
 #[test]
 fn mismatched_changes_fetch_the_whole_topology() {
     let (mut agreement, base) = second_of_two();
     let (from, wall) = (member(1).address, WallTime::EPOCH);
     let latest = Stamp { epoch: base.epoch + 1, hash: 1 };
     let news = News::Changes { base: Stamp::of(&base), changes: vec![Change::Nothing], latest };
-    let told = Input::Answer(from, Answer::Told(news));
-    agreement.handle(Instant::ZERO, wall, told.clone());
-    assert_eq!(outputs(&mut agreement), [AgreementOutput::Ask(from, Request::Ask(Stamp::NONE))]);
-    agreement.handle(Instant::ZERO, wall, told);
+    let received = Input::Answer(from, Answer::Told(news));
+    agreement.handle(Instant::ZERO, wall, received.clone());
+    assert_eq!(outputs(&mut agreement), [AgreementOutput::Ask(from, Request::Fetch(Stamp::NONE))]);
+    agreement.handle(Instant::ZERO, wall, received);
     assert_eq!(outputs(&mut agreement), [], "once");
     assert_eq!(agreement.current(), Some(&base));
 }
 
-/// The node joined by another member's proposal, and left before this member's own change request to admit it
-/// was proposed.
+/// The node joined through another member's proposal and left before this member proposed its own
+/// request to admit it.
 #[test]
 fn stale_join_readmits_no_departed_member() {
     let mut net = Net::of(3);
@@ -507,15 +510,15 @@ fn stale_join_readmits_no_departed_member() {
     assert_eq!(base.members.len(), 3, "it kept nothing yet");
     let news = News::Changes { base: first, changes, latest: Stamp::of(&base) };
     for number in 1..=3 {
-        let told = Input::Answer(member(number % 3 + 1).address, Answer::Told(news.clone()));
-        net.handle(number, told);
+        let received = Input::Answer(member(number % 3 + 1).address, Answer::Told(news.clone()));
+        net.handle(number, received);
     }
     net.packets.clear();
     net.run(Duration::from_secs(5));
     assert_eq!(net.node(1).current(), Some(&base));
 }
 
-/// The change requests of an agreement, in order.
+/// Returns the queued changes in order.
 fn wanted(agreement: &Agreement) -> Vec<&Change> {
     agreement.requested.iter().map(|change_request| &change_request.change).collect()
 }
@@ -539,7 +542,7 @@ fn report_on_copies_is_requested_once() {
         net.handle(2, Input::Settled(round, Timestamp(5)));
         net.handle(2, Input::Settled(round + 1, Timestamp(6)));
     }
-    // The report of a member that was behind does not count.
+    // The report of a recovering member does not count.
     assert_eq!(wanted(net.node(2)), [&Change::Heal(id, 77)]);
     net.cut.clear();
     net.run(Duration::from_secs(3));
@@ -561,7 +564,7 @@ fn report_on_copies_is_requested_once() {
     assert_eq!(wanted(net.node(2)).len(), 0, "all know");
 }
 
-/// A newcomer that replaces a member gets the places of that member on the ring.
+/// A replacement inherits its predecessor's ring positions.
 #[test]
 fn replacement_follows_the_topology() {
     let base = crate::topology::tests::topology(2, 3);
@@ -573,7 +576,7 @@ fn replacement_follows_the_topology() {
     assert!(!agreement.must_join());
 }
 
-/// The node has heard of the cluster without asking to join it.
+/// The node has learned of the cluster without asking to join it.
 #[test]
 fn newcomer_with_keys_explains_its_refusal() {
     let mut agreement = Agreement::new(net::own(3), None, 7, 1, Instant::ZERO).unwrap();
@@ -584,12 +587,12 @@ fn newcomer_with_keys_explains_its_refusal() {
     outputs(&mut agreement);
     let whole = News::Whole(Box::new(crate::topology::tests::topology(2, 3)));
     agreement.handle(Instant::ZERO, wall, Input::Answer(from, Answer::Told(whole)));
-    let told = AgreementOutput::Rejected(from, Refusal::HoldsOwnData);
-    assert!(outputs(&mut agreement).contains(&told));
+    let received = AgreementOutput::Rejected(from, Refusal::HoldsOwnData);
+    assert!(outputs(&mut agreement).contains(&received));
     assert_eq!((agreement.current(), agreement.heard), (None, None));
 }
 
-/// The nodes that are asked, in order, while none answers.
+/// Returns the first `count` requests that the node sends while it gets no replies.
 fn asked(agreement: &mut Agreement, count: usize) -> Vec<(SocketAddr, Request)> {
     let (mut asked, mut now) = (Vec::new(), Instant::ZERO);
     while asked.len() < count {
@@ -609,7 +612,7 @@ fn asked(agreement: &mut Agreement, count: usize) -> Vec<(SocketAddr, Request)> 
     asked
 }
 
-/// The first one may be the one that does not answer.
+/// The first candidate may be unreachable.
 #[test]
 fn sources_of_admission_are_asked_in_turn() {
     let seeds: Vec<SocketAddr> = (1..=3).map(|number| member(number).address).collect();
@@ -630,17 +633,17 @@ fn sources_of_admission_are_asked_in_turn() {
     assert!(order.contains(&seeds[0]) && order.contains(&seeds[1]), "{order:?}");
 }
 
-/// So a removed member is not admitted as a newcomer by mistake.
+/// Sending the member number prevents a removed member from being admitted as a new one.
 #[test]
 fn member_with_another_store_identifies_itself() {
     let (mut agreement, _) = second_of_two();
     agreement.on_data_loss_suspected(Instant::ZERO, 77);
     let (_, request) = asked(&mut agreement, 1).remove(0);
-    let Request::Join { member: told, .. } = request else { panic!("{request:?}") };
-    assert_eq!(told, Member { node: 2, store: 77, ..member(2) });
+    let Request::Join { member: received, .. } = request else { panic!("{request:?}") };
+    assert_eq!(received, Member { node: 2, store: 77, ..member(2) });
 }
 
-/// Who holds keys is told whether it was a member and who is let in is wanted once.
+/// A node with data learns whether it was a member. An admissible node is queued only once.
 #[test]
 fn join_answers_key_holders_and_queues_once() {
     let (mut agreement, base) = second_of_two();

@@ -1,30 +1,30 @@
-//! The reasons why a user is refused, with Redis' errors for them.
+//! Reasons for ACL denials, and the corresponding Redis errors.
 
 use super::User;
 use crate::commands::failure::Failure;
 use crate::commands::text;
 
-/// Number of bytes of a command or key that are kept.
+/// Maximum number of bytes of a command name or key that a denial records.
 pub const OBJECT_BYTES_MAX: usize = 64;
 
-/// What a user has no right to, or a login that failed.
+/// The kind of permission that is missing, or a failed login.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reason {
-    /// The name is unknown, or the password wrong.
+    /// The user name is unknown or the password is wrong.
     Login,
     /// The command is not allowed.
     Command,
-    /// A key is not allowed, or not for this use.
+    /// A key is not allowed, or not for this kind of access.
     Key,
     /// A channel or a pattern is not allowed.
     Channel,
 }
 
 impl Reason {
-    /// In the order of their counters.
+    /// All reasons, in the order of their counters.
     pub const ALL: [Self; 4] = [Self::Login, Self::Command, Self::Key, Self::Channel];
 
-    /// Redis' name for it.
+    /// Returns the name that Redis uses for this reason.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Login => "auth",
@@ -35,17 +35,17 @@ impl Reason {
     }
 }
 
-/// The reason why a user may not send a request.
+/// An ACL denial of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Denied {
-    /// The right that is missing.
+    /// The missing permission.
     pub reason: Reason,
-    /// The command or the key, shortened.
+    /// The command name or key, truncated.
     pub object: String,
 }
 
 impl Denied {
-    /// Keeps at most [`OBJECT_BYTES_MAX`] bytes of the command or key.
+    /// Creates a denial that records at most [`OBJECT_BYTES_MAX`] bytes of the command name or key.
     pub fn new(reason: Reason, object: &[u8]) -> Self {
         let mut shown = text(&object[..object.len().min(OBJECT_BYTES_MAX)]);
         if object.len() > OBJECT_BYTES_MAX {
@@ -54,17 +54,17 @@ impl Denied {
         Self { reason, object: shown }
     }
 
-    /// A login with an unknown name or a wrong password.
+    /// Creates the denial for an unknown user name or a wrong password.
     pub fn login() -> Self {
         Self::new(Reason::Login, b"auth")
     }
 
-    /// Redis' error for it.
+    /// Returns the Redis error for this denial.
     pub fn failure(&self, user: &User) -> Failure {
         Failure::text(format!("NOPERM {}", self.sentence(user)))
     }
 
-    /// The error without its code.
+    /// Returns the error message without its code.
     pub fn sentence(&self, user: &User) -> String {
         match self.reason {
             Reason::Key => "No permissions to access a key".to_owned(),
@@ -76,7 +76,7 @@ impl Denied {
         }
     }
 
-    /// Redis' error for a request that was allowed when it was queued.
+    /// Returns the Redis error for a request that was allowed when queued but is denied at `EXEC`.
     pub fn failure_at_exec(&self) -> Failure {
         let reason = match self.reason {
             Reason::Key => "no permission to touch the specified keys",

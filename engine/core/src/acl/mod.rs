@@ -1,4 +1,5 @@
-//! A user, with the right to send commands and to use keys, by the rules of Redis' ACL as far as they apply.
+//! Users and their permissions for commands, keys and channels. Follows the Redis ACL rules where
+//! they apply.
 
 pub mod denied;
 pub mod rules;
@@ -18,29 +19,29 @@ pub const DEFAULT: &str = "default";
 pub type PasswordDigest = [u8; 32];
 
 #[derive(Clone, Debug)]
-/// A name with its passwords and rights.
+/// A user: a name, passwords and permissions.
 pub struct User {
-    /// Without blanks.
+    /// The user name. Contains no whitespace.
     pub name: String,
-    /// False when nobody can log in as it.
+    /// False if the user is disabled and cannot log in.
     pub is_on: bool,
-    /// Whether any password is accepted.
+    /// True if any password is accepted.
     pub needs_no_password: bool,
     passwords: Vec<PasswordDigest>,
     /// The rules outside of parentheses.
     pub root: Selector,
-    /// Further rights: one selector has to allow all of a request.
+    /// Additional permission sets. A single selector must allow the entire request.
     pub selectors: Vec<Selector>,
-    /// Whether it has all commands and keys: checked for each request.
+    /// True if all commands and keys are allowed. Cached, because every request checks it.
     is_free: bool,
 }
 
-/// The form in which a password is kept.
+/// Returns the digest under which a password is stored.
 pub fn password_digest(password: &[u8]) -> PasswordDigest {
     Sha256::digest(password).into()
 }
 
-/// Compares in constant time, so that the time does not show the first difference.
+/// Compares in constant time, so that timing does not reveal the position of the first difference.
 fn is_same(a: &PasswordDigest, b: &PasswordDigest) -> bool {
     a.iter().zip(b).fold(0, |found, (a, b)| found | (a ^ b)) == 0
 }
@@ -49,7 +50,7 @@ fn hexadecimal(digest: &PasswordDigest) -> String {
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A user without any rights.
+/// A user without any permissions.
 impl Default for User {
     fn default() -> Self {
         Self::new("")
@@ -63,7 +64,7 @@ impl Rights for User {
 }
 
 impl User {
-    /// A user without any rights, and without a password to log in.
+    /// Creates a disabled user without permissions or passwords.
     pub fn new(name: &str) -> Self {
         Self {
             name: name.to_owned(),
@@ -76,7 +77,8 @@ impl User {
         }
     }
 
-    /// The user of connections that have not authenticated, or, with a password, that have used it.
+    /// Creates the default user, which has all permissions. With a password, connections must
+    /// authenticate to use it.
     pub fn first(password: Option<PasswordDigest>) -> Self {
         let mut user = Self::new(DEFAULT);
         user.is_on = true;
@@ -90,42 +92,43 @@ impl User {
         user
     }
 
-    /// Replaces all passwords by this one, or needs none.
+    /// Replaces all passwords with `password`. With `None`, no password is required.
     pub fn set_password(&mut self, password: Option<PasswordDigest>) {
         self.needs_no_password = password.is_none();
         self.passwords = password.into_iter().collect();
     }
 
-    /// Whether a login with this password succeeds. It takes the same time for any password.
+    /// Returns true if a login with `password` succeeds. The comparison takes constant time.
     pub fn accepts(&self, password: &[u8]) -> bool {
         let digest = password_digest(password);
         let found = self.passwords.iter().fold(false, |found, it| found | is_same(it, &digest));
         self.is_on && (self.needs_no_password || found)
     }
 
-    /// Whether it has all commands and keys. Channels are apart: few users that have these need any.
+    /// Returns true if all commands and keys are allowed. Channels are checked separately, because
+    /// few such users need them.
     #[inline]
     pub const fn is_free(&self) -> bool {
         self.is_free
     }
 
-    /// Whether it has all channels, too.
+    /// Returns true if all commands, keys and channels are allowed.
     pub fn has_all_rights(&self) -> bool {
         self.is_free && self.root.has_all_channels()
     }
 
-    /// Whether it may keep a subscription.
+    /// Returns true if the user may hold a subscription to this channel or pattern.
     pub fn may_hear(&self, kind: TopicKind, name: &[u8]) -> bool {
         std::iter::once(&self.root).chain(&self.selectors).any(|it| it.allows_channel(kind, name))
     }
 
-    /// Checks that it may send a request.
+    /// Checks that the user may send a request.
     pub fn check(&self, command: &Command, words: &[&[u8]]) -> Result<(), Denied> {
         let Err(mut denied) = self.root.check(command, words) else { return Ok(()) };
         for selector in &self.selectors {
             match selector.check(command, words) {
                 Ok(()) => return Ok(()),
-                // A selector that allows the command has come nearest.
+                // Report the closest match: a selector that allows the command itself.
                 Err(its) if its.reason != Reason::Command => denied = its,
                 Err(_) => {}
             }
@@ -133,29 +136,30 @@ impl User {
         Err(denied)
     }
 
-    /// Whether it may hear of the key as a subscriber. Selectors do not count: they are for their commands.
+    /// Returns true if the user may receive notifications about `key`. Selectors are ignored,
+    /// because they apply only to their own commands.
     pub fn may_read(&self, key: &[u8]) -> bool {
         self.is_free || self.root.keys.iter().any(|rule| rule.allows(key, true, false))
     }
 
-    /// Its rights, as rules that [`User::with_rights`] reads on another node.
+    /// Serializes the permissions as rules that [`User::with_rights`] parses on another node.
     pub(crate) fn rights(&self) -> String {
         let selectors = self.selectors.iter().map(|selector| format!(" ({selector})"));
         std::iter::once(self.root.to_string()).chain(selectors).collect()
     }
 
-    /// A user of another node, with these rights.
+    /// Reconstructs a user of another node from its serialized permissions.
     ///
     /// # Errors
     ///
-    /// The rule that this version does not know.
+    /// Fails if a rule is unknown to this version.
     pub(crate) fn with_rights(name: &str, rights: &str) -> Result<Self, String> {
         let mut user = Self::new(name);
         group(rights.split(' '))?.iter().try_for_each(|rule| user.apply(rule))?;
         Ok(user)
     }
 
-    /// Its rules, in the form in which they are set.
+    /// Returns the user's rules in `ACL SETUSER` syntax.
     pub fn describe(&self) -> String {
         let mut words = vec![if self.is_on { "on" } else { "off" }.to_owned()];
         if self.needs_no_password {
@@ -166,7 +170,7 @@ impl User {
         words.join(" ")
     }
 
-    /// The digests of its passwords, in hexadecimal.
+    /// Returns the password digests in hexadecimal.
     pub fn password_digests(&self) -> Vec<String> {
         self.passwords.iter().map(hexadecimal).collect()
     }
@@ -235,7 +239,7 @@ mod tests {
         assert!(user.describe().ends_with(rules));
     }
 
-    /// What a user is described by makes the same one.
+    /// Parsing a user's description yields an equivalent user.
     #[test]
     fn user_description_round_trips() {
         for rules in [

@@ -1,4 +1,5 @@
-//! The rules of users. Each is one word, or a selector: words between parentheses.
+//! ACL rules. A rule is either a single word or a selector, which is a list of rules in
+//! parentheses.
 
 use std::fmt;
 
@@ -48,9 +49,9 @@ impl fmt::Display for KeyRule {
 /// The commands that a user may send.
 #[derive(Clone, Debug)]
 pub(crate) struct Permissions {
-    /// By their place in the table.
+    /// Indexed by position in the command table.
     allowed: Vec<bool>,
-    /// The rules that have produced it, from the last one about all commands on.
+    /// The rules that produced `allowed`, starting with the last `+@all` or `-@all`.
     rules: Vec<String>,
 }
 
@@ -78,7 +79,7 @@ impl Permissions {
             *self = if is_allowed { Self::all() } else { Self::none() };
             return Ok(());
         }
-        // There is no other database.
+        // Database 0 is the only database.
         let named = names_of(if name == "select|0" { "select" } else { &name });
         if named.is_empty() && !is_foreign(&name) {
             return Err("Unknown command or category name in ACL".to_owned());
@@ -99,7 +100,7 @@ impl fmt::Display for Permissions {
     }
 }
 
-/// The commands of a name: one command with its subcommands, or those of a category.
+/// Returns the commands that `name` denotes: a command and its subcommands, or a category.
 pub fn names_of(name: &str) -> Vec<&'static Command> {
     let inner = format!("{name}|");
     let is_meant = |command: &&Command| match name.strip_prefix('@') {
@@ -109,9 +110,10 @@ pub fn names_of(name: &str) -> Vec<&'static Command> {
     all().iter().filter(is_meant).collect()
 }
 
-/// The categories of a command, with Redis' names, and `@server` and `@cluster`, which Redis does not have.
+/// Returns the ACL categories of a command: those of Redis, plus `@server` and `@cluster`, which
+/// Redis does not have.
 pub fn categories(command: &Command) -> Vec<&'static str> {
-    // SET is fast here, and yet it does not belong to those who may only send fast commands.
+    // SET is fast in GridKV, but `+@fast` must not grant it.
     let is_fast = command.has(Flag::Fast) && command.name != "set";
     let speed = if is_fast { "@fast" } else { "@slow" };
     // A container only describes its subcommands.
@@ -137,7 +139,7 @@ pub fn categories(command: &Command) -> Vec<&'static str> {
     let is_dangerous = ["flushall", "flushdb", "keys", "info", "restore"].contains(&outer);
     categories.extend((is_admin || is_dangerous).then_some("@dangerous"));
     categories.extend(["wait", "waitaof"].contains(&outer).then_some("@blocking"));
-    // What a script does is up to its commands.
+    // Whether a script reads or writes depends on the commands that it calls.
     if !command.is_script() {
         categories.extend(command.has(Flag::Write).then_some("@write"));
         categories.extend(command.has(Flag::ReadOnly).then_some("@read"));
@@ -146,7 +148,7 @@ pub fn categories(command: &Command) -> Vec<&'static str> {
     categories
 }
 
-/// Whether a text has bytes that end words in a file of users, or a zero.
+/// Returns true if `text` contains a NUL or a byte that separates words in an ACL file.
 pub fn has_blanks(text: &str) -> bool {
     text.bytes().any(|byte| byte == 0 || byte == 0x0b || byte.is_ascii_whitespace())
 }
@@ -190,12 +192,13 @@ pub fn group<'w>(mut words: impl Iterator<Item = &'w str>) -> Result<Vec<String>
     Ok(rules)
 }
 
-/// Commands, and the keys on which they are allowed. One selector has to allow all of a request.
+/// A set of commands and the keys and channels they may access. A single selector must allow the
+/// entire request.
 #[derive(Clone, Debug)]
 pub struct Selector {
     pub(crate) permissions: Permissions,
     pub(crate) keys: Vec<KeyRule>,
-    /// Patterns of channels; only `*` for all.
+    /// Channel patterns. A single `*` allows all channels.
     pub(crate) channels: Vec<String>,
 }
 
@@ -222,7 +225,7 @@ impl Selector {
         self.channels == ["*"]
     }
 
-    /// A pattern has to stand in a rule as it is.
+    /// Returns true if the channel is allowed. A pattern subscription must equal a rule literally.
     pub(crate) fn allows_channel(&self, kind: TopicKind, name: &[u8]) -> bool {
         let allows = |rule: &[u8]| {
             if kind == TopicKind::Pattern { rule == name } else { glob::matches(rule, name) }
@@ -230,22 +233,22 @@ impl Selector {
         self.has_all_channels() || self.channels.iter().any(|rule| allows(rule.as_bytes()))
     }
 
-    /// Its patterns of channels, as `ACL GETUSER` shows them.
+    /// Returns the channel patterns in the format of `ACL GETUSER`.
     pub fn channel_rules(&self) -> String {
         self.channels.iter().map(|rule| format!("&{rule}")).collect::<Vec<_>>().join(" ")
     }
 
-    /// Its rules about commands, as `ACL GETUSER` shows them.
+    /// Returns the command rules in the format of `ACL GETUSER`.
     pub fn command_rules(&self) -> String {
         self.permissions.to_string()
     }
 
-    /// Its patterns of keys, as `ACL GETUSER` shows them.
+    /// Returns the key patterns in the format of `ACL GETUSER`.
     pub fn key_rules(&self) -> String {
         self.keys.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
     }
 
-    /// The names in its rules that only Redis or Valkey have.
+    /// Returns the commands and categories in the rules that exist only in Redis or Valkey.
     pub fn foreign_names(&self) -> impl Iterator<Item = &str> {
         self.permissions.rules.iter().map(|rule| &rule[1..]).filter(|name| is_foreign(name))
     }
@@ -258,7 +261,7 @@ impl Selector {
             "nocommands" => self.permissions = Permissions::none(),
             "allchannels" | "&*" => self.channels = vec!["*".to_owned()],
             "resetchannels" => self.channels.clear(),
-            // There are no other databases.
+            // Database 0 is the only database.
             "alldbs" => {}
             _ => return self.apply_sign(rule),
         }
@@ -267,7 +270,7 @@ impl Selector {
 
     fn apply_sign(&mut self, rule: &str) -> Result<(), String> {
         let (sign, rest) = split_sign(rule)?;
-        // These are written into the file as they are.
+        // Patterns are written to the ACL file unquoted.
         if matches!(sign, '&' | '~' | '%') && has_blanks(rest) {
             return Err(syntax());
         }
@@ -317,14 +320,14 @@ impl User {
     ///
     /// # Errors
     ///
-    /// The reason why the word is not a valid rule.
+    /// Returns the reason if the rule is invalid.
     pub fn apply(&mut self, rule: &str) -> Result<(), String> {
         self.apply_word(rule)?;
         self.is_free = self.root.permissions.is_all() && self.root.keys.iter().any(KeyRule::is_all);
         Ok(())
     }
 
-    /// Applies a rule without a sign.
+    /// Applies a keyword rule, such as `on` or `reset`.
     fn apply_word(&mut self, rule: &str) -> Result<(), String> {
         match rule.to_ascii_lowercase().as_str() {
             "on" => self.is_on = true,
@@ -345,7 +348,7 @@ impl User {
         Ok(())
     }
 
-    /// Applies a rule that begins with a sign.
+    /// Applies a rule that starts with a symbol, such as `>` or `(`.
     fn apply_sign(&mut self, rule: &str) -> Result<(), String> {
         let (sign, rest) = split_sign(rule)?;
         match sign {
@@ -372,7 +375,7 @@ impl User {
             '(' => {
                 let mut selector = Selector::none();
                 for rule in rest.strip_suffix(')').ok_or_else(syntax)?.split_ascii_whitespace() {
-                    // In the file of users it would end the selector.
+                    // In the ACL file, this parenthesis would close the selector.
                     if rule.ends_with(')') {
                         return Err(syntax());
                     }

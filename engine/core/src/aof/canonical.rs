@@ -79,12 +79,13 @@ fn make_expiry_absolute(words: &mut Words, now: WallTime) {
     }
 }
 
-/// Whether an option of `SET` compares the current value with the next word.
+/// Returns true if this `SET` option compares the current value with the next argument.
 fn is_comparison(word: &[u8]) -> bool {
     ["IFEQ", "IFNE", "IFDEQ", "IFDNE"].iter().any(|it| is_word(word, it))
 }
 
-/// The positions of the options of a command that can set an expiry, without operands that may be any string.
+/// Returns the positions of the options of a command that can set an expiry, skipping operands that
+/// may be any string.
 fn option_positions(words: &Words) -> Vec<usize> {
     let pair_count = || usize::try_from(integer(words.get(1)?).ok()?).ok();
     let (mut at, end) = match &words[0][..] {
@@ -102,7 +103,7 @@ fn option_positions(words: &Words) -> Vec<usize> {
     positions
 }
 
-/// Whether a command keeps the expiries of its keys while it replaces their values.
+/// Returns true if a command replaces the values of its keys but keeps their expiries.
 pub(super) fn keeps_expiry(words: &Words) -> bool {
     words[0] != b"hsetex"
         && option_positions(words).iter().any(|at| is_word(&words[*at], "KEEPTTL"))

@@ -15,7 +15,7 @@ use crate::commands::table::command_of;
 use crate::commands::{Command, Flag, integer, is_word, text};
 use crate::rdb::{NotRestored, restore};
 
-/// The effect of a command. Keys are given by their positions among its words.
+/// The effect of a command. Keys are identified by argument position.
 pub(super) enum Operation {
     None,
     Select(u64),
@@ -159,7 +159,7 @@ impl Operation {
     }
 }
 
-/// The position of the key after the last `STORE` among the options from position `at` on.
+/// Returns the position of the key after the last `STORE` option, searching from position `at`.
 fn store_target(words: &Words, mut at: usize) -> Vec<usize> {
     let mut target = Vec::new();
     while let Some(word) = words.get(at) {
@@ -172,7 +172,8 @@ fn store_target(words: &Words, mut at: usize) -> Vec<usize> {
     target
 }
 
-/// The type in the payload of a failed `RESTORE`, if it failed because GridKV does not store that type.
+/// Returns the type in the payload of a failed `RESTORE`, if it failed because GridKV does not
+/// store that type.
 pub(super) fn restored_type(words: &Words, value_bytes_max: usize) -> Option<&'static str> {
     match (&words[0][..], words.get(3)) {
         (b"restore", Some(payload)) => match restore(payload, value_bytes_max) {
@@ -183,9 +184,10 @@ pub(super) fn restored_type(words: &Words, value_bytes_max: usize) -> Option<&'s
     }
 }
 
-/// The keys that the commands of a log name, in any database. The other keys of a dump need no replay, and so no memory.
+/// The keys that the commands of a log refer to, in any database. The other keys of a dump are not
+/// replayed and use no memory.
 ///
-/// It stores an 8-byte hash for each key. A collision only loads a key that was not needed.
+/// Stores an 8-byte hash per key. A collision merely loads a key that was not needed.
 #[derive(Debug, Default)]
 pub struct TouchedKeys(BTreeSet<u64>);
 
@@ -197,7 +199,7 @@ impl TouchedKeys {
         self.0.extend(positions.into_iter().map(|at| xxh3_64(&words[at])));
     }
 
-    /// Whether a command may name this key. `O(log n)`.
+    /// Returns true if a command may refer to `key`. `O(log n)`.
     #[must_use]
     pub fn contains(&self, key: &[u8]) -> bool {
         self.0.contains(&xxh3_64(key))

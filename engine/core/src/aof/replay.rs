@@ -24,9 +24,10 @@ use crate::rdb::{Entry, Value, library_name};
 use crate::resp::Protocol;
 use crate::shard::{Shard, ShardOptions};
 
-/// The keys that the log names do not fit into the store of the [`Replay`]. The replay cannot continue.
+/// The keys that the log refers to do not fit into the store of the [`Replay`]. The replay cannot
+/// continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the keys that the log names do not fit into memory")]
+#[error("the keys in the append-only file do not fit into memory")]
 pub struct OutOfMemory;
 
 type Result<T = ()> = std::result::Result<T, OutOfMemory>;
@@ -62,7 +63,8 @@ enum Reason {
 }
 
 impl Reason {
-    /// For a value that the dump reader has skipped. If that is a hash, later hash commands build on unknown fields.
+    /// Returns the reason for a value that the dump reader skipped. A skipped hash is inexact,
+    /// because later hash commands build on its unknown fields.
     fn of_dump(kind: &'static str) -> Self {
         if kind.contains("hash") { Self::Inexact(kind.to_owned()) } else { Self::OtherType(kind) }
     }
@@ -76,7 +78,7 @@ enum Expiry {
     Unknown,
 }
 
-/// A key after its slot, so that the keys of a slot are adjacent.
+/// A key prefixed with its slot, so that the keys of a slot sort together.
 type SlotKey = (u16, Vec<u8>);
 
 fn slot_key(key: &[u8]) -> SlotKey {
@@ -268,7 +270,7 @@ impl Replay {
         self.last_id.to_le_bytes()
     }
 
-    /// The type, value and expiry in milliseconds under an identifier.
+    /// Returns the type, value and expiry in milliseconds stored under `id`.
     fn record(&mut self, id: &ValueId) -> Option<(ValueType, &[u8], Option<u64>)> {
         let record = self.shard.look(self.shard.key(id)).expect("the store is in memory")?;
         Some((record.value_type, record.value, record.expires_at.map(WallTime::as_millis)))
@@ -429,7 +431,7 @@ impl Replay {
     }
 }
 
-/// The expiry that a canonical command of the group `generic` leaves on its key.
+/// Returns the expiry that a canonical command of the `generic` group leaves on its key.
 fn expiry_set_by(words: &Words) -> Expiry {
     let time = words.get(2).and_then(|word| u64::try_from(integer(word).ok()?).ok());
     match (&words[0][..], time) {
@@ -448,7 +450,8 @@ pub struct Recovered {
 }
 
 impl Recovered {
-    /// The final state of a key of the dump that no command names; `None` if it was flushed. `O(log n)`.
+    /// Returns the final state of a dump key that no command refers to, or `None` if it was
+    /// flushed. `O(log n)`.
     #[must_use]
     pub fn untouched(&self, entry: Entry) -> Option<RecoveredKey> {
         let Entry { mut database, key, value, expires_at } = entry;
@@ -462,17 +465,19 @@ impl Recovered {
         (!is_flushed).then_some(RecoveredKey { database, key, value: Ok(value), expires_at })
     }
 
-    /// The names of the function libraries that exist at the end.
+    /// Returns the names of the function libraries that exist at the end.
     pub fn libraries(&self) -> impl Iterator<Item = &str> {
         self.replay.libraries.iter().map(String::as_str)
     }
 
-    /// The scripts and unknown commands by name, with their counts. They may have written keys that they do not name.
+    /// Returns the names and counts of scripts and unknown commands. These may have written keys
+    /// that they do not declare.
     pub fn opaque_commands(&self) -> impl Iterator<Item = (&str, u64)> {
         self.replay.opaque_commands.iter().map(|(name, count)| (&name[..], *count))
     }
 
-    /// The keys that were loaded or written and exist at the end, ordered by database and slot.
+    /// Returns the keys that were loaded or written and exist at the end, ordered by database and
+    /// slot.
     pub fn into_keys(self) -> impl Iterator<Item = RecoveredKey> {
         let mut replay = self.replay;
         let databases = std::mem::take(&mut replay.databases).into_iter();

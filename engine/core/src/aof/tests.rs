@@ -29,7 +29,8 @@ fn words(line: &str) -> Vec<Vec<u8>> {
     line.split(' ').map(Vec::from).collect()
 }
 
-/// `key=value`, `key={field=value}`, `key:type` or `key?`; after `database/` and before `@expiry` where they apply.
+/// Formats a key as `key=value`, `key={field=value}`, `key:type` or `key?`, with the prefix
+/// `database/` and the suffix `@expiry` where they apply.
 fn show(RecoveredKey { database, key, value, expires_at }: RecoveredKey) -> String {
     let expiry = |at: Option<u64>| at.map(|at| format!("@{at}")).unwrap_or_default();
     let value = match value {
@@ -48,7 +49,7 @@ fn show(RecoveredKey { database, key, value, expires_at }: RecoveredKey) -> Stri
     format!("{database}{}{value}{}", text(&key), expiry(expires_at))
 }
 
-/// The keys after a dump and commands, in the way in which `gridkv import` combines them.
+/// Combines a dump and commands as `gridkv import` does, and returns the resulting keys.
 fn recover(entries: &[Entry], commands: Vec<Vec<Vec<u8>>>) -> String {
     let (mut replay, mut touched) = (replay(None), TouchedKeys::default());
     commands.iter().for_each(|words| touched.add(words.clone()));

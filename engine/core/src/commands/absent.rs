@@ -1,8 +1,9 @@
-//! Commands of Redis for what is not kept here, so that the error for them can say so.
+//! Redis commands that GridKV does not support, listed so that error replies can name the missing
+//! feature.
 
 use super::table::all;
 
-/// What they are about, with their names.
+/// Unsupported data types and their commands.
 const FAMILIES: [(&str, &str); 8] = [
     (
         "lists",
@@ -43,13 +44,13 @@ const FAMILIES: [(&str, &str); 8] = [
     ),
 ];
 
-/// What a command is about that Redis has and this store does not keep.
+/// Returns the unsupported data type that the Redis command `name` operates on, if any.
 pub fn family_of(name: &str) -> Option<&'static str> {
     let has = |names: &str| names.split(' ').any(|known| known.eq_ignore_ascii_case(name));
     FAMILIES.iter().find(|(_, names)| has(names)).map(|(family, _)| *family)
 }
 
-/// The other commands and categories that only Redis 8 or Valkey 9 have.
+/// The remaining commands and ACL categories that exist only in Redis 8 or Valkey 9.
 const OTHERS: &str = "\
     bgrewriteaof client|capa client|import-source \
     cluster|addslots cluster|addslotsrange cluster|bumpepoch cluster|cancelslotmigrations \
@@ -64,15 +65,16 @@ const OTHERS: &str = "\
     @array @bloom @cms @cuckoo @geo @hyperloglog @json @list \
     @search @set @sortedset @stream @tdigest @timeseries @topk";
 
-/// The words before the dot in the commands of the modules that come with Redis 8.
+/// The command prefixes (before the dot) of the modules bundled with Redis 8.
 const MODULES: [&str; 8] = ["bf", "cf", "cms", "ft", "json", "tdigest", "topk", "ts"];
 
-/// Whether a command belongs to one of the modules that come with Redis 8. `name` is in lower case.
+/// Returns true if the command belongs to a module bundled with Redis 8. `name` must be lowercase.
 pub(crate) fn is_of_bundled_module(name: &str) -> bool {
     name.split_once('.').is_some_and(|(module, _)| MODULES.contains(&module))
 }
 
-/// True when a rule of a user names a command or a category that only Redis or Valkey have. `name` is in lower case.
+/// Returns true if an ACL rule names a command or category that exists only in Redis or Valkey.
+/// `name` must be lowercase.
 pub(crate) fn is_foreign(name: &str) -> bool {
     let (outer, inner) = name.split_once('|').unwrap_or((name, ""));
     let is_word = name.bytes().all(|it| it.is_ascii_alphanumeric() || b"@|._-".contains(&it));

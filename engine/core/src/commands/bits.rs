@@ -1,5 +1,5 @@
-//! Commands on the bits of a value: SETBIT, GETBIT, BITCOUNT, BITPOS, BITOP, BITFIELD. Bit 0 is the highest of the
-//! first byte.
+//! Bitmap commands: SETBIT, GETBIT, BITCOUNT, BITPOS, BITOP and BITFIELD. Bit 0 is the most
+//! significant bit of the first byte.
 
 use super::failure::Failure;
 use super::key_use::{InOrder, READS, UPDATES};
@@ -11,7 +11,7 @@ use crate::resp::Reply;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
-/// Largest number of bits that a value may have, as in Redis: 512 MiB.
+/// Maximum number of bits in a value, as in Redis (512 MiB).
 const BIT_COUNT_MAX: u64 = 1 << 32;
 
 fn bit_offset(word: &[u8]) -> Result<u64> {
@@ -73,7 +73,7 @@ pub(crate) fn set_bit(call: &mut KeyCall<'_, '_>) -> Result {
 /// A range of bits, both ends inclusive.
 type BitRange = (u64, u64);
 
-/// Reads `start [end [BYTE | BIT]]` for a value of `len` bytes; `None` for an empty range.
+/// Parses `start [end [BYTE | BIT]]` for a value of `len` bytes. Returns `None` for an empty range.
 fn parse_range(words: &[&[u8]], len: usize) -> Result<Option<BitRange>> {
     let unit: i64 = match words.get(2) {
         None => 8,
@@ -102,7 +102,8 @@ pub(crate) fn count(call: &mut KeyCall<'_, '_>) -> Result {
     let range = if words.is_empty() {
         (!value.is_empty()).then(|| (0, value.len() as u64 * 8 - 1))
     } else {
-        // Two ends before the value are both its first byte. Only BITCOUNT looks at their order.
+        // Two negative indexes before the start of the value both clamp to its first byte. Only
+        // BITCOUNT checks their order before clamping.
         let end = |at: usize| words.get(at).and_then(|word| integer(word).ok());
         let is_reversed = end(0).zip(end(1)).is_some_and(|(start, end)| end < start && start < 0);
         parse_range(words, value.len())?.filter(|_| !is_reversed)
@@ -120,8 +121,8 @@ pub(crate) fn count(call: &mut KeyCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// `BITPOS key bit [start [end [BYTE | BIT]]]`: the position of the first bit with this value. If no end is given,
-/// zeros follow the value.
+/// `BITPOS key bit [start [end [BYTE | BIT]]]`: returns the position of the first matching bit.
+/// Without `end`, the value is treated as padded with zeros.
 pub(crate) fn position(call: &mut KeyCall<'_, '_>) -> Result {
     let wanted = match call.arguments[2] {
         b"0" => false,
@@ -136,7 +137,7 @@ pub(crate) fn position(call: &mut KeyCall<'_, '_>) -> Result {
         return Err(Failure::Syntax);
     }
     if !words.is_empty() {
-        // Invalid arguments are an error whether or not there is a value.
+        // Invalid arguments are an error even if the key is absent.
         parse_range(words, 0)?;
     }
     let found = call.shard.read(call.key)?;
@@ -160,12 +161,12 @@ pub(crate) fn position(call: &mut KeyCall<'_, '_>) -> Result {
 }
 
 fn first_bit(value: &[u8], (first, last): BitRange, wanted: bool) -> Option<u64> {
-    // Bytes without such a bit are skipped.
+    // Skip bytes that cannot contain the wanted bit.
     let none = if wanted { 0x00 } else { 0xff };
     let mut at = first;
     while at <= last {
         if at.is_multiple_of(8) && value[byte_of(at)] == none {
-            // Many at a time, as long as they are the same.
+            // Skip 64 bytes at a time where possible.
             let (chunks, _) = value[byte_of(at)..].as_chunks::<64>();
             let same = chunks.iter().take_while(|chunk| **chunk == [none; 64]).count();
             at += if same > 0 { 64 * 8 * same as u64 } else { 8 };
@@ -178,21 +179,22 @@ fn first_bit(value: &[u8], (first, last): BitRange, wanted: bool) -> Option<u64>
     None
 }
 
-/// Values that a `BITOP` has combined so far, one at a time: a few words can name a long one many times.
+/// The intermediate result of a `BITOP`. Sources are folded in one at a time, because a short
+/// request can name a large value many times.
 #[derive(Debug, Default)]
 pub struct Combined {
-    /// The first value, where it is treated apart from the others.
+    /// The first source, for the operations that treat it separately.
     first: Vec<u8>,
     all: Vec<u8>,
     /// The bits that are set in more than one value.
     more: Vec<u8>,
-    /// Whether `all` is the result.
+    /// True once `all` holds the final result.
     is_finished: bool,
 }
 
 /// The operation of a `BITOP`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "the words of BITOP")]
+#[expect(missing_docs, reason = "named after the BITOP operators")]
 pub enum Operation {
     And,
     Or,
@@ -205,7 +207,7 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// Parses the words of a request.
+    /// Parses the operation from the arguments of a `BITOP` request.
     pub fn parse(words: &[&[u8]]) -> Result<Self> {
         let all = [
             ("AND", Self::And),
@@ -254,7 +256,7 @@ impl Combined {
         }
     }
 
-    /// The result, after all values were added.
+    /// Returns the result. Call it after all sources have been added.
     pub fn finish(&mut self, operation: Operation) -> &[u8] {
         if std::mem::replace(&mut self.is_finished, true) {
             return &self.all;
@@ -272,7 +274,7 @@ impl Combined {
     }
 }
 
-/// Combines `all` with `value`, eight bytes at a time; the shorter of them ends in zeros.
+/// Combines `all` with `value`, eight bytes at a time. The shorter one is padded with zeros.
 fn merge(all: &mut Vec<u8>, value: &[u8], combine: impl Fn(u64, u64) -> u64) {
     all.resize(all.len().max(value.len()), 0);
     let (both, rest) = all.split_at_mut(value.len());
@@ -331,7 +333,7 @@ struct Field {
     offset: u64,
 }
 
-/// The treatment of a sum that the field cannot hold.
+/// How to handle a result that does not fit into the field.
 #[derive(Clone, Copy)]
 enum Overflow {
     Wrap,
@@ -373,7 +375,7 @@ impl Field {
     }
 
     fn get(self, value: &[u8]) -> i64 {
-        // The bytes around it, as one number: at most nine.
+        // Load the bytes that the field spans (at most nine) as one number.
         let (first, last) = (byte_of(self.offset), self.value_bytes());
         let byte = |at: usize| u128::from(value.get(at).copied().unwrap_or(0));
         let bytes = (first..last).fold(0_u128, |all, at| all << 8 | byte(at));
@@ -392,12 +394,12 @@ impl Field {
         }
     }
 
-    /// Smallest length in bytes of a value that contains the field.
+    /// Returns the minimum length in bytes of a value that contains the field.
     fn value_bytes(self) -> usize {
         byte_of(self.offset + u64::from(self.bits) - 1) + 1
     }
 
-    /// The smallest and the largest number of the field.
+    /// Returns the minimum and maximum values of the field.
     fn bounds(self) -> (i128, i128) {
         if self.is_signed {
             (-(1 << (self.bits - 1)), (1 << (self.bits - 1)) - 1)
@@ -406,8 +408,8 @@ impl Field {
         }
     }
 
-    /// A number as the field interprets it: if it is unsigned, a negative number is a very large
-    /// one.
+    /// Interprets `number` in the field's signedness. For an unsigned field, a negative number
+    /// wraps to a large one.
     fn read(self, number: i64) -> i128 {
         if self.is_signed { number.into() } else { number.cast_unsigned().into() }
     }
@@ -454,7 +456,7 @@ fn parse_steps(words: &[&[u8]]) -> Result<Vec<FieldStep>> {
     Ok(steps)
 }
 
-/// What a `BITFIELD` does with its key: it only reads if all of its steps are `GET`.
+/// Returns how a `BITFIELD` request accesses its key. It is read-only if all its steps are `GET`.
 pub(crate) fn field_use(words: &[&[u8]]) -> InOrder {
     let mut rest = words.get(2..).unwrap_or_default();
     loop {
@@ -539,7 +541,7 @@ fn reply_numbers(call: &mut KeyCall<'_, '_>, numbers: &[Option<i64>]) {
 mod tests {
     use super::*;
 
-    /// Fields of any width and place keep their numbers and their neighbours.
+    /// A field of any width and offset round-trips and leaves adjacent bits unchanged.
     #[test]
     fn bit_fields_keep_values_and_neighbours() {
         let mut rng = fastrand::Rng::with_seed(7);

@@ -1,5 +1,4 @@
-//! Commands with a condition on the value: DIGEST, DELEX, DELIFEQ, and the conditions of SET; and INCREX,
-//! MSETEX.
+//! Conditional commands: DIGEST, DELEX, DELIFEQ, INCREX, MSETEX and the conditions of SET.
 
 use gridkv_cluster::WallTime;
 use xxhash_rust::xxh3::xxh3_64;
@@ -25,7 +24,7 @@ pub(super) enum OnlyIf<'a> {
 }
 
 impl<'a> OnlyIf<'a> {
-    /// Parses a condition that begins with `word`; `None` if no condition begins like that.
+    /// Parses the condition that starts with `word`. Returns `None` if `word` is not a condition.
     pub(super) fn parse(
         word: &[u8],
         rest: &mut impl Iterator<Item = &'a [u8]>,
@@ -42,12 +41,12 @@ impl<'a> OnlyIf<'a> {
         }))
     }
 
-    /// Whether it only depends on whether there is a value.
+    /// Returns true if the condition depends only on the existence of the key.
     pub(super) const fn is_about_presence(self) -> bool {
         matches!(self, Self::Absent | Self::Present)
     }
 
-    /// Whether the condition holds. A missing value is unequal to everything.
+    /// Returns true if the condition holds. A missing value is unequal to everything.
     pub(super) fn holds(self, value: Option<&[u8]>) -> bool {
         match self {
             Self::Absent => value.is_none(),
@@ -113,7 +112,7 @@ struct Increment<'a> {
     saturates: bool,
     /// `Some(None)` removes the expiry.
     expires_at: Option<Option<WallTime>>,
-    /// Whether the expiry is only for a value that has none.
+    /// If true, the expiry is set only when the key has none (`ENX`).
     only_without: bool,
     only_if: Option<OnlyIf<'a>>,
 }
@@ -201,7 +200,7 @@ pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// Whether a sum may be written, the sum, and the amount that was added.
+/// The result of an increment: whether it may be written, the new value, and the amount added.
 type Sum = (bool, String, String);
 
 fn add_integer(current: &[u8], options: &Increment<'_>) -> Result<Sum> {
@@ -210,7 +209,7 @@ fn add_integer(current: &[u8], options: &Increment<'_>) -> Result<Sum> {
     let min = options.min.map_or(Ok(i64::MIN), integer)?;
     let max = options.max.map_or(Ok(i64::MAX), integer)?;
     if min > max {
-        return Err(Failure::text("ERR LBOUND is above UBOUND"));
+        return Err(Failure::text("ERR LBOUND must not be greater than UBOUND"));
     }
     let sum = i128::from(current) + i128::from(by);
     let within = sum.clamp(i128::from(min), i128::from(max));
@@ -225,7 +224,7 @@ fn add_float(current: &[u8], options: &Increment<'_>) -> Result<Sum> {
     };
     let (min, max) = (bound(options.min, f64::NEG_INFINITY)?, bound(options.max, f64::INFINITY)?);
     if min > max {
-        return Err(Failure::text("ERR LBOUND is above UBOUND"));
+        return Err(Failure::text("ERR LBOUND must not be greater than UBOUND"));
     }
     let by = options.by.unwrap_or(b"1");
     let sum = add_floats(current, by)?;
@@ -276,7 +275,7 @@ pub(super) fn set_all(
         }
     }
     let (mut may, mut memo) = (true, scope.take_memo());
-    // First all are looked at, then all are written.
+    // The first pass checks all keys, and the second writes them.
     scope.do_parts(&mut memo, 2 * count, |scope, _, at| {
         let pair = &pairs[at % count * 2..][..2];
         let key = scope.key(pair[0]);

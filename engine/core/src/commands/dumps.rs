@@ -1,4 +1,5 @@
-//! `DUMP` and `RESTORE`: values in Redis' own format, to copy them between nodes.
+//! `DUMP` and `RESTORE`: values in the Redis serialization format, for copying keys between
+//! servers.
 
 use gridkv_cluster::{ValueType, WallTime};
 
@@ -29,7 +30,7 @@ pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
         } else if is_word(word, "ABSTTL") {
             is_absolute = true;
         } else if is_word(word, "IDLETIME") || is_word(word, "FREQ") {
-            // The use of the key elsewhere does not count here.
+            // Access statistics from the source server are ignored.
             integer(rest.next().ok_or(Failure::Syntax)?)?;
         } else {
             return Err(Failure::Syntax);
@@ -58,7 +59,7 @@ pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// When a restored key expires; 0 means never.
+/// Returns the expiry of a restored key. A TTL of 0 means no expiry.
 fn expiry(amount: &[u8], is_absolute: bool, now: WallTime) -> Result<Option<WallTime>> {
     let amount = integer(amount)?;
     if amount < 0 {

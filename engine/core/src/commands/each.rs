@@ -1,4 +1,5 @@
-//! Commands that do the same with each of their keys: DEL, UNLINK, EXISTS, TOUCH, MGET, MSET.
+//! Multi-key commands that apply one operation to each key: DEL, UNLINK, EXISTS, TOUCH, MGET and
+//! MSET.
 
 use gridkv_cluster::Token;
 
@@ -9,8 +10,8 @@ use crate::reply_to::Part;
 use crate::resp::{Protocol, Reply};
 use crate::shard::{Key, Shard};
 
-/// Runs the command for one key, which is the first argument; for [`Each::Set`] the second is its
-/// value.
+/// Runs the command for one key, which is the first argument. For [`Each::Set`], the second
+/// argument is the value.
 pub(super) fn run(
     each: Each,
     shard: &mut Shard,

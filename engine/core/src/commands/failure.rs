@@ -1,4 +1,4 @@
-//! The errors of commands, in the words that Redis' clients know.
+//! Command errors, formatted as Redis clients expect them.
 
 use std::fmt;
 
@@ -7,9 +7,9 @@ use gridkv_cluster::wire::message::Reason;
 
 use crate::error::{Error, OnceRefusal};
 
-/// The reason why a command fails. Its text is the same as in Redis.
+/// The reason why a command failed. Errors that Redis also has use the same text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "`Display` has the text of each")]
+#[expect(missing_docs, reason = "`Display` documents each variant")]
 pub enum Failure {
     Syntax,
     NotAnInteger,
@@ -20,12 +20,12 @@ pub enum Failure {
     CoreStopped,
     WrongPassword,
     Store(Error),
-    /// A text with its code.
+    /// A message that includes its error code.
     Text(String),
 }
 
 impl Failure {
-    /// An error whose text begins with its code, such as `ERR`.
+    /// Creates an error from a message that starts with its code, such as `ERR`.
     pub fn text(text: impl Into<String>) -> Self {
         Self::Text(text.into())
     }
@@ -71,7 +71,7 @@ impl fmt::Display for Failure {
             Self::Store(Error::DiskFull) => {
                 write!(f, "DISKFULL {}", Error::DiskFull)
             }
-            // With Redis' error code, so that its clients know it.
+            // Use the Redis error code, so that clients recognize it.
             Self::Store(error @ Error::LogFailed) => write!(f, "MISCONF {error}"),
             Self::Store(
                 error @ (Error::NotDurable
@@ -79,7 +79,7 @@ impl fmt::Display for Failure {
                 | Error::Unknown { .. }
                 | Error::TopologyUnknown { .. }),
             ) => write!(f, "UNKNOWN {error}"),
-            // The one code after which clients repeat a request by themselves.
+            // LOADING is the only code that clients retry automatically.
             Self::Store(error @ Error::NotApplied { why: Why::NoCluster }) => {
                 write!(f, "LOADING {error}")
             }
@@ -88,7 +88,7 @@ impl fmt::Display for Failure {
             }
             Self::Store(error @ Error::Once(OnceRefusal::Full)) => write!(f, "TRYAGAIN {error}"),
             Self::Store(Error::Interrupted) => {
-                f.write_str("UNKNOWN the core stopped while the command was under way")
+                f.write_str("UNKNOWN the core stopped while the command was in flight")
             }
             Self::Store(error) => write!(f, "ERR {error}"),
             Self::Text(text) => f.write_str(text),
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
     use crate::error::Outcome;
 
-    /// A client hears unknown of what may have been done and of nothing else.
+    /// A client receives UNKNOWN if and only if the request may have taken effect.
     #[test]
     fn unknown_is_sent_only_for_possible_effects() {
         let refusal = Refusal::NoMajority;

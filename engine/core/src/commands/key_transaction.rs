@@ -1,5 +1,5 @@
-//! A transaction on one key as a command on that key, so that its replicas can agree on it as one change, or so
-//! that it takes effect once.
+//! Encodes a single-key transaction as one command on that key, so that it can be replicated as one
+//! read-modify-write or applied exactly once.
 
 use std::time::Duration;
 
@@ -19,19 +19,19 @@ use crate::transaction::{Transaction, Watch};
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
-/// The replicas of a key agree on a transaction as one change, which its core finds out in one step. This bounds its
-/// processor time.
+/// CPU time limit of a single-key transaction. The replicas agree on it as one read-modify-write,
+/// which the owning core computes without yielding.
 const TIME_MAX: Duration = Duration::from_millis(50);
 
-/// Comes before the user whose rights the scripts of a transaction have.
+/// Precedes the user whose permissions apply to the transaction's scripts.
 const RIGHTS: &[u8] = b"rights";
 
-/// Comes before the id and the number of a transaction that takes effect once.
+/// Precedes the ID and sequence number of an exactly-once transaction.
 const ONCE: &[u8] = b"once";
 
-/// Encodes a transaction on one key as a command on the key:
-/// `GRIDKV BLOCK key version multi | one [once ID SEQUENCE] [rights USER RULES]`, then each request after the number of
-/// its words; or 0 and its reply, if that is known.
+/// Encodes a single-key transaction as a command on that key: `GRIDKV BLOCK key version multi | one
+/// [once ID SEQUENCE] [rights USER RULES]`. Each request follows as its argument count and its
+/// arguments, or as 0 and its reply if the reply is already known.
 pub fn words_of(
     block: &Transaction,
     key: &[u8],
@@ -42,7 +42,7 @@ pub fn words_of(
         None => "any".to_owned(),
         Some(Watch { version: None, .. }) => "none".to_owned(),
         Some(Watch { version: Some(Version { timestamp, node }), field_expires_at, .. }) => {
-            // A node that does not know the third part refuses the transaction.
+            // A node that does not support the third component rejects the transaction.
             let expiry = field_expires_at.map(|at| format!(".{}", at.as_millis()));
             format!("{}.{}{}", timestamp.0, node.0, expiry.unwrap_or_default())
         }
@@ -55,7 +55,7 @@ pub fn words_of(
         words.extend([ONCE.to_vec(), id.to_vec(), sequence.to_string().into_bytes()]);
     }
     if block.has_scripts() && !user.has_all_rights() {
-        // A node that does not know this word refuses the transaction.
+        // A node that does not support this keyword rejects the transaction.
         words.extend([RIGHTS.to_vec(), user.name.clone().into(), user.rights().into()]);
     }
     for index in 0..block.request_count() {
@@ -95,7 +95,7 @@ fn parse_watch(key: &[u8], word: &[u8]) -> Result<Option<Watch>> {
     Ok(Some(Watch { key: key.to_vec(), version, field_expires_at }))
 }
 
-/// Takes the user off the front of a transaction's requests, if it is there.
+/// Parses and removes the optional user that precedes the requests of a transaction.
 fn take_user(words: &mut &[&[u8]]) -> Result<Option<User>> {
     let [RIGHTS, name, rules, rest @ ..] = *words else { return Ok(None) };
     let rules = std::str::from_utf8(rules).map_err(|_| Failure::Syntax)?;
@@ -104,7 +104,7 @@ fn take_user(words: &mut &[&[u8]]) -> Result<Option<User>> {
     user.map(Some).map_err(|_| Failure::Syntax)
 }
 
-/// Parses the number of a request among those with one id.
+/// Parses the sequence number of a request within its ID.
 ///
 /// # Errors
 ///
@@ -113,15 +113,15 @@ pub fn parse_sequence(word: &[u8]) -> Result<u64> {
     u64::try_from(super::integer(word)?).map_err(|_| Failure::NotAnInteger)
 }
 
-/// `GRIDKV BLOCK key version multi | one ...`: sent between nodes of a cluster for MULTI on one key, and by a client's
-/// session for `GRIDKV ONCE`.
+/// `GRIDKV BLOCK key version multi | one ...`: sent between cluster nodes for a single-key MULTI,
+/// and by a client session for `GRIDKV ONCE`.
 pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
     let (once, mut words) = match &call.arguments[5..] {
         [ONCE, id, sequence, rest @ ..] => (Some((id, parse_sequence(sequence)?)), rest),
         words => (None, words),
     };
     if !call.shard.is_dry_run() && once.is_none() {
-        return Err(Failure::text("ERR this is asked by nodes of a cluster"));
+        return Err(Failure::text("ERR this command is internal to the nodes of a cluster"));
     }
     if let Some(watch) = parse_watch(call.key.bytes, call.arguments[3])?
         && !watch.holds(call.shard, call.key)?
@@ -140,7 +140,7 @@ pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
         run_requests(shard, &requests, user.as_ref(), protocol, out).map(|it| messages = it)
     };
     if let Some((id, sequence)) = once {
-        // A client could not read the answer to one of the other protocol.
+        // Include the protocol, because a client cannot parse a reply recorded in the other one.
         let version: &[u8] = if protocol == Protocol::Resp2 { b"2" } else { b"3" };
         let id = RequestId::new(id, sequence, &[&[version], words].concat());
         out.extend(call.shard.once(call.key, id, |shard| {
@@ -154,7 +154,8 @@ pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// Appends the replies to `out`, and returns the entries of the messages that were published.
+/// Runs the requests, appends their replies to `out`, and returns the encoded entries of the
+/// published messages.
 fn run_requests(
     shard: &mut Shard,
     requests: &[QueuedRequest<'_>],
@@ -168,7 +169,7 @@ fn run_requests(
     limit.start(&**scope.effort().clock());
     for request in requests {
         if limit.is_reached(&**scope.effort().clock()) {
-            let text = "ERR in a cluster a transaction on one key may take 50 ms: this one took longer, and changed nothing";
+            let text = "ERR the transaction exceeded the limit of 50 ms for a single-key transaction in a cluster and changed nothing";
             return Err(Failure::text(text));
         }
         match request {

@@ -1,16 +1,16 @@
-//! What commands do with their keys, by the names of Redis' key specifications.
+//! How commands access their keys, in the terms of the Redis key specifications.
 //!
-//! Rights of users, `COMMAND INFO` and `COMMAND GETKEYSANDFLAGS` all ask here.
+//! ACL checks, `COMMAND INFO` and `COMMAND GETKEYSANDFLAGS` all use this module.
 
 use super::{Command, Keys};
 use crate::replies::Gather;
 
-/// What a command does with a key.
+/// How a command accesses one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyUse {
-    /// Redis' flags: `RO`, `RW`, `OW` or `RM`, then the details.
+    /// The Redis flags: `RO`, `RW`, `OW` or `RM`, followed by the detail flags.
     pub flags: &'static [&'static str],
-    /// Whether a client can learn something of the value.
+    /// True if the command can reveal information about the value.
     pub(crate) reads: bool,
     pub(crate) writes: bool,
 }
@@ -21,25 +21,26 @@ impl KeyUse {
     }
 }
 
-/// Asks for the presence or the properties of a key, for which any right on the key suffices.
+/// Checks the existence or metadata of a key. Any permission on the key is sufficient.
 const ASK: KeyUse = KeyUse::new(&["RO"], false, false);
 const READ: KeyUse = KeyUse::new(&["RO", "access"], true, false);
 /// Replaces the value.
 const SET: KeyUse = KeyUse::new(&["OW", "update"], false, true);
-/// Sets the value if there is none.
+/// Sets the value if the key is absent.
 const ADD: KeyUse = KeyUse::new(&["OW", "insert"], false, true);
 const APPEND: KeyUse = KeyUse::new(&["RW", "insert"], false, true);
-/// Changes the record without showing its value.
+/// Modifies the record without returning its value.
 const CHANGE: KeyUse = KeyUse::new(&["RW", "update"], false, true);
-/// Changes the value, and shows it.
+/// Modifies the value and returns it.
 const UPDATE: KeyUse = KeyUse::new(&["RW", "access", "update"], true, true);
 const DELETE: KeyUse = KeyUse::new(&["RM", "delete"], false, true);
-/// Removes a part of the value.
+/// Removes part of the value.
 const REMOVE: KeyUse = KeyUse::new(&["RW", "delete"], false, true);
-/// Shows the value, and removes it.
+/// Returns the value and removes it.
 const TAKE: KeyUse = KeyUse::new(&["RW", "access", "delete"], true, true);
 
-/// The uses of a command's first keys, in order; the last one holds for all further keys.
+/// The accesses to a command's leading keys, in order. The last entry applies to all remaining
+/// keys.
 pub(crate) type InOrder = &'static [KeyUse];
 
 pub(crate) const ASKS: InOrder = &[ASK];
@@ -57,31 +58,32 @@ pub(crate) const COMBINES: InOrder = &[SET, READ];
 pub(crate) const RENAMES: InOrder = &[TAKE, SET];
 pub(crate) const RENAMES_NEW: InOrder = &[TAKE, ADD];
 
-/// Finds out from the words of a request what it does with its key.
+/// Determines from the arguments of a request how it accesses its key.
 pub(crate) type ByWords = fn(&[&[u8]]) -> InOrder;
 
-/// What a command does with its keys.
+/// How a command accesses its keys.
 #[derive(Clone, Copy)]
 pub struct Uses {
-    /// The most that it may do.
+    /// The broadest access that the command may need.
     pub(crate) most: InOrder,
-    /// For commands with one key, if the words decide.
+    /// Set for single-key commands whose access depends on their arguments.
     pub by_words: Option<ByWords>,
 }
 
-/// A series of keys of which a command makes the same use.
+/// A run of keys that a command accesses in the same way.
 #[derive(Debug, PartialEq, Eq)]
 pub struct KeySeries {
-    /// The use of each key in it.
+    /// The access to each key of the run.
     pub key_use: KeyUse,
-    /// The position of the first key; the command's name has 0.
+    /// The position of the first key. The command name is at position 0.
     pub first: usize,
-    /// The last key, counted from the first one; negative numbers count from the end of the request.
+    /// The position of the last key relative to the first. Negative numbers count from the end of
+    /// the request.
     pub last: isize,
 }
 
 impl Command {
-    /// The keys among the words of a request, each with the use that the request makes of it.
+    /// Returns the keys of a request, each with the access that the request makes to it.
     pub fn uses_of<'w>(
         &self,
         words: &[&'w [u8]],
@@ -91,26 +93,27 @@ impl Command {
         keys.map(move |(at, key)| (key, uses[at.min(uses.len() - 1)]))
     }
 
-    /// How its reply comes, if that is the answer of one core.
+    /// Returns how to collect the reply when it comes from a single core.
     pub fn gather_of(&self, words: &[&[u8]]) -> Gather {
         let uses = self.uses.by_words.map_or(self.uses.most, |by_words| by_words(words));
         if uses.iter().any(|it| it.reads) { Gather::Value } else { Gather::One }
     }
 
-    /// Whether its reply may be many times as long as any value, so that a client can have only one under way.
+    /// Returns true if the reply can be many times larger than any value. A client may have only
+    /// one such request in flight.
     #[inline]
     pub fn may_outgrow_values(&self, words: &[&[u8]]) -> bool {
         self.name == "hrandfield" && words.get(2).is_some_and(|count| count.starts_with(b"-"))
     }
 
-    /// The series of its keys, for clients that look for keys by themselves.
+    /// Returns the key specifications, for clients that locate the keys themselves.
     pub fn key_series(&self) -> Vec<KeySeries> {
         let Keys { first, last, step } = self.keys;
         let uses = self.uses.most;
         let series = |(at, key_use): (usize, &KeyUse)| {
             let is_last = at + 1 == uses.len();
             let begin = first + at * step;
-            // A position from the start of the request becomes one from the first key.
+            // Convert an absolute position into one relative to the first key.
             let distance = usize::try_from(last).map_or(last, |last| {
                 isize::try_from(last.saturating_sub(begin)).expect("positions are small")
             });

@@ -1,4 +1,4 @@
-//! Commands on one key of any value: expiry, TYPE, OBJECT, MEMORY USAGE.
+//! Single-key commands that apply to any value type: expiry, TYPE, OBJECT and MEMORY USAGE.
 
 use gridkv_cluster::hash::{Field, Fields};
 use gridkv_cluster::{ValueType, WallTime};
@@ -46,7 +46,7 @@ pub(super) struct OnlyIf {
 }
 
 impl OnlyIf {
-    /// No expiry counts as one after all others.
+    /// Returns true if the conditions hold. No expiry compares as later than any time.
     pub(super) fn holds(&self, current: Option<WallTime>, new: WallTime) -> bool {
         !(self.nx && current.is_some()
             || self.xx && current.is_none()
@@ -108,14 +108,14 @@ pub(super) fn persist(call: &mut KeyCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// Replies with the result of `of` for an expiry; -2 without a key, -1 without an expiry.
+/// Replies with `of(expiry, now)`, with -2 if the key is absent, or with -1 if it has no expiry.
 fn reply_expiry(call: &mut KeyCall<'_, '_>, of: impl FnOnce(i64, i64) -> i64) -> Result {
     let now = i64::try_from(call.shard.now().as_millis()).unwrap_or(i64::MAX);
     let reply = match call.shard.look(call.key)? {
         None => -2,
         Some(record) => match record.expires_at {
             None => -1,
-            // The key was alive when that was checked, but a moment may have passed since.
+            // The key was live at the lookup, but time may have passed since.
             Some(at) => of(i64::try_from(at.as_millis()).unwrap_or(i64::MAX).max(now), now),
         },
     };
@@ -174,7 +174,7 @@ pub(super) fn object_refcount(call: &mut KeyCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// `OBJECT IDLETIME key`: seconds since the last use.
+/// `OBJECT IDLETIME key`: seconds since the last access.
 pub(super) fn object_idle_time(call: &mut KeyCall<'_, '_>) -> Result {
     call.shard.has(call.key)?;
     match call.shard.idle_time(call.key) {
@@ -184,7 +184,7 @@ pub(super) fn object_idle_time(call: &mut KeyCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// `OBJECT FREQ key`: a score for its recent use, 0 to 15.
+/// `OBJECT FREQ key`: the access frequency score, from 0 to 15.
 pub(super) fn object_frequency(call: &mut KeyCall<'_, '_>) -> Result {
     if !call.shard.has(call.key)? {
         call.reply.null();

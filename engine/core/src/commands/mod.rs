@@ -1,17 +1,18 @@
-//! The table of commands, and the types for running them.
+//! The command table and the types for executing commands.
 //!
 //! | kind | runs | examples |
 //! |---|---|---|
-//! | [`Run::Key`] | on the core that owns its one key | GET, SET, INCR, EXPIRE, HSET |
-//! | [`Run::Each`] | once a key, each on the core that owns it | DEL, EXISTS, MGET, MSET |
-//! | [`Run::Session`] | at once, on the client's own core | PING, HELLO, CLIENT ID |
-//! | [`Run::Task`] | as a task, in steps; its client waits, others do not | SCAN, INFO |
-//! | [`Run::MultiKey`] | as one with all of its keys: a [`transaction`](crate::transaction) | RENAME, EVAL |
+//! | [`Run::Key`] | on the core that owns its key | GET, SET, INCR, EXPIRE, HSET |
+//! | [`Run::Each`] | once per key, on the core that owns that key | DEL, EXISTS, MGET, MSET |
+//! | [`Run::Session`] | immediately, on the client's core | PING, HELLO, CLIENT ID |
+//! | [`Run::Task`] | as an incremental task that blocks only its own client | SCAN, INFO |
+//! | [`Run::MultiKey`] | atomically on all its keys, as a [`transaction`](crate::transaction) | RENAME, EVAL |
 //!
 //! # Atomicity
 //!
-//! A command on one key is atomic. On one node, so are transactions, and `MGET`, `EXISTS` and `TOUCH` unless their
-//! values are very large. `MSET`, `DEL` and `UNLINK` are atomic for each key.
+//! A single-key command is atomic. On a single node, transactions are also atomic, as are `MGET`,
+//! `EXISTS` and `TOUCH` unless their values are very large. `MSET`, `DEL` and `UNLINK` are atomic
+//! per key.
 
 #[cfg(feature = "commands")]
 pub mod absent;
@@ -69,49 +70,51 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// For `last`: the word before the first key is the number of keys.
+    /// A value for `last` which means that the argument before the first key gives the number of
+    /// keys.
     pub const COUNTED: isize = isize::MIN;
 }
 
-/// A command on one key.
+/// The handler of a single-key command.
 pub(crate) type RunKey = fn(&mut KeyCall<'_, '_>) -> Result<(), Failure>;
 
-/// A command on several keys that runs as one.
+/// The handler of an atomic multi-key command.
 pub(crate) type RunMultiKey =
     fn(&mut TransactionScope<'_>, &[&[u8]], &mut Reply<'_>) -> Result<(), Failure>;
 
 #[derive(Clone, Copy)]
 /// Where and how a command runs.
 pub enum Run {
-    /// On the core that owns its one key.
+    /// On the core that owns the key.
     Key(RunKey),
     /// Once for each key.
     Each(Each),
-    /// At once, by the driver of the client's core.
+    /// Immediately, in the driver of the client's core.
     Session,
-    /// In several steps, by the driver.
+    /// Incrementally, in the driver.
     Task,
-    /// The command runs as one on the records of its keys; if these have copies on other nodes, it runs as a
-    /// task.
+    /// Atomically on the records of its keys. If the keys are replicated to other nodes, it runs as
+    /// a task.
     MultiKey(RunMultiKey),
     /// Runs the requests that the client has queued.
     Exec,
-    /// Begins or ends subscriptions.
-    #[expect(missing_docs, reason = "the variant's text explains them")]
+    /// Subscribes or unsubscribes.
+    #[expect(missing_docs, reason = "documented on the variant")]
     Subscribe { begins: bool, kind: TopicKind },
-    /// Sends a message: at once, or after the writes of its transaction.
+    /// Publishes a message, either immediately or after its transaction commits.
     Publish(TopicKind),
-    /// Runs a script that is given by its digest.
+    /// Runs a script identified by its digest.
     Digest,
-    /// Runs the command after the first three words at another level.
+    /// Runs the command that follows the first three arguments at another consistency level.
     With,
-    /// Runs the command after an id, unless its key has the answer for that id.
+    /// Runs the command that follows a request ID, unless its key already has a reply recorded for
+    /// that ID.
     Once,
-    /// The first word of subcommands. On its own it only describes them.
+    /// The parent of a group of subcommands. On its own it only describes them.
     Container,
 }
 
-/// The operation of a command over many keys on each key, and the form of its reply.
+/// The per-key operation of a multi-key command, and the form of its reply.
 #[derive(Clone, Copy)]
 pub enum Each {
     /// The reply is the number of keys for which this returns true.
@@ -124,19 +127,19 @@ pub enum Each {
 
 /// A row of the [`table`].
 pub struct Command {
-    /// Its name in lower case.
+    /// The name in lowercase.
     pub name: &'static str,
     /// The number of arguments, including the name; negative for a minimum.
     pub arity: i32,
-    /// Where its keys stand.
+    /// The positions of the keys.
     pub keys: Keys,
-    /// What it does with them.
+    /// How the command accesses its keys.
     pub uses: Uses,
-    /// Its properties, as `COMMAND INFO` lists them.
+    /// The flags, as listed by `COMMAND INFO`.
     pub flags: &'static [Flag],
-    /// Redis' group: `string`, `generic`, `connection`, `server`.
+    /// The Redis command group, such as `string`, `generic`, `connection` or `server`.
     pub group: &'static str,
-    /// The first version of Redis or Valkey that has it.
+    /// The Redis or Valkey version that introduced the command.
     pub since: &'static str,
     /// One sentence for `COMMAND DOCS`.
     pub summary: &'static str,
@@ -146,7 +149,7 @@ pub struct Command {
 
 /// The properties of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "most are Redis' flags of the same names")]
+#[expect(missing_docs, reason = "most are Redis flags of the same name")]
 pub enum Flag {
     Write,
     ReadOnly,
@@ -157,14 +160,14 @@ pub enum Flag {
     Stale,
     NoAuth,
     NoScript,
-    /// Its arguments may be passwords, so no log shows them.
+    /// The arguments may contain passwords and are never logged.
     Secret,
-    /// Sent between nodes only: clients cannot use it.
+    /// Sent only between nodes. Clients cannot use it.
     Internal,
 }
 
 impl Flag {
-    /// Redis' name for it; `None` if clients are not told.
+    /// Returns the Redis name of the flag, or `None` if it is hidden from clients.
     pub const fn name(self) -> Option<&'static str> {
         Some(match self {
             Self::Write => "write",
@@ -181,7 +184,7 @@ impl Flag {
     }
 }
 
-/// A command on one key, on the core that owns it.
+/// An invocation of a single-key command on the core that owns the key.
 pub struct KeyCall<'a, 'r> {
     pub(crate) shard: &'a mut Shard,
     pub(crate) key: Key<'a>,
@@ -197,35 +200,37 @@ impl fmt::Debug for Command {
 }
 
 impl Command {
-    /// Whether it has a property.
+    /// Returns true if the command has `flag`.
     pub fn has(&self, flag: Flag) -> bool {
         self.flags.contains(&flag)
     }
 
-    /// False when a request of `word_count` words only asks whether its keys exist, or replaces them unseen.
+    /// Returns false if a request with `word_count` arguments only checks that its keys exist or
+    /// overwrites them without reading.
     pub(crate) fn needs_values(&self, word_count: usize) -> bool {
         let is_plain_set = word_count == 3 && self.name == "set";
         !is_plain_set && !matches!(self.run, Run::Each(Each::Count(_) | Each::Set))
     }
 
-    /// Whether it reads any number of keys, and writes none.
+    /// Returns true for a read-only command that runs once per key.
     #[inline]
     pub fn reads_each(&self) -> bool {
         matches!(self.run, Run::Each(_)) && self.has(Flag::ReadOnly)
     }
 
-    /// Whether it runs on the records of a transaction, and so in scripts. Others are run by the client's core.
+    /// Returns true if the command runs on the records of a transaction, and can therefore run in a
+    /// script. Other commands run on the client's core.
     pub const fn runs_in_transaction(&self) -> bool {
         matches!(self.run, Run::Key(_) | Run::Each(_) | Run::MultiKey(_) | Run::Publish(_))
     }
 
-    /// Whether it publishes or subscribes, so that rights on channels count.
+    /// Returns true if the command publishes or subscribes, and so needs channel permissions.
     #[inline]
     pub const fn has_channels(&self) -> bool {
         matches!(self.run, Run::Publish(_) | Run::Subscribe { begins: true, .. })
     }
 
-    /// The kind and the names of the channels or patterns among the words of such a request.
+    /// Returns the kind and names of the channels or patterns in a publish or subscribe request.
     pub fn channels_of<'a, 'w>(&self, words: &'a [&'w [u8]]) -> (TopicKind, &'a [&'w [u8]]) {
         match self.run {
             Run::Publish(kind) => (kind, words.get(1..2).unwrap_or_default()),
@@ -234,18 +239,19 @@ impl Command {
         }
     }
 
-    /// Whether it runs a script with keys.
+    /// Returns true if the command runs a script with keys.
     pub fn is_script(&self) -> bool {
         self.group == "scripting" && self.keys.first > 0
     }
 
-    /// The use that it makes of a key with copies on other nodes.
+    /// Returns the kind of access that the command makes to a replicated key.
     pub(crate) fn access(&self) -> Access {
         if self.has(Flag::ReadOnly) { Access::Read } else { Access::Write }
     }
 
-    /// Whether another node may hand over a part of it with this many arguments: it must have one
-    /// key, and the key must be among them.
+    /// Returns true if another node may forward a single-key part of this command with
+    /// `argument_count` arguments. The part must have exactly one key, which must be among the
+    /// arguments.
     pub fn can_be_handed_over(&self, argument_count: usize) -> bool {
         match self.run {
             Run::Key(_) => self.takes(argument_count) && self.keys.first < argument_count,
@@ -255,39 +261,40 @@ impl Command {
         }
     }
 
-    /// The words that are sent when a part of the command is handed over: its name, and the part's
-    /// arguments.
+    /// Returns the arguments with which a single-key part is forwarded: the command name, followed
+    /// by the part's own arguments.
     pub(crate) fn words_of_part<'w>(&self, words: &[&'w [u8]]) -> SmallVec<[&'w [u8]; 8]> {
         let arguments = if matches!(self.run, Run::Each(_)) { &words[1..] } else { words };
         words[..1].iter().chain(arguments).copied().collect()
     }
 
-    /// The position of the key among the arguments of a part of the command.
+    /// Returns the position of the key in the arguments of a single-key part.
     pub fn key_of_part(&self) -> usize {
         if matches!(self.run, Run::Each(_)) { 0 } else { self.keys.first }
     }
 
-    /// Whether the command takes `argument_count` arguments, its name included.
+    /// Returns true if the command accepts `argument_count` arguments, including its name.
     #[inline]
     pub fn takes(&self, argument_count: usize) -> bool {
         let arity = self.arity.unsigned_abs() as usize;
         if self.arity >= 0 { argument_count == arity } else { argument_count >= arity }
     }
 
-    /// Whether the command must be complete before the next request of the connection is parsed,
-    /// because it may change how requests are parsed, or takes long.
+    /// Returns true if the command must complete before the connection's next request is parsed,
+    /// because it may change how requests are parsed or may take long.
     #[inline]
     pub fn is_barrier(&self) -> bool {
         !matches!(self.run, Run::Key(_) | Run::Each(_))
     }
 
-    /// Whether it may reach other cores on another way than earlier requests.
+    /// Returns true if the command may reach other cores by a different path than earlier requests
+    /// did.
     #[inline]
     pub fn has_own_way(&self) -> bool {
         !matches!(self.run, Run::Key(_) | Run::Each(_) | Run::Session | Run::Container)
     }
 
-    /// The keys among the words of a request.
+    /// Returns the keys of a request.
     pub fn keys_of<'w>(&self, words: &[&'w [u8]]) -> SmallVec<[&'w [u8]; 8]> {
         if self.keys.last != Keys::COUNTED {
             return self.key_indexes(words.len()).map(|at| words[at]).collect();
@@ -298,7 +305,7 @@ impl Command {
         keys.take(count).copied().collect()
     }
 
-    /// The positions of the words of its name, and of the keys with their number, in a request.
+    /// Returns the positions of the command name, the key count and the keys in a request.
     pub fn name_and_key_places(&self, words: &[&[u8]]) -> Vec<usize> {
         let name_count = 1 + self.name.matches('|').count();
         let mut places: Vec<usize> = (0..name_count.min(words.len())).collect();
@@ -313,7 +320,8 @@ impl Command {
         places
     }
 
-    /// The positions of the keys among `argument_count` arguments; none if a word gives their number.
+    /// Returns the positions of the keys among `argument_count` arguments. Yields nothing if an
+    /// argument gives the key count.
     pub fn key_indexes(&self, argument_count: usize) -> impl Iterator<Item = usize> + use<> {
         let Keys { first, last, step } = self.keys;
         let first = if last == Keys::COUNTED { 0 } else { first };
@@ -326,11 +334,11 @@ impl Command {
         (first.max(1)..end.max(1)).step_by(step.max(1))
     }
 
-    /// Runs the part of a request for one key, on the core that owns it. The reply, or the text of
-    /// an error, is appended to `out`.
+    /// Runs the part of a request that concerns one key, on the core that owns the key. Appends the
+    /// reply or the error text to `out`.
     ///
-    /// A command that needs a value from disk, or room in a log, is run again from its start. So it
-    /// changes nothing before the last step that can fail like that.
+    /// A command that has to wait for a disk read or for space in the write-ahead log is restarted
+    /// from the beginning. It must therefore change nothing before the last step that can wait.
     #[inline]
     pub(crate) fn run_part(
         &self,
@@ -349,7 +357,7 @@ impl Command {
             }
             Run::Each(each) => each::run(each, shard, token, arguments, out, protocol),
             _ => {
-                unreachable!("only commands on one key have parts")
+                unreachable!("only `Run::Key` and `Run::Each` commands have single-key parts")
             }
         };
         result.unwrap_or_else(|failure| {
@@ -363,28 +371,28 @@ impl Command {
     }
 }
 
-/// Parses an integer like Redis parses options.
+/// Parses an integer argument with the rules of Redis.
 pub fn integer(argument: &[u8]) -> Result<i64, Failure> {
     crate::shard::parse_integer(argument).ok_or(Failure::NotAnInteger)
 }
 
-/// Checks the name of a channel or a pattern.
+/// Checks the length of a channel name or pattern.
 pub fn check_channel(name: &[u8]) -> Result<(), Failure> {
     if name.len() > KEY_BYTES_MAX {
         return Err(Failure::text(format!(
-            "ERR the name of a channel has at most {KEY_BYTES_MAX} bytes"
+            "ERR the channel name exceeds the limit of {KEY_BYTES_MAX} bytes"
         )));
     }
     Ok(())
 }
 
-/// Whether an argument is this word, in any case.
+/// Returns true if `argument` equals `word`, ignoring ASCII case.
 #[inline]
 pub fn is_word(argument: &[u8], word: &str) -> bool {
     argument.eq_ignore_ascii_case(word.as_bytes())
 }
 
-/// An argument as text, for error messages.
+/// Converts an argument to text for an error message.
 pub fn text(argument: &[u8]) -> String {
     String::from_utf8_lossy(argument).into_owned()
 }

@@ -1,4 +1,4 @@
-//! Commands whose keys belong together, and change as one: RENAME, RENAMENX, COPY, MSETNX.
+//! Commands that change several keys atomically: RENAME, RENAMENX, COPY and MSETNX.
 
 use super::failure::Failure;
 use super::scope::TransactionScope;
@@ -10,11 +10,11 @@ type Result<T = ()> = std::result::Result<T, Failure>;
 /// The result of a move or copy.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Moved {
-    /// The target has the value.
+    /// The value was written to the target.
     Done,
-    /// The source has no value.
+    /// The source does not exist.
     NoSource,
-    /// The target has a value, which may not be replaced.
+    /// The target exists and may not be replaced.
     TargetExists,
 }
 
@@ -23,7 +23,7 @@ pub enum Moved {
 pub struct Move {
     /// False for a copy.
     pub removes_source: bool,
-    /// Whether a value of the target may be overwritten.
+    /// True if an existing target may be overwritten.
     pub replaces_target: bool,
 }
 
@@ -80,7 +80,7 @@ pub(super) fn copy(
     Ok(())
 }
 
-/// The options in the words of `COPY`.
+/// Parses the options of `COPY`.
 pub fn parse_copy(words: &[&[u8]]) -> Result<Move> {
     let mut how = Move { removes_source: false, replaces_target: false };
     let mut rest = words[3..].iter();
@@ -134,7 +134,7 @@ pub(super) fn set_all_if_absent(
     }
     let (pair_count, mut are_free) = (words.len() / 2, true);
     let mut memo = scope.take_memo();
-    // First all are looked at, then all are written.
+    // The first pass checks all keys, and the second writes them.
     scope.do_parts(&mut memo, 2 * pair_count, |scope, _, at| {
         let pair = &words[1 + at % pair_count * 2..][..2];
         let key = scope.key(pair[0]);

@@ -1,4 +1,4 @@
-//! The records that a transaction or a script may use, and the running of one request on them.
+//! The records available to a transaction or script, and the execution of one request on them.
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -20,65 +20,67 @@ use crate::shard::dry_run::Saved;
 use crate::shard::{Key, Shard};
 use crate::shards::Shards;
 
-/// Length of replies in bytes beyond which a transaction, or a script's request, reads no further values. A few words can name
-/// a long value many times.
+/// Reply size in bytes beyond which a transaction, or a request from a script, reads no more
+/// values. A short request can name a large value many times.
 const REPLY_BYTES_MAX: usize = 256 << 20;
 
 const SCRIPT_REPLY_BYTES_MAX: usize = 32 << 20;
 
-/// About the time that one key of a request over many takes.
+/// Approximate time per key of a multi-key request.
 pub(crate) const PART_TIME: Duration = Duration::from_micros(1);
 
-/// The rights of the user for whom a script runs.
+/// The permissions of the user that runs a script.
 pub trait Rights: std::fmt::Debug + Send + Sync {
-    /// The reason why the user may not send a request, if there is one.
+    /// Returns the reason why the user may not send this request, if any.
     fn refusal(&self, command: &Command, words: &[&[u8]]) -> Option<String>;
 }
 
 /// The shards on which a transaction runs.
 enum Place<'s> {
-    /// All of its keys belong to one core.
+    /// All keys belong to one core.
     Core(&'s mut Shards),
-    /// This shard keeps the records of the keys aside, whichever shard owns them.
+    /// This shard holds the records of all keys in its overlay, regardless of which shard owns
+    /// them.
     Shard(&'s mut Shard),
 }
 
-/// The place where a transaction runs, and what the script that is running may do.
+/// The shards on which a transaction runs, and the permissions of the running script.
 pub struct TransactionScope<'s> {
     place: Place<'s>,
-    /// `None` for all rights.
+    /// `None` grants all permissions.
     rights: Option<&'s dyn Rights>,
-    /// The command that has begun the present script.
+    /// The command that started the running script.
     script: Option<&'static Command>,
-    /// The time limit of the present script, which also applies within a request over many keys.
+    /// The time limit of the running script. It is also checked within a multi-key request.
     pub(crate) script_time_limit: Option<Rc<TimeLimit>>,
-    /// Whether a request may stop in the middle, to go on in a later step.
+    /// True if a request may pause partway and resume in a later step.
     pub(crate) may_pause: bool,
     pub(crate) memo: Memo,
-    /// Entries of the messages that go out with the reply: see [`published`].
+    /// Encoded entries of the messages that are sent with the reply. See [`published`].
     pub(crate) published: Vec<u8>,
 }
 
-/// What a request over many keys keeps from one step to the next.
+/// The progress of a multi-key request, saved between steps.
 #[derive(Debug, Default)]
 pub(crate) struct Memo {
-    /// How many parts are done.
+    /// The number of completed parts.
     pub(crate) done_count: usize,
     counted: i64,
-    /// The start of its reply.
+    /// The offset at which the request's reply starts.
     reply_at: usize,
-    /// Values that were combined.
+    /// The intermediate result of `BITOP`.
     #[cfg(feature = "commands")]
     pub(crate) combined: Combined,
 }
 
 impl<'s> TransactionScope<'s> {
-    /// For keys that all belong to one core.
+    /// Creates a scope for keys that all belong to one core.
     pub(crate) fn core(shards: &'s mut Shards) -> Self {
         Self::at(Place::Core(shards))
     }
 
-    /// For a shard that keeps the records of the keys aside, whichever shard owns them.
+    /// Creates a scope on a shard that holds all keys in its overlay, regardless of which shard
+    /// owns them.
     pub(crate) fn shard(shard: &'s mut Shard) -> Self {
         Self::at(Place::Shard(shard))
     }
@@ -95,29 +97,30 @@ impl<'s> TransactionScope<'s> {
         }
     }
 
-    /// Gives scripts the rights of a user.
+    /// Sets the permissions that apply to scripts.
     pub(crate) fn with_rights_of(mut self, rights: Option<&'s dyn Rights>) -> Self {
         self.rights = rights;
         self
     }
 
-    /// The error if the replies so far leave no room for another value.
+    /// Returns an error if the replies so far exceed the size limit.
     fn overflow(&self, reply_bytes: usize) -> Option<Failure> {
         let (max, who) = match self.script {
             Some(_) => (SCRIPT_REPLY_BYTES_MAX, "a script's request"),
             None => (REPLY_BYTES_MAX, "a transaction"),
         };
-        let text = || Failure::text(format!("ERR the reply to {who} has at most {max} bytes"));
+        let text =
+            || Failure::text(format!("ERR the reply to {who} exceeds the limit of {max} bytes"));
         (reply_bytes > max).then(text)
     }
 
-    /// Whether the user may send a request.
+    /// Returns true if the user may send this request.
     #[cfg(feature = "scripts")]
     pub(crate) fn is_permitted(&self, command: &Command, words: &[&[u8]]) -> bool {
         self.rights.is_none_or(|rights| rights.refusal(command, words).is_none())
     }
 
-    /// The bytes of the values that the transaction holds until it commits.
+    /// Returns the size in bytes of the values that the transaction buffers until it commits.
     #[cfg(feature = "scripts")]
     pub(crate) fn write_set_bytes(&self) -> usize {
         match &self.place {
@@ -134,7 +137,7 @@ impl<'s> TransactionScope<'s> {
         }
     }
 
-    /// The error if the present script may not send a request.
+    /// Returns an error if the running script may not send this request.
     pub(crate) fn refusal(&self, command: &Command, words: &[&[u8]]) -> Option<Failure> {
         if self.script?.has(Flag::ReadOnly) && command.has(Flag::Write) {
             let text = "ERR Write commands are not allowed from read-only scripts.";
@@ -144,7 +147,7 @@ impl<'s> TransactionScope<'s> {
         Some(Failure::text(format!("ERR ACL failure in script: {reason}")))
     }
 
-    /// Runs `work`. If it fails, its writes and messages are dropped.
+    /// Runs `work` atomically. If it fails, its writes and messages are rolled back.
     pub(crate) fn whole<T, E>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, E>,
@@ -166,7 +169,8 @@ impl<'s> TransactionScope<'s> {
         result
     }
 
-    /// Keeps a message for after the writes. Returns the number of its subscribers on this node.
+    /// Buffers a message until the writes commit. Returns the number of its subscribers on this
+    /// node.
     fn publish(
         &mut self,
         kind: TopicKind,
@@ -176,7 +180,7 @@ impl<'s> TransactionScope<'s> {
         super::check_channel(channel)?;
         if self.published.len() + channel.len() + payload.len() > published::BYTES_MAX {
             return Err(Failure::text(format!(
-                "ERR a transaction publishes at most {} bytes",
+                "ERR a transaction may publish at most {} bytes",
                 published::BYTES_MAX
             )));
         }
@@ -190,7 +194,8 @@ impl<'s> TransactionScope<'s> {
         Ok(audience.count)
     }
 
-    /// Fails if a write has exceeded the transaction's memory bound, so that it cannot commit.
+    /// Fails if a write has exceeded the transaction's memory limit, in which case it cannot
+    /// commit.
     pub(crate) fn check_writes(&self) -> Result<(), Error> {
         match &self.place {
             Place::Core(shards) => shards.iter().try_for_each(Shard::check_write_set),
@@ -198,7 +203,8 @@ impl<'s> TransactionScope<'s> {
         }
     }
 
-    /// Whether the turn has taken enough work, and the rest of the transaction can wait for a later one.
+    /// Returns true if the work budget is exhausted and the transaction can resume in a later event
+    /// loop iteration.
     pub(crate) fn must_pause(&self) -> bool {
         self.may_pause && self.script.is_none() && self.effort().is_spent()
     }
@@ -210,24 +216,26 @@ impl<'s> TransactionScope<'s> {
         }
     }
 
-    /// Takes what the present request has kept from its last step. Scripts run in one step.
+    /// Takes the progress that the current request saved in its previous step. Scripts run in a
+    /// single step.
     pub(crate) fn take_memo(&mut self) -> Memo {
         if self.script.is_some() { Memo::default() } else { std::mem::take(&mut self.memo) }
     }
 
-    /// Keeps what [`TransactionScope::take_memo`] returns in the next step.
+    /// Saves the progress that [`TransactionScope::take_memo`] returns in the next step.
     pub(crate) fn keep_memo(&mut self, memo: Memo) {
         if self.script.is_none() {
             self.memo = memo;
         }
     }
 
-    /// Does the parts of a request from where it has stopped in its last step, up to `count`. It stops early when
-    /// `part` returns false.
+    /// Runs the parts of a request from its saved position up to `count`. Stops early if `part`
+    /// returns false.
     ///
     /// # Errors
     ///
-    /// The errors of `part`. After [`Error::Busy`] the request is run again, and goes on where it was.
+    /// Returns the errors of `part`. After [`Error::Busy`], the request is retried and resumes at
+    /// the same position.
     pub(crate) fn do_parts(
         &mut self,
         memo: &mut Memo,
@@ -241,7 +249,7 @@ impl<'s> TransactionScope<'s> {
                 .as_ref()
                 .is_some_and(|it| it.is_reached(&**self.effort().clock()))
             {
-                return Err(Failure::text("ERR the script takes too long"));
+                return Err(Failure::text("ERR the script exceeded its time limit"));
             }
             let must_pause = memo.done_count > first && self.must_pause();
             let done = match must_pause {
@@ -278,11 +286,11 @@ impl<'s> TransactionScope<'s> {
     }
 }
 
-/// Runs one request of a transaction, and appends its reply, which may be an error, to `out`.
+/// Runs one request of a transaction and appends its reply, which may be an error, to `out`.
 ///
 /// # Errors
 ///
-/// [`Error::Busy`] if the transaction has to be run again.
+/// [`Error::Busy`] if the transaction must be retried.
 pub(crate) fn run_request(
     command: &'static Command,
     words: &[&[u8]],
@@ -323,7 +331,7 @@ pub(crate) fn run_request(
     Ok(())
 }
 
-/// Runs the part of a request for one key.
+/// Runs the part of a request that concerns one key.
 fn run_part(
     command: &Command,
     scope: &mut TransactionScope<'_>,
@@ -373,8 +381,7 @@ fn run_each(
         let token = scope.key(words[0]).token;
         match run_part(command, scope, token, words, protocol, out)? {
             Part::Count(counts) => memo.counted += i64::from(counts),
-            // One of several keys has failed: the others are tried in the next request, or not at
-            // all.
+            // One key failed, so the remaining keys of this request are skipped.
             Part::Failed if !matches!(each, Each::Values) => return Ok(false),
             _ => {}
         }

@@ -1,4 +1,4 @@
-//! Commands on the value of one key, such as GET and SET.
+//! String commands, such as GET and SET.
 
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ struct SetArguments<'a> {
 }
 
 impl SetArguments<'_> {
-    /// Whether the key's record is needed, rather than only whether it has a value.
+    /// Returns true if the options need the key's record and not just its existence.
     fn needs_record(&self) -> bool {
         self.wants_old
             || self.expiry == SetExpiry::Keep
@@ -47,7 +47,7 @@ enum SetExpiry {
     At(WallTime),
 }
 
-/// The unit of a time in a command, and whether it counts from now or from 1970.
+/// The unit of a time argument, and whether it is relative to now or to the Unix epoch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unit {
     Seconds,
@@ -67,8 +67,8 @@ impl Unit {
         units.into_iter().find(|(name, _)| is_word(word, name)).map(|(_, unit)| unit)
     }
 
-    /// The time that `amount` stands for, which may lie before `now`; `None` when it cannot be
-    /// represented.
+    /// Converts `amount` to an absolute time, which may be before `now`. Returns `None` on
+    /// overflow.
     pub(super) fn instant(self, amount: i64, now: WallTime) -> Option<WallTime> {
         let millis = match self {
             Self::Seconds | Self::SecondsAt => amount.checked_mul(1_000)?,
@@ -80,7 +80,7 @@ impl Unit {
             Self::SecondsAt | Self::MillisAt => millis,
         };
         let at = u64::try_from(at.max(0)).ok()?;
-        // A time beyond the largest is replaced by it: clients write "for ever" so.
+        // Clamp to the maximum, because clients use very large times to mean "never".
         Some(WallTime::from_millis(at.min(WallTime::MAX.as_millis())))
     }
 }
@@ -125,7 +125,8 @@ fn parse_set<'a>(arguments: &[&'a [u8]], now: WallTime) -> Result<SetArguments<'
     Ok(parsed)
 }
 
-/// What a `SET` does with its key: with `GET` or a condition on the value it shows something of it.
+/// Returns how a `SET` request accesses its key. `GET` and value conditions reveal information
+/// about the value.
 pub(super) fn set_use(words: &[&[u8]]) -> InOrder {
     let shows = |word: &&[u8]| {
         ["GET", "IFEQ", "IFNE", "IFDEQ", "IFDNE"].iter().any(|name| is_word(word, name))
@@ -233,7 +234,8 @@ pub(super) fn get_expire(call: &mut KeyCall<'_, '_>) -> Result {
     };
     get(call)?;
     let Some(expires_at) = expires_at else { return Ok(()) };
-    // PERSIST of a key without an expiry is no write, which would abort those who watch it.
+    // PERSIST on a key without an expiry must not write, which would abort transactions that watch
+    // the key.
     if expires_at.is_some() || call.shard.look(call.key)?.is_some_and(|it| it.expires_at.is_some())
     {
         call.shard.set_expiry(call.key, expires_at)?;
@@ -269,12 +271,12 @@ fn slice(value: &[u8], start: i64, end: i64) -> &[u8] {
         return &[];
     }
     let from_start = |index: i64| if index < 0 { (len + index).max(0) } else { index };
-    // A position before the first byte means the first, one after the last byte the last.
+    // Clamp the positions to the first and last byte.
     let (start, end) = (from_start(start), from_start(end).min(len - 1));
     if start > end {
         return &[];
     }
-    let index = |at: i64| usize::try_from(at).expect("between zero and the length");
+    let index = |at: i64| usize::try_from(at).expect("the index is within the value");
     &value[index(start)..=index(end)]
 }
 
@@ -352,8 +354,8 @@ pub(super) fn increment_by_float(call: &mut KeyCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// The sum of two numbers, as text. It is exact if 28 decimal digits are enough, otherwise computed
-/// with doubles.
+/// Returns the sum of two numbers as text. The sum is exact if it fits into 28 decimal digits, and
+/// is otherwise computed with doubles.
 pub(super) fn add_floats(a: &[u8], b: &[u8]) -> Result<String> {
     let (float_a, float_b) = (parse_float(a), parse_float(b));
     let (Some(float_a), Some(float_b)) = (float_a, float_b) else { return Err(Failure::NotAFloat) };
@@ -387,12 +389,12 @@ pub(super) fn check_len(len: usize, bytes_max: usize) -> Result {
     Err(Failure::Store(Error::ValueTooLarge { bytes: len, max_bytes: bytes_max }))
 }
 
-/// A length as the integer of a reply.
+/// Converts a length to a reply integer.
 pub fn len_integer(len: usize) -> i64 {
     i64::try_from(len).unwrap_or(i64::MAX)
 }
 
-/// A duration in milliseconds, as Redis reports it.
+/// Converts a duration to the milliseconds that Redis reports.
 pub(super) fn millis(duration: Duration) -> i64 {
     i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }

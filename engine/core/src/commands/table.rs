@@ -1,4 +1,4 @@
-//! All commands, by name.
+//! The command table and lookup by name.
 
 use std::sync::LazyLock;
 
@@ -32,7 +32,7 @@ const STRANGER: Flags = &[Flag::NoScript, Flag::Loading, Flag::Stale, Flag::Fast
 const SERVER: Flags = &[Flag::Loading, Flag::Stale];
 const FAST_SERVER: Flags = &[Flag::Loading, Flag::Stale, Flag::Fast];
 const ADMIN: Flags = &[Flag::Admin, Flag::NoScript, Flag::Loading, Flag::Stale];
-/// The flags of commands whose arguments may be passwords, or further requests.
+/// The flags of commands whose arguments may contain passwords or nested requests.
 const SECRET_STRANGER: Flags =
     &[Flag::NoScript, Flag::Loading, Flag::Stale, Flag::Fast, Flag::NoAuth, Flag::Secret];
 const SECRET_ADMIN: Flags =
@@ -53,19 +53,19 @@ type Row = (
     &'static str,
 );
 
-/// A command without keys.
+/// Defines a command without keys.
 const fn command(row: Row) -> Command {
     on(&[], row)
 }
 
-/// A command that always makes the same use of its keys.
+/// Defines a command that always accesses its keys in the same way.
 const fn on(most: InOrder, row: Row) -> Command {
     let (name, arity, (first, last, step), flags, group, since, run, summary) = row;
     let (keys, uses) = (Keys { first, last, step }, Uses { most, by_words: None });
     Command { name, arity, keys, uses, flags, group, since, summary, run }
 }
 
-/// A command whose words decide what it does with its key.
+/// Defines a command whose key access depends on its arguments.
 const fn varying(by_words: ByWords, row: Row) -> Command {
     let mut command = on(UPDATES, row);
     command.uses.by_words = Some(by_words);
@@ -80,37 +80,37 @@ const fn unsubscribe(kind: TopicKind) -> Run {
     Run::Subscribe { begins: false, kind }
 }
 
-/// A library that serves no clients has no commands.
+/// The table is empty in builds that serve no clients.
 #[cfg(not(feature = "commands"))]
 pub static ALL: &[Command] = &[];
 
-/// All commands, containers and their subcommands (`container|subcommand`), by name: name, arity,
-/// keys (first, last, step), flags, group, first Redis version with it, how it runs, summary.
+/// All commands, containers and subcommands (`container|subcommand`), sorted by name. Columns:
+/// name, arity, keys (first, last, step), flags, group, first Redis version, execution, summary.
 #[cfg(feature = "commands")]
 #[rustfmt::skip]
 pub static ALL: &[Command] = &[
     command(("acl", -2, (0, 0, 0), ADMIN, "server", "6.0.0", Run::Container,
-        "A container for commands about users.")),
+        "A container for access control commands.")),
     command(("acl|cat", -2, (0, 0, 0), CONNECTION, "server", "6.0.0", Run::Session,
-        "Returns the categories of commands, or the commands of one.")),
+        "Lists the ACL categories, or the commands in a category.")),
     command(("acl|deluser", -3, (0, 0, 0), ADMIN, "server", "6.0.0", Run::Session,
         "Deletes users.")),
     command(("acl|dryrun", -4, (0, 0, 0), SECRET_ADMIN, "server", "6.0.0", Run::Session,
-        "Says whether a user may send a request.")),
+        "Checks whether a user may run a command, without running it.")),
     command(("acl|genpass", -2, (0, 0, 0), CONNECTION, "server", "6.0.0", Run::Session,
-        "Draws a password.")),
+        "Generates a random password.")),
     command(("acl|getuser", 3, (0, 0, 0), ADMIN, "server", "6.0.0", Run::Session,
         "Returns the rules of a user.")),
     command(("acl|list", 2, (0, 0, 0), ADMIN, "server", "6.0.0", Run::Session,
         "Returns all users with their rules.")),
     command(("acl|load", 2, (0, 0, 0), ADMIN, "server", "6.0.0", Run::Session,
-        "Reads the file of users again.")),
+        "Reloads the users from the ACL file.")),
     command(("acl|log", -2, (0, 0, 0), ADMIN, "server", "6.0.0", Run::Session,
-        "Returns what was refused of late.")),
+        "Lists recent ACL denials.")),
     command(("acl|save", 2, (0, 0, 0), ADMIN, "server", "6.0.0", Run::Session,
-        "Writes the users into their file.")),
+        "Saves the users to the ACL file.")),
     command(("acl|setuser", -3, (0, 0, 0), SECRET_ADMIN, "server", "6.0.0", Run::Session,
-        "Makes or changes a user.")),
+        "Creates or modifies a user.")),
     command(("acl|users", 2, (0, 0, 0), ADMIN, "server", "6.0.0", Run::Session,
         "Returns the names of all users.")),
     command(("acl|whoami", 2, (0, 0, 0), CONNECTION, "server", "6.0.0", Run::Session,
@@ -124,55 +124,55 @@ pub static ALL: &[Command] = &[
     command(("bgsave", -1, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,
         "Starts a snapshot.")),
     on(READS, ("bitcount", -2, (1, 1, 1), READ, "bitmap", "2.6.0", Run::Key(bits::count),
-        "Counts the bits of a value that are set.")),
+        "Counts the set bits in a value.")),
     varying(bits::field_use, ("bitfield", -2, (1, 1, 1), WRITE_OOM, "bitmap", "3.2.0", Run::Key(bits::field),
         "Reads and writes integers of any width within a value.")),
     on(READS, ("bitfield_ro", -2, (1, 1, 1), READ_FAST, "bitmap", "6.0.0", Run::Key(bits::read_field),
         "Reads integers of any width within a value.")),
     on(COMBINES, ("bitop", -4, (2, -1, 1), WRITE_OOM, "bitmap", "2.6.0", Run::MultiKey(bits::combine),
-        "Combines the bits of values.")),
+        "Performs a bitwise operation on values and stores the result.")),
     on(READS, ("bitpos", -3, (1, 1, 1), READ, "bitmap", "2.8.7", Run::Key(bits::position),
-        "Finds the first bit that is set, or clear.")),
+        "Finds the first set or clear bit in a value.")),
     command(("client", -2, (0, 0, 0), CONNECTION, "connection", "2.4.0", Run::Container,
-        "A container for commands about connections.")),
+        "A container for client connection commands.")),
     command(("client|caching", 3, (0, 0, 0), CONNECTION, "connection", "6.0.0", Run::Session,
         "Sets whether the keys of the next request are tracked.")),
     command(("client|getname", 2, (0, 0, 0), CONNECTION, "connection", "2.6.9", Run::Session,
         "Returns the name of the connection.")),
     command(("client|getredir", 2, (0, 0, 0), CONNECTION, "connection", "6.0.0", Run::Session,
-        "Returns the connection that gets this one's invalidations.")),
+        "Returns the ID of the connection that receives this connection's invalidations.")),
     command(("client|id", 2, (0, 0, 0), CONNECTION, "connection", "5.0.0", Run::Session,
-        "Returns the number of the connection.")),
+        "Returns the ID of the connection.")),
     command(("client|info", 2, (0, 0, 0), CONNECTION, "connection", "6.2.0", Run::Session,
-        "Returns what is known about the connection.")),
+        "Returns information about the connection.")),
     command(("client|kill", -3, (0, 0, 0), ADMIN, "connection", "2.4.0", Run::Task,
         "Closes connections.")),
     command(("client|list", -2, (0, 0, 0), ADMIN, "connection", "2.4.0", Run::Task,
         "Lists the open connections.")),
     command(("client|no-evict", 3, (0, 0, 0), ADMIN, "connection", "7.0.0", Run::Session,
-        "Exempts the connection from eviction, or not.")),
+        "Sets whether the connection is exempt from eviction.")),
     command(("client|no-touch", 3, (0, 0, 0), CONNECTION, "connection", "7.2.0", Run::Session,
-        "Sets whether the connection's reads count as uses.")),
+        "Sets whether the connection's reads update access statistics.")),
     command(("client|pause", -3, (0, 0, 0), ADMIN, "connection", "3.0.0", Run::Task,
-        "Has requests wait for a while.")),
+        "Suspends request processing for a period.")),
     command(("client|reply", 3, (0, 0, 0), CONNECTION, "connection", "3.2.0", Run::Session,
-        "Sets whether the connection hears replies.")),
+        "Sets whether the server sends replies to the connection.")),
     command(("client|setinfo", 4, (0, 0, 0), CONNECTION, "connection", "7.2.0", Run::Session,
-        "Sets what is known about the client's library.")),
+        "Sets the name or version of the client library.")),
     command(("client|setname", 3, (0, 0, 0), CONNECTION, "connection", "2.6.9", Run::Session,
-        "Names the connection.")),
+        "Sets the name of the connection.")),
     command(("client|tracking", -3, (0, 0, 0), CONNECTION, "connection", "6.0.0", Run::Task,
-        "Tells of changes of keys that the client may have cached.")),
+        "Controls invalidation messages for client-side caching.")),
     command(("client|trackinginfo", 2, (0, 0, 0), CONNECTION, "connection", "6.2.0", Run::Session,
         "Returns the options of CLIENT TRACKING.")),
     command(("client|unblock", -3, (0, 0, 0), ADMIN, "connection", "5.0.0", Run::Session,
         "Returns 0: GridKV has no blocking commands.")),
     command(("client|unpause", 2, (0, 0, 0), ADMIN, "connection", "6.2.0", Run::Task,
-        "Ends what CLIENT PAUSE has begun.")),
+        "Resumes request processing after CLIENT PAUSE.")),
     command(("cluster", -2, (0, 0, 0), SERVER, "cluster", "3.0.0", Run::Container,
-        "A container for commands about the cluster.")),
+        "A container for cluster commands.")),
     command(("clusterscan", -2, (0, 0, 0), READ, "generic", "9.1.0", Run::Task,
-        "Returns some keys of the whole cluster, and a cursor that any node takes.")),
+        "Iterates over the keys of the cluster, with a cursor that is valid on any node.")),
     command(("cluster|countkeysinslot", 3, (0, 0, 0), SERVER, "cluster", "3.0.0", Run::Task,
         "Returns the number of the node's keys in a slot.")),
     command(("cluster|getkeysinslot", 4, (0, 0, 0), SERVER, "cluster", "3.0.0", Run::Task,
@@ -182,7 +182,7 @@ pub static ALL: &[Command] = &[
     command(("cluster|keyslot", 3, (0, 0, 0), SERVER, "cluster", "3.0.0", Run::Session,
         "Returns the slot of a key.")),
     command(("cluster|myid", 2, (0, 0, 0), SERVER, "cluster", "3.0.0", Run::Task,
-        "Returns the identity of the node.")),
+        "Returns the ID of the node.")),
     command(("cluster|nodes", 2, (0, 0, 0), SERVER, "cluster", "3.0.0", Run::Task,
         "Returns the members of the cluster.")),
     command(("cluster|shards", 2, (0, 0, 0), SERVER, "cluster", "7.0.0", Run::Task,
@@ -190,35 +190,35 @@ pub static ALL: &[Command] = &[
     command(("cluster|slots", 2, (0, 0, 0), SERVER, "cluster", "3.0.0", Run::Task,
         "Returns the members of the cluster, by slots.")),
     command(("command", -1, (0, 0, 0), SERVER, "server", "2.8.13", Run::Session,
-        "Returns what is known about all commands.")),
+        "Returns information about all commands.")),
     command(("commandlog", -2, (0, 0, 0), ADMIN, "server", "8.1.0", Run::Container,
-        "A container for commands about slow and large requests.")),
+        "A container for command log commands.")),
     command(("commandlog|get", 4, (0, 0, 0), ADMIN, "server", "8.1.0", Run::Task,
-        "Returns the latest requests that were slow or large.")),
+        "Returns the most recent slow or large requests.")),
     command(("commandlog|len", 3, (0, 0, 0), ADMIN, "server", "8.1.0", Run::Task,
-        "Returns the number of such requests held.")),
+        "Returns the number of entries in a command log.")),
     command(("commandlog|reset", 3, (0, 0, 0), ADMIN, "server", "8.1.0", Run::Task,
-        "Forgets such requests.")),
+        "Clears a command log.")),
     command(("command|count", 2, (0, 0, 0), SERVER, "server", "2.8.13", Run::Session,
         "Returns the number of commands.")),
     command(("command|docs", -2, (0, 0, 0), SERVER, "server", "7.0.0", Run::Session,
         "Returns the documentation of commands.")),
     command(("command|getkeys", -3, (0, 0, 0), SECRET_SERVER, "server", "2.8.13", Run::Session,
-        "Returns the keys of a command line.")),
+        "Returns the keys of a command.")),
     command(("command|getkeysandflags", -3, (0, 0, 0), SECRET_SERVER, "server", "7.0.0", Run::Session,
-        "Returns the keys of a command line, and what it does with them.")),
+        "Returns the keys of a command and their access flags.")),
     command(("command|info", -2, (0, 0, 0), SERVER, "server", "2.8.13", Run::Session,
-        "Returns what is known about some commands.")),
+        "Returns information about the specified commands.")),
     command(("command|list", -2, (0, 0, 0), SERVER, "server", "7.0.0", Run::Session,
         "Lists the names of commands.")),
     command(("config", -2, (0, 0, 0), ADMIN, "server", "2.0.0", Run::Container,
-        "A container for commands about the configuration.")),
+        "A container for configuration commands.")),
     command(("config|get", -3, (0, 0, 0), ADMIN, "server", "2.0.0", Run::Session,
         "Returns the values of parameters.")),
     command(("config|resetstat", 2, (0, 0, 0), ADMIN, "server", "2.0.0", Run::Task,
         "Resets the statistics.")),
     command(("config|rewrite", 2, (0, 0, 0), ADMIN, "server", "2.8.0", Run::Task,
-        "Writes what was changed into the configuration file.")),
+        "Writes changed parameters to the configuration file.")),
     command(("config|set", -4, (0, 0, 0), SECRET_ADMIN, "server", "2.0.0", Run::Task,
         "Sets parameters.")),
     on(COPIES, ("copy", -3, (1, 2, 1), WRITE_OOM, "generic", "6.2.0", Run::MultiKey(multi_key::copy),
@@ -228,9 +228,9 @@ pub static ALL: &[Command] = &[
     command(("debug", -2, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Container,
         "A container for debugging commands.")),
     command(("debug|panic", 2, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Session,
-        "Ends the core that serves the connection.")),
+        "Makes the core that serves the connection panic.")),
     command(("debug|sleep", 3, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,
-        "Lets the connection wait.")),
+        "Suspends the connection for a period.")),
     on(UPDATES, ("decr", 2, (1, 1, 1), WRITE_OOM_FAST, "string", "1.0.0", Run::Key(strings::decrement),
         "Decrements an integer by one.")),
     on(UPDATES, ("decrby", 3, (1, 1, 1), WRITE_OOM_FAST, "string", "1.0.0", Run::Key(strings::decrement_by),
@@ -238,29 +238,29 @@ pub static ALL: &[Command] = &[
     on(DELETES, ("del", -2, (1, -1, 1), WRITE, "generic", "1.0.0", Run::Each(Each::Count(each::delete)),
         "Deletes keys.")),
     on(TAKES, ("delex", -2, (1, 1, 1), WRITE_FAST, "string", "8.4.0", Run::Key(conditional::delete_if),
-        "Deletes a key if its value is, or is not, this one.")),
+        "Deletes a key if its value meets a condition.")),
     on(TAKES, ("delifeq", 3, (1, 1, 1), WRITE_FAST, "string", "9.0.0", Run::Key(conditional::delete_if_equal),
-        "Deletes a key if its value is this one.")),
+        "Deletes a key if its value equals the argument.")),
     on(READS, ("digest", 2, (1, 1, 1), READ_FAST, "string", "8.4.0", Run::Key(conditional::digest),
-        "Returns the XXH3 of a value.")),
+        "Returns the XXH3 hash of a value.")),
     command(("discard", 1, (0, 0, 0), FAST_CONNECTION, "transactions", "2.0.0", Run::Session,
-        "Forgets what was queued since MULTI.")),
+        "Discards the commands queued since MULTI.")),
     on(READS, ("dump", 2, (1, 1, 1), READ, "generic", "2.6.0", Run::Key(dumps::dump),
-        "Returns a value in Redis' own form.")),
+        "Returns a value in the Redis serialization format.")),
     command(("echo", 2, (0, 0, 0), FAST_CONNECTION, "connection", "1.0.0", Run::Session,
         "Returns its argument.")),
     on(UPDATES, ("eval", -3, (3, Keys::COUNTED, 1), WRITE, "scripting", "2.6.0", Run::MultiKey(scripts::eval),
-        "Runs a script as one with its keys.")),
+        "Runs a script atomically.")),
     on(READS, ("eval_ro", -3, (3, Keys::COUNTED, 1), READ, "scripting", "2.6.0", Run::MultiKey(scripts::eval),
-        "Runs a script as one with its keys.")),
+        "Runs a read-only script atomically.")),
     on(UPDATES, ("evalsha", -3, (3, Keys::COUNTED, 1), WRITE, "scripting", "2.6.0", Run::Digest,
-        "Runs a script that is known by its digest.")),
+        "Runs a cached script by its digest.")),
     on(READS, ("evalsha_ro", -3, (3, Keys::COUNTED, 1), READ, "scripting", "2.6.0", Run::Digest,
-        "Runs a script that is known by its digest.")),
+        "Runs a cached read-only script by its digest.")),
     command(("exec", 1, (0, 0, 0), CONNECTION, "transactions", "1.2.0", Run::Exec,
-        "Runs what was queued since MULTI.")),
+        "Runs the commands queued since MULTI.")),
     on(ASKS, ("exists", -2, (1, -1, 1), READ_FAST, "generic", "1.0.0", Run::Each(Each::Count(each::exists)),
-        "Counts which keys exist.")),
+        "Returns how many of the keys exist.")),
     on(CHANGES, ("expire", -3, (1, 1, 1), WRITE_FAST, "generic", "1.0.0", Run::Key(keys::expire),
         "Sets the expiry of a key in seconds.")),
     on(CHANGES, ("expireat", -3, (1, 1, 1), WRITE_FAST, "generic", "1.2.0", Run::Key(keys::expire_at),
@@ -272,11 +272,11 @@ pub static ALL: &[Command] = &[
     command(("flushdb", -1, (0, 0, 0), WRITE, "server", "1.0.0", Run::Task,
         "Removes all keys.")),
     command(("function", -2, (0, 0, 0), WRITE, "scripting", "7.0.0", Run::Container,
-        "A container for commands about functions.")),
+        "A container for function commands.")),
     command(("function|flush", -2, (0, 0, 0), WRITE, "scripting", "7.0.0", Run::Session,
-        "Forgets all functions: there are none.")),
+        "Has no effect: GridKV has no functions.")),
     command(("function|list", -2, (0, 0, 0), CONNECTION, "scripting", "7.0.0", Run::Session,
-        "Returns no functions.")),
+        "Returns an empty list: GridKV has no functions.")),
     on(READS, ("get", 2, (1, 1, 1), READ_FAST, "string", "1.0.0", Run::Key(strings::get),
         "Returns the value of a key.")),
     on(READS, ("getbit", 3, (1, 1, 1), READ_FAST, "bitmap", "2.2.0", Run::Key(bits::get_bit),
@@ -286,31 +286,31 @@ pub static ALL: &[Command] = &[
     on(UPDATES, ("getex", -2, (1, 1, 1), WRITE_FAST, "string", "6.2.0", Run::Key(strings::get_expire),
         "Returns the value of a key and sets its expiry.")),
     on(READS, ("getrange", 4, (1, 1, 1), READ, "string", "2.4.0", Run::Key(strings::get_range),
-        "Returns a part of a value.")),
+        "Returns a substring of a value.")),
     on(UPDATES, ("getset", 3, (1, 1, 1), WRITE_OOM_FAST, "string", "1.0.0", Run::Key(strings::get_set),
         "Returns the value of a key and replaces it.")),
     command(("gridkv", -2, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Container,
-        "A container for commands that Redis does not have.")),
+        "A container for GridKV-specific commands.")),
     command(("gridkv|bigkeys", -2, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,
-        "Returns the largest keys that were asked for.")),
+        "Returns the largest keys that were accessed.")),
     on(UPDATES, ("gridkv|block", -6, (2, 2, 1), INTERNAL, "server", "1.0.0", Run::Key(key_transaction::run_on_key),
-        "Runs requests on a key as one: nodes of a cluster ask this of each other.")),
+        "Runs requests on one key atomically. Internal to the nodes of a cluster.")),
     command(("gridkv|consistency", -2, (0, 0, 0), CONNECTION, "server", "1.0.0", Run::Session,
         "Sets how many replicas the connection's commands wait for.")),
     command(("gridkv|hotkeys", -2, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,
-        "Returns the keys that are asked for most.")),
+        "Returns the most frequently accessed keys.")),
     command(("gridkv|once", -5, (0, 0, 0), SECRET_WRITE, "server", "1.0.0", Run::Once,
-        "Runs a command on one key, or repeats the answer that it had under this id.")),
+        "Runs a single-key command, or returns the reply recorded for this request ID.")),
     command(("gridkv|scope", -2, (0, 0, 0), CONNECTION, "server", "1.0.0", Run::Session,
-        "Sets which keys the connection's SCAN, KEYS and DBSIZE treat.")),
+        "Sets which keys the connection's SCAN, KEYS and DBSIZE cover.")),
     command(("gridkv|snapshot", -2, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,
         "Takes a snapshot and returns its directory.")),
     command(("gridkv|with", -4, (0, 0, 0), SECRET_CONNECTION, "server", "1.0.0", Run::With,
-        "Runs a command at this consistency.")),
+        "Runs a command at the specified consistency level.")),
     on(REMOVES, ("hdel", -3, (1, 1, 1), WRITE_FAST, "hash", "2.0.0", Run::Key(hashes::delete),
         "Removes fields of a hash.")),
     command(("hello", -1, (0, 0, 0), SECRET_STRANGER, "connection", "6.0.0", Run::Session,
-        "Agrees on the protocol.")),
+        "Negotiates the protocol version.")),
     on(ASKS, ("hexists", 3, (1, 1, 1), READ_FAST, "hash", "2.0.0", Run::Key(hashes::exists),
         "Returns whether a hash has a field.")),
     on(CHANGES, ("hexpire", -6, (1, 1, 1), WRITE_FAST, "hash", "7.4.0", Run::Key(fields::expire),
@@ -350,9 +350,9 @@ pub static ALL: &[Command] = &[
     on(READS, ("hpttl", -5, (1, 1, 1), READ_FAST, "hash", "7.4.0", Run::Key(fields::time_to_live_millis),
         "Returns the time to live of fields in milliseconds.")),
     on(READS, ("hrandfield", -2, (1, 1, 1), READ, "hash", "6.2.0", Run::Key(hashes::random),
-        "Returns fields drawn at random.")),
+        "Returns random fields of a hash.")),
     on(READS, ("hscan", -3, (1, 1, 1), READ, "hash", "2.8.0", Run::Key(hashes::scan),
-        "Walks over the fields of a hash.")),
+        "Iterates over the fields of a hash.")),
     on(CHANGES, ("hset", -4, (1, 1, 1), WRITE_OOM_FAST, "hash", "2.0.0", Run::Key(hashes::set),
         "Sets the values of fields, and counts the new ones.")),
     on(CHANGES, ("hsetex", -6, (1, 1, 1), WRITE_OOM_FAST, "hash", "8.0.0", Run::Key(fields::set_expire),
@@ -374,35 +374,35 @@ pub static ALL: &[Command] = &[
     on(UPDATES, ("increx", -2, (1, 1, 1), WRITE_OOM_FAST, "string", "8.8.0", Run::Key(conditional::increment),
         "Increments a number within bounds, and sets its expiry.")),
     command(("info", -1, (0, 0, 0), SERVER, "server", "1.0.0", Run::Task,
-        "Returns figures about the server.")),
+        "Returns information and statistics about the server.")),
     command(("keys", 2, (0, 0, 0), READ, "generic", "1.0.0", Run::Task,
         "Returns all keys that match a pattern.")),
     command(("lastsave", 1, (0, 0, 0), FAST_SERVER, "server", "1.0.0", Run::Task,
         "Returns the time of the last snapshot.")),
     command(("latency", -2, (0, 0, 0), ADMIN, "server", "2.8.13", Run::Container,
-        "A container for commands about latency.")),
+        "A container for latency diagnostics commands.")),
     command(("latency|doctor", 2, (0, 0, 0), ADMIN, "server", "2.8.13", Run::Task,
-        "Says what has held up the cores, and what can be done.")),
+        "Returns a latency analysis with recommendations.")),
     command(("latency|histogram", -2, (0, 0, 0), ADMIN, "server", "7.0.0", Run::Task,
-        "Returns how long commands took, as histograms.")),
+        "Returns latency histograms of commands.")),
     command(("latency|history", 3, (0, 0, 0), ADMIN, "server", "2.8.13", Run::Task,
-        "Returns when something has held up a core.")),
+        "Returns the latency samples of an event.")),
     command(("latency|latest", 2, (0, 0, 0), ADMIN, "server", "2.8.13", Run::Task,
-        "Returns what has held up the cores, and when last.")),
+        "Returns the latest latency sample of each event.")),
     command(("latency|reset", -2, (0, 0, 0), ADMIN, "server", "2.8.13", Run::Task,
-        "Forgets what has held up the cores.")),
+        "Resets the latency samples.")),
     on(READS, ("lcs", -3, (1, 2, 1), READ, "string", "7.0.0", Run::Task,
         "Finds the longest common subsequence of two values.")),
     command(("memory", -2, (0, 0, 0), READ, "server", "4.0.0", Run::Container,
-        "A container for commands about memory.")),
+        "A container for memory diagnostics commands.")),
     on(ASKS, ("memory|usage", -3, (2, 2, 1), READ, "server", "4.0.0", Run::Key(keys::memory_usage),
-        "Returns the memory of a record.")),
+        "Returns the memory usage of a key.")),
     on(READS, ("mget", -2, (1, -1, 1), READ_FAST, "string", "1.0.0", Run::Each(Each::Values),
         "Returns the values of keys.")),
     command(("module", -2, (0, 0, 0), ADMIN, "server", "4.0.0", Run::Container,
-        "A container for commands about modules.")),
+        "A container for module commands.")),
     command(("module|list", 2, (0, 0, 0), ADMIN, "server", "4.0.0", Run::Session,
-        "Returns no modules.")),
+        "Returns an empty list: GridKV has no modules.")),
     on(SETS, ("mset", -3, (1, -1, 2), WRITE_OOM, "string", "1.0.1", Run::Each(Each::Set),
         "Sets the values of keys.")),
     on(SETS, ("msetex", -4, (2, Keys::COUNTED, 2), WRITE_OOM, "string", "8.4.0", Run::MultiKey(conditional::set_all),
@@ -410,17 +410,17 @@ pub static ALL: &[Command] = &[
     on(ADDS, ("msetnx", -3, (1, -1, 2), WRITE_OOM, "string", "1.0.1", Run::MultiKey(multi_key::set_all_if_absent),
         "Sets the values of keys if none of them exists.")),
     command(("multi", 1, (0, 0, 0), FAST_CONNECTION, "transactions", "1.2.0", Run::Session,
-        "Queues what follows until EXEC.")),
+        "Starts a transaction.")),
     command(("object", -2, (0, 0, 0), READ, "generic", "2.2.3", Run::Container,
-        "A container for commands about records.")),
+        "A container for object introspection commands.")),
     on(ASKS, ("object|encoding", 3, (2, 2, 1), READ, "generic", "2.2.3", Run::Key(keys::object_encoding),
-        "Returns how a value would be encoded.")),
+        "Returns the encoding that Redis would use for a value.")),
     on(ASKS, ("object|freq", 3, (2, 2, 1), READ, "generic", "4.0.0", Run::Key(keys::object_frequency),
-        "Returns how often a key was used of late.")),
+        "Returns the access frequency of a key.")),
     on(ASKS, ("object|idletime", 3, (2, 2, 1), READ, "generic", "2.2.3", Run::Key(keys::object_idle_time),
-        "Returns the time since the last use of a key.")),
+        "Returns the time since the last access to a key.")),
     on(ASKS, ("object|refcount", 3, (2, 2, 1), READ, "generic", "2.2.3", Run::Key(keys::object_refcount),
-        "Returns 1.")),
+        "Returns the reference count of a value, which is always 1.")),
     on(CHANGES, ("persist", 2, (1, 1, 1), WRITE_FAST, "generic", "2.2.0", Run::Key(keys::persist),
         "Removes the expiry of a key.")),
     on(CHANGES, ("pexpire", -3, (1, 1, 1), WRITE_FAST, "generic", "2.6.0", Run::Key(keys::expire_millis),
@@ -430,17 +430,17 @@ pub static ALL: &[Command] = &[
     on(READS, ("pexpiretime", 2, (1, 1, 1), READ_FAST, "generic", "7.0.0", Run::Key(keys::expire_time_millis),
         "Returns the expiry of a key as a Unix time in milliseconds.")),
     command(("ping", -1, (0, 0, 0), FAST_CONNECTION, "connection", "1.0.0", Run::Session,
-        "Answers.")),
+        "Checks that the server responds.")),
     on(SETS, ("psetex", 4, (1, 1, 1), WRITE_OOM, "string", "2.6.0", Run::Key(strings::set_millis),
         "Sets a value with an expiry in milliseconds.")),
     command(("psubscribe", -2, (0, 0, 0), CONNECTION, "pubsub", "2.0.0", subscribe(Pattern),
-        "Listens on the channels that match patterns.")),
+        "Subscribes to the channels that match patterns.")),
     on(READS, ("pttl", 2, (1, 1, 1), READ_FAST, "generic", "2.6.0", Run::Key(keys::time_to_live_millis),
         "Returns the time to live of a key in milliseconds.")),
     command(("publish", 3, (0, 0, 0), FAST_SERVER, "pubsub", "2.0.0", Run::Publish(Channel),
         "Sends a message to the subscribers of a channel, on all nodes.")),
     command(("pubsub", -2, (0, 0, 0), SERVER, "pubsub", "2.8.0", Run::Container,
-        "A container for commands about this node's subscriptions.")),
+        "A container for commands that inspect this node's subscriptions.")),
     command(("pubsub|channels", -2, (0, 0, 0), SERVER, "pubsub", "2.8.0", Run::Session,
         "Returns the channels that have subscribers.")),
     command(("pubsub|numpat", 2, (0, 0, 0), SERVER, "pubsub", "2.8.0", Run::Session,
@@ -452,11 +452,11 @@ pub static ALL: &[Command] = &[
     command(("pubsub|shardnumsub", -2, (0, 0, 0), SERVER, "pubsub", "7.0.0", Run::Session,
         "Returns the numbers of subscribers of shard channels.")),
     command(("punsubscribe", -1, (0, 0, 0), CONNECTION, "pubsub", "2.0.0", unsubscribe(Pattern),
-        "Ends what PSUBSCRIBE has begun.")),
+        "Unsubscribes from patterns.")),
     command(("quit", -1, (0, 0, 0), STRANGER, "connection", "1.0.0", Run::Session,
         "Closes the connection.")),
     command(("randomkey", 1, (0, 0, 0), READ, "generic", "1.0.0", Run::Task,
-        "Returns a key drawn at random.")),
+        "Returns a random key.")),
     command(("readonly", 1, (0, 0, 0), FAST_CONNECTION, "cluster", "3.0.0", Run::Session,
         "Has no effect: any node serves any key.")),
     command(("readwrite", 1, (0, 0, 0), FAST_CONNECTION, "cluster", "3.0.0", Run::Session,
@@ -464,27 +464,27 @@ pub static ALL: &[Command] = &[
     on(RENAMES, ("rename", 3, (1, 2, 1), WRITE, "generic", "1.0.0", Run::MultiKey(multi_key::rename),
         "Renames a key.")),
     on(RENAMES_NEW, ("renamenx", 3, (1, 2, 1), WRITE_FAST, "generic", "1.0.0", Run::MultiKey(multi_key::rename_if_absent),
-        "Renames a key if the new name is free.")),
+        "Renames a key if the new key does not exist.")),
     command(("replconf", -3, (0, 0, 0), ADMIN, "server", "3.0.0", Run::Session,
         "Prepares for SYNC.")),
     command(("reset", 1, (0, 0, 0), STRANGER, "connection", "6.2.0", Run::Session,
         "Resets the connection.")),
     on(SETS, ("restore", -4, (1, 1, 1), WRITE_OOM, "generic", "2.6.0", Run::Key(dumps::restore),
-        "Sets a key to what DUMP has returned.")),
+        "Creates a key from the output of DUMP.")),
     command(("save", 1, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,
         "Takes a snapshot.")),
     command(("scan", -2, (0, 0, 0), READ, "generic", "2.8.0", Run::Task,
-        "Walks over the keys.")),
+        "Iterates over the keys.")),
     command(("script", -2, (0, 0, 0), WRITE, "scripting", "2.6.0", Run::Container,
-        "A container for commands about scripts.")),
+        "A container for script management commands.")),
     command(("script|exists", -3, (0, 0, 0), SERVER, "scripting", "2.6.0", Run::Session,
-        "Returns which scripts are known.")),
+        "Checks whether scripts are in the script cache.")),
     command(("script|flush", -2, (0, 0, 0), SERVER, "scripting", "2.6.0", Run::Session,
-        "Forgets all scripts.")),
+        "Clears the script cache.")),
     command(("script|load", 3, (0, 0, 0), SECRET_SERVER, "scripting", "2.6.0", Run::Session,
-        "Remembers a script, and returns its digest.")),
+        "Adds a script to the script cache and returns its digest.")),
     command(("select", 2, (0, 0, 0), FAST_CONNECTION, "connection", "1.0.0", Run::Session,
-        "Selects the one database.")),
+        "Selects a database. Only database 0 exists.")),
     varying(strings::set_use, ("set", -3, (1, 1, 1), WRITE_OOM_FAST, "string", "1.0.0", Run::Key(strings::set),
         "Sets the value of a key.")),
     on(UPDATES, ("setbit", 4, (1, 1, 1), WRITE_OOM, "bitmap", "2.2.0", Run::Key(bits::set_bit),
@@ -498,31 +498,31 @@ pub static ALL: &[Command] = &[
     command(("shutdown", -1, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,
         "Stops the server.")),
     command(("slowlog", -2, (0, 0, 0), ADMIN, "server", "2.2.12", Run::Container,
-        "A container for commands about slow commands.")),
+        "A container for slow log commands.")),
     command(("slowlog|get", -2, (0, 0, 0), ADMIN, "server", "2.2.12", Run::Task,
         "Returns the latest slow commands.")),
     command(("slowlog|len", 2, (0, 0, 0), ADMIN, "server", "2.2.12", Run::Task,
-        "Returns the number of slow commands held.")),
+        "Returns the number of entries in the slow log.")),
     command(("slowlog|reset", 2, (0, 0, 0), ADMIN, "server", "2.2.12", Run::Task,
-        "Forgets the slow commands.")),
+        "Clears the slow log.")),
     command(("spublish", 3, (0, 0, 0), FAST_SERVER, "pubsub", "7.0.0", Run::Publish(Shard),
         "Sends a message to the subscribers of a shard channel, on all nodes.")),
     command(("ssubscribe", -2, (0, 0, 0), CONNECTION, "pubsub", "7.0.0", subscribe(Shard),
-        "Listens on shard channels.")),
+        "Subscribes to shard channels.")),
     on(ASKS, ("strlen", 2, (1, 1, 1), READ_FAST, "string", "2.2.0", Run::Key(strings::len),
         "Returns the length of a value.")),
     command(("subscribe", -2, (0, 0, 0), CONNECTION, "pubsub", "2.0.0", subscribe(Channel),
-        "Listens on channels.")),
+        "Subscribes to channels.")),
     on(READS, ("substr", 4, (1, 1, 1), READ, "string", "1.0.0", Run::Key(strings::get_range),
-        "Returns a part of a value.")),
+        "Returns a substring of a value.")),
     command(("sunsubscribe", -1, (0, 0, 0), CONNECTION, "pubsub", "7.0.0", unsubscribe(Shard),
-        "Ends what SSUBSCRIBE has begun.")),
+        "Unsubscribes from shard channels.")),
     command(("sync", 1, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,
-        "Returns all keys as a file of Redis.")),
+        "Returns all keys as an RDB file.")),
     command(("time", 1, (0, 0, 0), FAST_SERVER, "server", "2.6.0", Run::Session,
         "Returns the time of the server.")),
     on(ASKS, ("touch", -2, (1, -1, 1), READ_FAST, "generic", "3.2.1", Run::Each(Each::Count(each::exists)),
-        "Counts which keys exist, and counts that as a use of them.")),
+        "Updates the access statistics of keys and returns how many exist.")),
     on(READS, ("ttl", 2, (1, 1, 1), READ_FAST, "generic", "1.0.0", Run::Key(keys::time_to_live),
         "Returns the time to live of a key in seconds.")),
     on(ASKS, ("type", 2, (1, 1, 1), READ_FAST, "generic", "1.0.0", Run::Key(keys::kind),
@@ -530,23 +530,23 @@ pub static ALL: &[Command] = &[
     on(DELETES, ("unlink", -2, (1, -1, 1), WRITE_FAST, "generic", "4.0.0", Run::Each(Each::Count(each::delete)),
         "Deletes keys.")),
     command(("unsubscribe", -1, (0, 0, 0), CONNECTION, "pubsub", "2.0.0", unsubscribe(Channel),
-        "Ends what SUBSCRIBE has begun.")),
+        "Unsubscribes from channels.")),
     command(("unwatch", 1, (0, 0, 0), FAST_CONNECTION, "transactions", "2.2.0", Run::Session,
-        "Forgets which keys are watched.")),
+        "Stops watching all keys.")),
     command(("wait", 3, (0, 0, 0), CONNECTION, "generic", "3.0.0", Run::Session,
-        "Returns how many replicas have what this connection has written.")),
+        "Returns how many replicas have this connection's writes.")),
     command(("waitaof", 4, (0, 0, 0), CONNECTION, "generic", "7.2.0", Run::Session,
-        "Returns how many nodes have what this connection has written on disk.")),
+        "Returns how many nodes have this connection's writes on disk.")),
     on(ASKS, ("watch", -2, (1, -1, 1), FAST_CONNECTION, "transactions", "2.2.0", Run::Task,
-        "Has the next EXEC run nothing if one of the keys has changed.")),
+        "Aborts the next EXEC if one of the keys changes.")),
 ];
 
-/// Slots of the lookup table: a power of two, several times the number of commands.
+/// Size of the lookup table: a power of two, several times the number of commands.
 const SLOT_COUNT: usize = 512;
 
 type NameBucket = Option<(u128, &'static Command)>;
 
-/// Top-level commands by their packed name, open addressing.
+/// Open-addressing hash table of the top-level commands, keyed by packed name.
 static BY_NAME: LazyLock<Box<[NameBucket]>> = LazyLock::new(|| {
     let mut slots = vec![None; SLOT_COUNT].into_boxed_slice();
     for command in ALL.iter().filter(|command| !command.name.contains('|')) {
@@ -560,12 +560,12 @@ static BY_NAME: LazyLock<Box<[NameBucket]>> = LazyLock::new(|| {
     slots
 });
 
-/// A name of at most 16 bytes as a number that ignores the case of letters.
+/// Packs a name of at most 16 bytes into a case-insensitive integer.
 #[inline]
 fn pack(name: &[u8]) -> Option<u128> {
     const LOWER: u128 = u128::from_ne_bytes([0x20; 16]);
     let len = name.len();
-    // The first and the last bytes, which may overlap: a copy of a few bytes would be waited for.
+    // Use two possibly overlapping loads. Reading back a short copy would stall the CPU.
     let packed = match len {
         1 => u128::from(name[0]),
         2..4 => {
@@ -585,21 +585,20 @@ fn pack(name: &[u8]) -> Option<u128> {
         }
         _ => return None,
     };
-    // Only letters are changed, and only into letters, so no other name can match that of a
-    // command.
+    // The mask turns only letters into letters, so no other name can match a command name.
     let mask = u128::MAX >> (128 - 8 * len);
     Some(packed | (LOWER & mask))
 }
 
-/// The slot where the search for a name begins.
+/// Returns the slot at which probing for `name` starts.
 #[inline]
-#[expect(clippy::cast_possible_truncation, reason = "folds the number")]
+#[expect(clippy::cast_possible_truncation, reason = "truncation is part of the hash")]
 fn slot_of(name: u128) -> usize {
     let folded = (name as u64) ^ ((name >> 64) as u64);
     (folded.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 55) as usize
 }
 
-/// The top-level command with that name, in any case.
+/// Returns the top-level command with this name, ignoring case.
 #[inline]
 pub fn find(name: &[u8]) -> Option<&'static Command> {
     let name = pack(name)?;
@@ -614,8 +613,8 @@ pub fn find(name: &[u8]) -> Option<&'static Command> {
     None
 }
 
-/// The command of a request: the subcommand if the first word names a container, or the container
-/// itself if there is no such subcommand.
+/// Returns the command of a request. For a container, returns the subcommand, or the container
+/// itself if the subcommand is unknown.
 #[inline]
 pub fn command_of<'a>(
     name: &[u8],
@@ -637,12 +636,12 @@ fn subcommand_of(container: &Command, subcommand: Option<&[u8]>) -> Option<&'sta
     })
 }
 
-/// All commands and subcommands, sorted by name.
+/// Returns all commands and subcommands, sorted by name.
 pub fn all() -> &'static [Command] {
     ALL
 }
 
-/// The position of a command in the table.
+/// Returns the index of a command in the table.
 pub fn place_of(command: &Command) -> usize {
     (std::ptr::from_ref(command).addr() - all().as_ptr().addr()) / size_of::<Command>()
 }

@@ -1,24 +1,26 @@
-//! A limit of processor time for work that cannot be interrupted. A thread that other programs keep from running is not at fault.
+//! A CPU time limit for work that cannot be interrupted. Time during which the thread is
+//! descheduled does not count.
 
 use std::cell::Cell;
 use std::time::Duration;
 
 use crate::clock::Clock;
 
-/// Time that counts as processor time unseen. Reading that clock is a system call, which costs more than most such work.
+/// Initial period that counts as CPU time without being measured. Reading the CPU clock is a system
+/// call, which costs more than most such work.
 const UNCHECKED: Duration = Duration::from_millis(2);
 
 #[derive(Debug)]
 pub(crate) struct TimeLimit {
     time_max: Duration,
-    /// The monotonic time of the next look at the processor time.
+    /// The monotonic time at which to read the CPU clock next.
     look_at: Cell<Duration>,
-    /// The processor time at which the limit is reached, from the first look on.
+    /// The CPU time at which the limit is reached. Set at the first reading.
     deadline: Cell<Option<Duration>>,
 }
 
 impl TimeLimit {
-    /// A limit that counts from [`TimeLimit::start`] on.
+    /// Creates a limit that starts counting at [`TimeLimit::start`].
     pub(crate) fn new(time_max: Duration) -> Self {
         Self { time_max, look_at: Cell::default(), deadline: Cell::default() }
     }
@@ -28,7 +30,7 @@ impl TimeLimit {
         self.deadline.set(None);
     }
 
-    /// Once true, it stays true until the next start.
+    /// Returns true if the limit is reached. It stays reached until the next start.
     #[inline]
     pub(crate) fn is_reached(&self, clock: &dyn Clock) -> bool {
         let now = clock.coarse();

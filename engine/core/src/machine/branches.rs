@@ -1,11 +1,13 @@
-//! The part of a transaction on one core, from its first lock to its report.
+//! Transaction branches. A branch is the part of a transaction on one core, from its first lock to
+//! its final report.
 //!
 //! ```text
 //!   locks -> Copying -> Copied -+-> Running -> (Voting) ----+-> Writing -> Reporting
 //!                               +-> Locked <-> (Preparing) -+
 //! ```
 //!
-//! Only the last core of a transaction runs it; the others stay locked until they get their writes.
+//! Only the last core of a transaction executes it. The other branches hold their locks until they
+//! receive their writes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -26,13 +28,15 @@ use crate::transaction::execution::{
 };
 use crate::wait::{DurablePoints, Wait, Waits};
 
-/// Transactions with longer replies go on one at a time, so that a core does not build many such replies at once.
+/// Transactions with larger replies run one at a time, so that a core never builds many such
+/// replies concurrently.
 const LARGE_REPLY_BYTES: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum BranchState {
     Copying,
-    /// Waits until the copies are durable: no write elsewhere may depend on one that a crash could take back.
+    /// Waits until the copied records are durable. A write on another core must not depend on a
+    /// record that a crash could undo.
     Copied,
     Running,
     /// Waits for the votes of the other cores.
@@ -40,7 +44,7 @@ enum BranchState {
     Locked,
     Preparing,
     Writing,
-    /// Has unlocked, and waits until its writes are durable.
+    /// Has released its locks and waits until its writes are durable.
     Reporting,
 }
 
@@ -50,16 +54,16 @@ struct Branch {
     state: BranchState,
     access: Access,
     tokens: SmallVec<[Token; 8]>,
-    /// While the transaction is on this core.
+    /// Set while the transaction is on this core.
     execution: Option<Box<Execution>>,
     commit: Commit,
-    /// The branch that waits for its vote.
+    /// The branch that waits for this branch's vote.
     coordinator: Option<BranchAddress>,
-    /// The votes that it waits for.
+    /// The number of outstanding votes.
     votes_needed: usize,
-    /// The locks, reads and logs that it waits for.
+    /// The number of outstanding locks, reads and log syncs.
     awaited_count: usize,
-    /// They keep the records in memory that were read for it.
+    /// Tickets that pin the records read for this branch in memory.
     tickets: Vec<Wait>,
     holds: DurablePoints,
     failure: Option<Failure>,
@@ -70,12 +74,13 @@ pub(super) struct Branches {
     all: BTreeMap<BranchId, Box<Branch>>,
     last_id: BranchId,
     runnable: VecDeque<BranchId>,
-    /// The bytes of values that each large transaction holds. They count until its branch unlocks.
+    /// The bytes of values held by each large transaction. They count until its branch unlocks.
     large: BTreeMap<BranchId, usize>,
 }
 
 impl Branches {
-    /// Runs a step of a transaction that may copy or write values, within what the others leave of the core's budget.
+    /// Runs a transaction step that may copy or write values, limited to the part of the core's
+    /// memory budget that other transactions do not use.
     fn metered<T>(
         &mut self,
         id: BranchId,
@@ -95,9 +100,10 @@ impl Branches {
         !self.runnable.is_empty()
     }
 
-    /// Called when one of the things that a branch waits for has come, or has failed.
+    /// Records that a lock, read or log sync that the branch was waiting for has completed or
+    /// failed.
     pub(super) fn wake(&mut self, id: BranchId, error: Option<Error>, tickets: Vec<Wait>) {
-        let branch = self.all.get_mut(&id).expect("a branch stays while it waits");
+        let branch = self.all.get_mut(&id).expect("a waiting branch exists");
         branch.tickets.extend(tickets);
         branch.failure = branch.failure.take().or_else(|| error.map(Failure::from));
         branch.awaited_count -= 1;
@@ -106,7 +112,8 @@ impl Branches {
         }
     }
 
-    /// The branch that a message is for. It has gone on without the message if one of its cores has stopped.
+    /// Returns the branch if it is in `state`. It may have moved on without the message if one of
+    /// its cores has stopped.
     fn in_state(&mut self, id: BranchId, state: BranchState) -> Option<&mut Box<Branch>> {
         self.all.get_mut(&id).filter(|it| it.state == state)
     }
@@ -136,7 +143,7 @@ impl Branches {
         self.runnable.push_back(id);
     }
 
-    /// Unlocks the branches whose writes may never come.
+    /// Unlocks the branches whose writes may never arrive because `core` has stopped.
     pub(super) fn on_stopped(&mut self, core: usize) {
         let orphans = self.all.iter().filter(|(_, branch)| branch.participants.contains(&core));
         for id in orphans.map(|(id, _)| *id).collect::<Vec<_>>() {
@@ -149,7 +156,7 @@ impl Branches {
         }
     }
 
-    /// Lets no branch go on that would still use the stores.
+    /// Permanently blocks every branch that would still access the stores.
     pub(super) fn abandon_unwritten(&mut self) {
         self.runnable.retain(|id| self.all[id].state == BranchState::Reporting);
         let unwritten = self.all.values_mut().filter(|it| it.state < BranchState::Reporting);
@@ -157,7 +164,8 @@ impl Branches {
     }
 }
 
-/// Locks a key, for other threads too: one that has seen a transaction's write on another core must wait for it here.
+/// Locks a key and withdraws it from the read index. A thread that has seen the transaction's write
+/// on another core must wait for it on this core as well.
 pub(super) fn lock(locks: &mut Locks, shards: &mut Shards, token: Token, access: Access) {
     locks.lock(token, access);
     if access != Access::Read
@@ -189,7 +197,7 @@ impl Core {
             commit: Commit::default(),
             coordinator: None,
             votes_needed: 0,
-            // The gate.
+            // The branch first waits for the gate.
             awaited_count: 1,
             tickets: Vec::new(),
             holds: DurablePoints::new(),
@@ -209,10 +217,10 @@ impl Core {
         }
     }
 
-    /// Locks the free keys, and queues for the others. That is one step, so two transactions are in the same order in
-    /// all queues.
+    /// Locks the free keys and queues for the others. This is a single step, so any two
+    /// transactions have the same order in all queues.
     fn lock(&mut self, id: BranchId) {
-        let branch = self.branches.all.get_mut(&id).expect("a branch stays while it waits");
+        let branch = self.branches.all.get_mut(&id).expect("a waiting branch exists");
         for token in branch.tokens.iter().copied() {
             if self.disk_queue.has(token) || self.locks.forbid(token, branch.access) {
                 branch.awaited_count += 1;
@@ -224,7 +232,8 @@ impl Core {
         self.branches.wake(id, None, Vec::new());
     }
 
-    /// Advances branches for as long as the turn may: at least one. Returns whether there was one.
+    /// Advances runnable branches until the work budget is exhausted, but at least one. Returns
+    /// true if any was runnable.
     pub(super) fn advance_transactions(&mut self) -> bool {
         let has_runnable = self.branches.has_runnable();
         while let Some(id) = self.branches.runnable.pop_front() {
@@ -239,7 +248,7 @@ impl Core {
         has_runnable
     }
 
-    /// Advances a branch until it waits. Returns it unless it has ended.
+    /// Advances a branch until it has to wait. Returns the branch unless it has completed.
     fn advance(&mut self, id: BranchId, mut branch: Box<Branch>) -> Option<Box<Branch>> {
         let is_orphan = branch.participants.iter().any(|core| self.links.is_stopped(*core));
         if is_orphan && branch.state < BranchState::Writing {
@@ -282,7 +291,7 @@ impl Core {
         Some(branch)
     }
 
-    /// Does the work of the branch's state, and returns the next one.
+    /// Does the work of the branch's current state and returns the next state.
     fn step(&mut self, id: BranchId, branch: &mut Branch) -> Result<BranchState, Failure> {
         if branch.state == BranchState::Preparing {
             branch.commit.prepare(&mut self.shards)?;
@@ -327,7 +336,8 @@ impl Core {
         Ok(BranchState::Voting)
     }
 
-    /// Lets a branch wait for the disk, or for the next turn if it lacks nothing.
+    /// Suspends a branch until its disk waits complete or, if it has none, until the next event
+    /// loop iteration.
     fn pause(&mut self, id: BranchId, branch: &mut Branch) {
         let waits = self.shards.take_waits();
         if waits.is_empty() {
@@ -337,7 +347,8 @@ impl Core {
         self.disk_queue.push(None, Waiting::Branch(id, branch.access), waits);
     }
 
-    /// Releases the locks here. The last core also sends the others their writes: none, if its own have failed.
+    /// Releases the locks on this core. The last core also sends the other cores their writes, or
+    /// an empty commit if its own writes failed.
     fn unlock(&mut self, branch: &mut Branch) {
         if let Some(execution) = &mut branch.execution {
             for stop in execution.stops.iter_mut().filter(|stop| stop.core != self.id) {

@@ -1,4 +1,4 @@
-//! A core's shards in the hands of the service's own tasks, while the core stands still.
+//! Lends a core's shards to the application's own tasks while the core is suspended.
 
 use gridkv_cluster::Token;
 
@@ -10,7 +10,8 @@ use crate::job::Access;
 use crate::locks::Locks;
 use crate::shard::Shard;
 
-/// The shards of a core, with all that says whether work on a key has to wait. Without a core it has no shards.
+/// The shards of a core, with the state that determines whether work on a key must wait. Empty
+/// while nothing is lent.
 pub struct LentShards {
     shards: Vec<Shard>,
     disk_queue: DiskQueue,
@@ -26,13 +27,14 @@ impl Default for LentShards {
 }
 
 impl LentShards {
-    /// The shard that owns a token, if it is here.
+    /// Returns the shard that owns `token`, if it is one of these shards.
     #[inline]
     pub fn shard_of(&mut self, token: Token) -> Option<&mut Shard> {
         self.shards.iter_mut().find(|shard| shard.range().contains(token))
     }
 
-    /// True when the core would run this work at once: see [`Core::attempt`] and [`Core::start`].
+    /// Returns true if the core would run this work immediately. See [`Core::attempt`] and
+    /// [`Core::start`].
     #[inline]
     pub fn is_free(&self, token: Token, access: Access) -> bool {
         let is_gated = access == Access::Any && !self.locks.is_idle();
@@ -41,7 +43,7 @@ impl LentShards {
 }
 
 impl Core {
-    /// Lends the shards, or takes them back. In between the core gets no call.
+    /// Lends the shards or takes them back. The core must not be called in between.
     pub fn swap_lent(&mut self, lent: &mut LentShards) {
         std::mem::swap(self.shards.all_mut(), &mut lent.shards);
         std::mem::swap(&mut self.disk_queue, &mut lent.disk_queue);

@@ -1,4 +1,4 @@
-//! [`Core`]: the state machine that a node and the simulator both drive.
+//! [`Core`], the state machine that both the server and the simulator drive.
 
 mod branches;
 mod lent;
@@ -31,9 +31,9 @@ use crate::transaction::Transaction;
 pub use self::lent::LentShards;
 pub use self::transactions::{AtomicRequest, OnEnd};
 
-/// The parts from which a core is made.
+/// The inputs for creating a core.
 pub struct Setup {
-    /// The number of the core in its node.
+    /// The index of the core in its node.
     pub id: usize,
     /// The shards and cores of the node.
     pub layout: Layout,
@@ -41,77 +41,79 @@ pub struct Setup {
     pub stores: Vec<Box<dyn Storage>>,
     /// The settings of these shards.
     pub shards: ShardOptions,
-    /// While this many bytes of requests wait for the disk, no more are begun.
+    /// No new requests start while this many bytes of requests wait for the disk.
     pub waiting_bytes_max: usize,
-    /// Measures scripts and other long work.
+    /// Measures scripts and other long-running work.
     pub clock: Rc<dyn Clock>,
-    /// `None` unless keys have copies on other nodes.
+    /// `None` unless keys are replicated.
     pub replication: Option<ReplicationSetup>,
 }
 
 /// An action for the driver.
 pub enum CoreOutput {
-    /// Give a client a part of a reply, with its bytes.
+    /// Deliver a reply part and its bytes to a client.
     Part(ReplySlot, Part, Vec<u8>),
-    /// Give a client the reply to a transaction.
+    /// Deliver the reply of a transaction to a client.
     Reply(ReplySlot, Vec<u8>),
-    /// Serve these reads key by key: see [`Transaction::declined_above`].
+    /// Serve these reads one key at a time. See [`Transaction::declined_above`].
     Declined(ReplySlot, Box<Transaction>),
-    /// Look at the held replies of this connection again: see [`Core::hold_connection`].
+    /// Check the held replies of this connection again. See [`Core::hold_connection`].
     Decided(u64),
-    /// Send something to a peer, or tell the membership.
+    /// Send a message to a peer, or notify the membership protocol.
     Cluster(ReplicationOutput),
 }
 
-/// The numbers of requests that wait, by what they wait for.
+/// The number of pending requests, by the resource that they wait for.
 #[derive(Clone, Copy, Debug)]
 pub struct QueueLengths {
-    /// For other cores.
+    /// Waiting for other cores.
     pub cores: usize,
-    /// For a record, for room in a log, or for a lock.
+    /// Waiting for a disk read, for space in a write-ahead log, or for a lock.
     pub disk: usize,
-    /// For a log to become durable.
+    /// Waiting for a write-ahead log to become durable.
     pub log: usize,
-    /// For replicas.
+    /// Waiting for replicas.
     pub replicas: usize,
 }
 
-/// The decisions of one core about its keys. A driver repeats these steps:
+/// The state machine of one core. A driver repeats these steps:
 ///
-/// 1. It passes on what has arrived: requests ([`Core::run`], [`Core::transact`], [`Core::start`]), [`Mail`] of other
-///    cores, and messages of peers ([`Core::replicate`]).
-/// 2. It calls [`Core::turn`], and carries out what [`Core::poll_output`] returns.
-/// 3. It sends mail ([`Core::post`]), and sleeps until [`Core::poll_timeout`] or the next event.
+/// 1. Pass in the inputs that have arrived: requests ([`Core::run`], [`Core::transact`],
+///    [`Core::start`]), [`Mail`] from other cores, and messages from peers ([`Core::replicate`]).
+/// 2. Call [`Core::turn`] and execute the outputs of [`Core::poll_output`].
+/// 3. Send mail ([`Core::post`]), then sleep until [`Core::poll_timeout`] or the next event.
 ///
 /// # Invariants
 ///
-/// - Each request ends once. Requests for one key run in the order in which they arrived.
-/// - No answer leaves before the writes that it shows are as durable as was promised.
-/// - Work that waits delays no work on other keys.
+/// - Each request completes exactly once. Requests for one key run in arrival order.
+/// - No reply is sent before the writes that it reveals have the promised durability.
+/// - Pending work never delays work on other keys.
 pub struct Core {
-    /// Using them directly passes by queues and locks: it is for figures and settings.
+    /// Direct access bypasses queues and locks. Use it only for metrics and settings.
     pub shards: Shards,
-    /// `None` unless keys have copies on other nodes. Events go through [`Core::replicate`].
+    /// `None` unless keys are replicated. Pass events through [`Core::replicate`].
     pub replication: Option<Box<Replication>>,
     id: usize,
     links: CoreLinks,
     disk_queue: DiskQueue,
     commit_queue: CommitQueue,
     locks: Locks,
-    /// The transactions of this core's clients, and the parts here of any core's.
+    /// The transactions of this core's clients. `branches` has the local branches of any core's
+    /// transactions.
     transactions: Transactions,
     branches: Branches,
-    /// Bytes of requests that were copied to wait.
+    /// The bytes of pending requests that were copied out of their input buffers.
     waiting: Account,
     outputs: VecDeque<CoreOutput>,
 }
 
 impl Core {
-    /// A core that has just opened its stores.
+    /// Creates a core from freshly opened stores.
     ///
     /// # Panics
     ///
-    /// When the layout gives it another number of shards than it has stores.
+    /// Panics if the number of stores differs from the number of shards that the layout assigns to
+    /// the core.
     pub fn new(setup: Setup) -> Self {
         let (id, waiting) = (setup.id, Account::default());
         let shards =
@@ -132,8 +134,8 @@ impl Core {
         }
     }
 
-    /// Gives the stores their turn, runs the work that has waited for them, and releases answers that have become
-    /// durable. Returns whether there was any such work.
+    /// Runs one event loop iteration: advances the stores, retries the work that was waiting for
+    /// them, and releases replies that have become durable. Returns true if any such work was done.
     pub fn turn(&mut self, now: Now) -> bool {
         self.effort().renew();
         self.shards.turn(now.at);
@@ -150,27 +152,37 @@ impl Core {
         }
         has_run |= self.advance_transactions();
         for Stuck { name, waited } in self.disk_queue.newly_stuck(now.at) {
-            tracing::warn!(core = self.id, name, ?waited, "a request still waits for the disk");
+            tracing::warn!(
+                core = self.id,
+                name,
+                ?waited,
+                "a request is still waiting for the disk"
+            );
         }
         if has_run {
-            // New writes go to disk now, not at the next event.
+            // Submit new writes to the disk now instead of at the next event.
             self.shards.turn(now.at);
         }
         let is_idle = self.disk_queue.len() == 0
             && self.transactions.is_empty()
             && self.replication.is_none();
-        assert!(!is_idle || self.waiting.bytes() == 0, "only work that waits is counted");
+        assert!(
+            !is_idle || self.waiting.bytes() == 0,
+            "only pending work is charged to the account"
+        );
         self.release_decided(now) || has_run
     }
 
-    /// Makes all writes durable while the core blocks, and releases their answers. Nothing is written after it.
+    /// Blocks until all writes are durable and releases their replies. Nothing is written
+    /// afterwards.
     pub fn close(&mut self, now: Now) {
         self.shards.iter_mut().for_each(Shard::close);
         self.branches.abandon_unwritten();
         self.release_decided(now);
     }
 
-    /// Releases answers whose logs are durable or have failed. Returns whether there were any.
+    /// Releases the replies whose logs have become durable or have failed. Returns true if there
+    /// were any.
     fn release_decided(&mut self, now: Now) -> bool {
         let mut has_released = !self.shards.iter().all(Shard::is_settled)
             && self.replicate(|it, shards| it.settle(now, shards)) == Some(true);
@@ -186,7 +198,7 @@ impl Core {
         self.advance_transactions() || has_released
     }
 
-    /// Passes an event to the core's replication. Returns `None` if there is none.
+    /// Passes an event to the core's replication. Returns `None` if keys are not replicated.
     pub fn replicate<T>(
         &mut self,
         event: impl FnOnce(&mut Replication, &mut Shards) -> T,
@@ -207,42 +219,44 @@ impl Core {
         Some(result)
     }
 
-    /// Frees expired records in about `budget` slots of an index, and returns their number. Where keys have copies,
-    /// they must have expired by every node's clock.
+    /// Scans about `budget` index slots, frees the expired records, and returns their number. A
+    /// replicated record must have expired by every node's clock.
     pub fn collect_expired(&mut self, now: Now, budget: usize) -> usize {
         let until = self.replication.as_ref().map_or(Some(now.wall), |it| it.ended_until(now));
         until.map_or(0, |until| self.shards.collect_expired(budget, until))
     }
 
-    /// Makes all later writes newer than the cut of a snapshot.
+    /// Ensures that all later writes are newer than the snapshot timestamp `cut`.
     pub fn pass(&mut self, cut: Timestamp) {
         self.shards.iter_mut().for_each(|shard| shard.pass(cut));
         self.replicate(|replication, _| replication.pass(cut));
     }
 
-    /// Called when another core has stopped. All that needs it fails, and the locks of its transactions are released.
+    /// Handles the stop of another core: fails all work that needs it and releases the locks of its
+    /// transactions.
     pub fn on_stopped(&mut self, core: usize) {
         for reply_slot in self.links.give_up(core) {
-            // The core may have run it, and made it durable.
+            // The stopped core may have run the request and made it durable.
             self.fail(ReplyTo::Client(reply_slot), &Error::Interrupted.into());
         }
         self.abort_transactions(core);
     }
 
-    /// The next output, oldest first.
+    /// Returns the next output, oldest first.
     #[inline]
     #[must_use]
     pub fn poll_output(&mut self) -> Option<CoreOutput> {
         self.outputs.pop_front()
     }
 
-    /// Posts batches to other cores, by their numbers. `post` returns a batch for which there is no room; it is
-    /// offered again by the next call, and the result is true.
+    /// Posts batches to other cores, identified by index. If `post` returns a batch because the
+    /// mailbox is full, the result is true and the next call offers the batch again.
     pub fn post(&mut self, post: impl FnMut(usize, Mail) -> Option<Mail>) -> bool {
         self.links.post(post)
     }
 
-    /// When to call [`Core::turn`], if no event comes before. The end of a disk operation is an event.
+    /// Returns when to call [`Core::turn`] if no event arrives first. The completion of a disk
+    /// operation is an event.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let stores = self.shards.iter().filter_map(Shard::turn_due_at);
@@ -250,18 +264,18 @@ impl Core {
         stores.chain(replication).chain(self.has_work().then_some(Instant::ZERO)).min()
     }
 
-    /// True when outputs are left, or a transaction goes on in the next turn.
+    /// Returns true if outputs remain or a transaction can continue in the next iteration.
     pub fn has_work(&self) -> bool {
         !self.outputs.is_empty() || self.branches.has_runnable()
     }
 
-    /// The work of this turn.
+    /// Returns the work budget of the current iteration.
     #[inline]
     pub const fn effort(&self) -> &Effort {
         self.shards.effort()
     }
 
-    /// True when nothing waits here.
+    /// Returns true if no work is pending on this core.
     pub fn is_settled(&self) -> bool {
         self.disk_queue.len() == 0
             && self.commit_queue.is_empty()
@@ -272,36 +286,36 @@ impl Core {
             && self.replication.as_ref().is_none_or(|it| it.is_settled())
     }
 
-    /// True while a transaction holds a lock here, or waits for one.
+    /// Returns true while a transaction holds or waits for a lock on this core.
     #[inline]
     pub fn has_locks(&self) -> bool {
         !self.locks.is_idle()
     }
 
-    /// True when so much waits that no work on keys may be begun.
+    /// Returns true if so much work is queued that no new work on keys may start.
     #[inline]
     pub const fn is_full(&self) -> bool {
         self.disk_queue.is_full()
     }
 
-    /// Whether more requests may be sent to that core. The own core always has room.
+    /// Returns true if more requests may be sent to `core`. Always true for this core.
     #[inline]
     pub fn has_room_for(&self, core: usize) -> bool {
         self.links.has_room(core)
     }
 
-    /// Bytes of requests that were copied to wait here.
+    /// Returns the bytes of the pending requests that this core has copied.
     pub fn copied_bytes(&self) -> usize {
         self.waiting.bytes()
     }
 
-    /// These, and the bytes of requests that other cores have not answered.
+    /// Returns the bytes of all pending requests, including those outstanding on other cores.
     #[inline]
     pub fn waiting_bytes(&self) -> usize {
         self.waiting.bytes() + self.links.waiting_bytes()
     }
 
-    /// The requests that wait, without the held replies in the queues of connections.
+    /// Returns the number of pending requests, excluding the held replies in connection queues.
     pub fn queue_lengths(&self) -> QueueLengths {
         QueueLengths {
             cores: self.links.waiting_count(),
@@ -311,7 +325,7 @@ impl Core {
         }
     }
 
-    /// The work that has waited for the disk for a long time.
+    /// Returns the work that has waited for the disk for a long time.
     pub fn stuck(&self, now: Instant) -> Vec<Stuck> {
         self.disk_queue.stuck(now)
     }

@@ -1,4 +1,5 @@
-//! The way of work on one key: it runs at once, or waits for its turn and the disk; then its answer waits for the log.
+//! The path of a single-key request. It runs immediately, or queues behind earlier work and the
+//! disk. Its reply is then held until the write-ahead log is durable.
 
 use gridkv_cluster::Token;
 use gridkv_cluster::replication::Level;
@@ -20,16 +21,17 @@ use crate::request::{Request, RequestHeader};
 use crate::shard::{Key, Shard};
 use crate::wait::{Done, DurablePoint, DurablePoints, HoldState};
 
-/// True when new work has to wait for earlier work on its key, or for a lock.
+/// Returns true if new work must wait for earlier work on its key or for a lock.
 #[inline]
 pub(super) fn must_wait(queue: &DiskQueue, locks: &Locks, token: Token, access: Access) -> bool {
     queue.has(token) || locks.forbid(token, access)
 }
 
 impl Core {
-    /// Runs the part of a request for one key, whichever core or node has to. If that is possible at once, the answer is
-    /// appended to `out`. Otherwise the result is `None`, and the answer goes to `reply_to` later.
-    // Returned through memory, the result costs a pipelined GET a twentieth of its time.
+    /// Runs the single-key part of a request on whichever core or node is responsible. If it
+    /// completes immediately, the reply is appended to `out`. Otherwise returns `None`, and the
+    /// reply is sent to `reply_to` later.
+    // Returning the result through memory would add 5% to the time of a pipelined GET.
     #[inline(always)]
     pub fn run(
         &mut self,
@@ -41,7 +43,7 @@ impl Core {
         let RequestHeader { command, protocol, token, .. } = header;
         if self.shards.owns(token) {
             let run = |shard: &mut Shard| command.run_part(shard, token, arguments, out, protocol);
-            // Only locks tell reads from writes.
+            // Reads and writes differ only while locks are held.
             let access = if self.has_locks() { command.access() } else { Access::Write };
             if let Some(done) = self.attempt(token, access, run) {
                 return Some(done);
@@ -51,8 +53,9 @@ impl Core {
         None
     }
 
-    /// Runs work on a key of this core, unless it has to wait: for replicas, earlier work, a lock or the disk. After
-    /// `None` nothing has changed, and the caller hands the same work to [`Core::defer`].
+    /// Runs work on a key of this core, unless it must wait for replicas, earlier work, a lock or
+    /// the disk. After `None`, nothing has changed and the caller must pass the same work to
+    /// [`Core::defer`].
     #[inline]
     pub fn attempt<T>(
         &mut self,
@@ -66,7 +69,7 @@ impl Core {
         self.shards.of(token).attempt(work)
     }
 
-    /// True when new work on a key has to wait for its turn.
+    /// Returns true if new work on the key must queue.
     #[inline]
     pub(super) fn is_taken(&self, token: Token, access: Access) -> bool {
         must_wait(&self.disk_queue, &self.locks, token, access)
@@ -76,7 +79,7 @@ impl Core {
         let owner = self.shards.core_of(header.token);
         if owner != self.id {
             let ReplyTo::Client(reply_slot) = reply_to else {
-                unreachable!("a request is forwarded once")
+                unreachable!("a request is forwarded between cores at most once")
             };
             if self.links.is_stopped(owner) {
                 return self.fail(reply_to, &Failure::CoreStopped);
@@ -94,7 +97,7 @@ impl Core {
         }
     }
 
-    /// Lets a job wait for whatever has kept [`Core::attempt`] from doing its work.
+    /// Queues a job for which [`Core::attempt`] returned `None`.
     pub fn defer(&mut self, job: Box<dyn Job>) {
         match (&mut self.replication, job.access()) {
             (Some(replication), Access::Read | Access::Write) => {
@@ -104,7 +107,7 @@ impl Core {
         }
     }
 
-    /// Runs a job, now or later. Its key, if it has one, belongs to this core.
+    /// Runs a job, now or later. Its key, if any, must belong to this core.
     pub fn start(&mut self, job: Box<dyn Job>) {
         match job.access() {
             Access::Read | Access::Write if self.replication.is_some() => self.defer(job),
@@ -122,7 +125,7 @@ impl Core {
         }
     }
 
-    /// Returns `None` when the job has to be run again.
+    /// Runs a job. Returns `None` if it must be retried.
     fn run_job(&mut self, job: &mut dyn Job) -> Option<DurablePoints> {
         job.run(&mut self.shards);
         if !job.can_wait() {
@@ -132,8 +135,8 @@ impl Core {
         (!self.shards.iter().any(Shard::lacks_something)).then_some(holds)
     }
 
-    /// Serves another core's batch: all of it, or as much as one turn may. The driver offers the rest again, before any
-    /// later batch.
+    /// Serves a batch from another core until it is done or the work budget is exhausted. The
+    /// driver must offer the remainder again before any later batch.
     pub fn serve(&mut self, batch: &mut Requests) {
         let prefetch = |core: &mut Self, tokens: &[Token]| core.shards.prefetch(tokens);
         batch.for_each(self, prefetch, |core, reply_to, header, arguments| {
@@ -150,7 +153,7 @@ impl Core {
         let ReplyTo::Core { core, id } = reply_to else {
             unreachable!("a batch comes from a core")
         };
-        // The value is copied once, into the batch that goes back.
+        // Write directly into the reply batch, so that the value is copied only once.
         let mut out = std::mem::take(self.links.answer_buffer(core));
         let before = out.len();
         self.shards.changed().set_writer(header.writer);
@@ -169,7 +172,7 @@ impl Core {
         *self.links.answer_buffer(core) = out;
     }
 
-    /// Matches the answers of another core with the clients that wait for them.
+    /// Matches the replies from another core with the clients that wait for them.
     pub fn take_answers<'a>(&mut self, batch: &'a Answers) -> Vec<(ReplySlot, Part, &'a [u8])> {
         self.links.take_answers(batch)
     }
@@ -194,10 +197,10 @@ impl Core {
         }
     }
 
-    /// Runs work that has waited, or fails it. Returns it if it has to wait again.
+    /// Retries queued work, or fails it with `error`. Returns the work if it must wait again.
     fn run_again(&mut self, work: Waiting, error: Option<Error>) -> Option<Waiting> {
         match (work, error) {
-            (Waiting::Branch(..), _) => unreachable!("a branch is woken"),
+            (Waiting::Branch(..), _) => unreachable!("branches are woken, not retried"),
             (Waiting::Request(request), Some(error)) => self.fail(request.reply_to, &error.into()),
             (Waiting::Request(request), None) => {
                 let mut out = Vec::new();
@@ -212,7 +215,7 @@ impl Core {
             }
             (Waiting::Job(job), Some(error)) => job.finish(Err(error)),
             (Waiting::Job(job), None) if !job.is_wanted() => job.finish(Err(Error::Interrupted)),
-            // Keys that it may use were locked while it waited.
+            // Keys that the job may access were locked while it waited.
             (Waiting::Job(job), None) if job.access() == Access::Any && self.has_locks() => {
                 self.locks.arrive(Gated::Job(job));
             }
@@ -224,7 +227,7 @@ impl Core {
         None
     }
 
-    /// Sends the answer that [`Core::run`] has returned, as soon as it may leave.
+    /// Sends the reply that [`Core::run`] returned, once it is durable.
     pub fn answer_when_durable(&mut self, reply_to: ReplyTo, done: &Done<Part>, bytes: &[u8]) {
         match done.hold {
             None => self.answer(reply_to, done.result, bytes),
@@ -232,17 +235,20 @@ impl Core {
         }
     }
 
-    /// Asks for [`CoreOutput::Decided`], for a connection that keeps a held reply in its own queue.
+    /// Requests a [`CoreOutput::Decided`] for a connection that keeps a held reply in its own
+    /// queue.
     pub fn hold_connection(&mut self, hold: DurablePoint, connection: u64) {
         self.commit_queue.connection(hold, connection);
     }
 
-    /// Finishes a job that has run, once `holds` are durable. If there are any, that happens in a later call.
+    /// Completes a job that has run, once `holds` are durable. If `holds` is not empty, the job
+    /// completes in a later call.
     pub fn finish(&mut self, job: Box<dyn Job>, holds: DurablePoints) {
         if holds.is_empty() { self.end_job(job, Ok(())) } else { self.commit_queue.job(job, holds) }
     }
 
-    /// Sends a job its result. Its caller is likely to read the key again.
+    /// Sends a job's result. Also publishes its key to the read index, because the caller is likely
+    /// to read it again.
     pub(super) fn end_job(&mut self, job: Box<dyn Job>, end: Result<(), Error>) {
         if let (Some(token), Access::Read | Access::Write, Ok(())) =
             (job.token(), job.access(), &end)
@@ -252,13 +258,15 @@ impl Core {
         job.finish(end);
     }
 
-    /// Lets other threads read a key of this core by themselves, if a read at `level` would be answered here at once.
+    /// Publishes a key to the read index, so that other threads can read it directly. Does nothing
+    /// unless this core could serve a read at `level` immediately.
     pub fn publish(&mut self, key: Key<'_>, level: Level) {
         let is_enough = self
             .replication
             .as_ref()
             .is_none_or(|it| level == Level::One && it.serves_alone(key.token));
-        // A call that began before the node had joined has the token of another key.
+        // A call that started before the node joined its cluster has a token computed with the old
+        // token key.
         let is_its =
             !self.shards.was_rekeyed() || self.shards.token_key().token(key.bytes) == key.token;
         if is_enough && is_its && !self.locks.forbid(key.token, Access::Read) {
@@ -268,7 +276,11 @@ impl Core {
 
     pub(super) fn release(&mut self, hold: DurablePoint, answers: HeldAnswers) {
         let state = self.shards.hold_state(hold);
-        assert_ne!(state, HoldState::Waiting, "answers are released when their log is decided");
+        assert_ne!(
+            state,
+            HoldState::Waiting,
+            "replies are released only when their log is durable or has failed"
+        );
         let error = (state == HoldState::Lost).then_some(Error::NotDurable);
         for (reply_to, part, bytes) in answers.parts() {
             match error.clone() {
@@ -294,7 +306,9 @@ impl Core {
                 self.outputs.push_back(CoreOutput::Part(reply_slot, part, bytes.to_vec()));
             }
             ReplyTo::Core { core, id } => self.links.answer(core, id, part, bytes),
-            ReplyTo::Peer { .. } => unreachable!("the replication answers peers"),
+            ReplyTo::Peer { .. } => {
+                unreachable!("replies to peers are sent by the replication module")
+            }
         }
     }
 

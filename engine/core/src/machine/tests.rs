@@ -1,4 +1,5 @@
-//! Two cores whose mail and turns a test gives by hand. Random orders and faults are in `tests/sim/src/standalone`.
+//! Tests of two cores with manually driven mail and iterations. Random schedules and faults are
+//! covered in `tests/sim/src/standalone`.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -78,10 +79,11 @@ fn core_with_clock(id: usize, disk: Option<&SimulatedDisk>, clock: Rc<dyn Clock>
     core
 }
 
-/// Core 0 has the clients and the keys `b` and `c`; core 1 has `a`.
+/// Core 0 serves the clients and owns the keys `b` and `c`. Core 1 owns `a`.
 struct Pair {
     cores: [Core; 2],
-    /// By request, with spaces for line ends; empty until it is answered.
+    /// One reply per request, with line endings replaced by spaces. Empty while the request is
+    /// pending.
     replies: Vec<String>,
 }
 
@@ -138,7 +140,8 @@ impl Pair {
         }
     }
 
-    /// Gives a core its turn, and the other one its mail. Returns the number of batches.
+    /// Runs one iteration of a core and delivers its mail to the other core. Returns the number of
+    /// batches.
     fn turn(&mut self, id: usize) -> usize {
         self.cores[id].turn(NOW);
         let mut batches = Vec::new();
@@ -169,7 +172,8 @@ impl Pair {
     }
 }
 
-/// The replies of an empty node to commands on one key each, with spaces for line ends.
+/// Runs single-key commands on an empty node and returns the replies, with line endings replaced by
+/// spaces.
 pub(crate) fn replies(lines: &[&str]) -> Vec<String> {
     let mut pair = Pair::new(None);
     for line in lines {
@@ -275,7 +279,8 @@ fn write_stays_behind_a_read_from_disk() {
     assert_eq!(pair.replies, ["$1 1", "+OK"]);
 }
 
-/// A command that reads its record is agreed by a majority, also where the client has asked for `all`.
+/// A command that reads its record needs consensus, which uses a majority even if the client
+/// requested `all`.
 #[test]
 fn set_that_has_expired_reads_no_record() {
     let (mut core, token) = (core(0, None), token_key().token(b"b"));
@@ -287,7 +292,7 @@ fn set_that_has_expired_reads_no_record() {
     assert!(matches!(&effect, Effect::Wrote(it) if it.mutation().value.is_none()), "{effect:?}");
 }
 
-/// The clocks of a thread that waits for a processor all the time.
+/// The clocks of a thread that never gets any CPU time.
 #[derive(Debug)]
 struct Starved(ManualClock);
 
@@ -305,7 +310,7 @@ impl Clock for Starved {
     }
 }
 
-/// A busy machine, or a pause of the process, does not fail a short MULTI in a cluster.
+/// An overloaded machine or a process pause does not fail a short MULTI in a cluster.
 #[test]
 fn block_on_a_key_counts_processor_time() {
     let reply = |clock| {
@@ -319,7 +324,7 @@ fn block_on_a_key_counts_processor_time() {
     };
     let slow = || ManualClock { step: Duration::from_millis(100), ..ManualClock::default() };
     assert_eq!(reply(Rc::new(Starved(slow()))), "*2\r\n:1\r\n:2\r\n");
-    assert!(reply(Rc::new(slow())).starts_with("ERR in a cluster a transaction on one key"));
+    assert!(reply(Rc::new(slow())).starts_with("ERR the transaction exceeded the limit of 50 ms"));
 }
 
 #[test]
@@ -343,7 +348,7 @@ fn full_store_refuses_the_whole_transaction() {
     }
 }
 
-/// No change of a record tells of these, and the simulator has none by itself.
+/// These changes produce no per-record event, and the simulator never makes them in isolation.
 #[test]
 fn changes_of_a_whole_shard_withdraw_its_records() {
     let changes: [fn(&mut Shard); 3] = [
@@ -363,7 +368,7 @@ fn changes_of_a_whole_shard_withdraw_its_records() {
     }
 }
 
-/// A script can be taken back by itself, which must not cost a copy of all earlier writes.
+/// A script can be rolled back on its own, which must not require a copy of all earlier writes.
 #[test]
 #[cfg(feature = "scripts")]
 fn scripts_in_a_transaction_allocate_linearly() {

@@ -1,4 +1,5 @@
-//! The transactions of this core's clients, from their start to their reply: see [`transaction`](crate::transaction).
+//! The transactions of this core's clients, from start to reply. See
+//! [`transaction`](crate::transaction).
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -24,10 +25,11 @@ use crate::transaction::execution::{
 use crate::transaction::{Transaction, TransactionProgress};
 use crate::wait::Done;
 
-/// A transaction with more keys would not end within a turn, so that the attempt would be wasted.
+/// A transaction with more keys would not complete within one event loop iteration, so the fast
+/// path would be wasted.
 const KEY_COUNT_AT_ONCE: usize = 4_096;
 
-/// Receives the reply to a transaction that no connection has sent.
+/// Receives the reply to a transaction that did not come from a connection.
 pub type OnEnd = Box<dyn FnOnce(Result<Vec<u8>, Failure>)>;
 
 enum Receiver {
@@ -35,11 +37,11 @@ enum Receiver {
     Callback(OnEnd),
 }
 
-/// A transaction without a reply yet.
+/// A transaction that has not been replied to yet.
 struct Open {
     receiver: Receiver,
     participants: Participants,
-    /// The reports so far, as one.
+    /// The reports received so far, merged into one.
     sum: Report,
     report_count: usize,
     _weight: Weight,
@@ -57,24 +59,25 @@ impl Transactions {
     }
 }
 
-/// A command that runs as one with all of its keys, while its words are still in the input.
+/// An atomic multi-key request whose arguments still borrow from the input buffer.
 #[derive(Clone, Copy, Debug)]
 pub struct AtomicRequest<'a> {
-    /// A script, or a command on several keys.
+    /// A script or a multi-key command.
     pub command: &'static Command,
-    /// With the command's name.
+    /// The arguments, including the command name.
     pub words: &'a [&'a [u8]],
     /// The protocol of the reply.
     pub protocol: Protocol,
-    /// The rights of a script; `None` for all.
+    /// The permissions of a script. `None` grants all.
     pub rights: Option<&'a dyn Rights>,
 }
 
 impl Core {
-    /// Runs a transaction on keys without copies on other nodes. If that is possible at once, the result is its reply.
-    /// Otherwise [`CoreOutput::Reply`] follows.
+    /// Runs a transaction on unreplicated keys. Returns the reply if the transaction completes
+    /// immediately. Otherwise a [`CoreOutput::Reply`] follows.
     ///
-    /// Transactions do not travel with other requests: the client's earlier ones must have been answered.
+    /// Transactions are not ordered with other requests between cores, so the client's earlier
+    /// requests must have completed.
     pub fn transact(
         &mut self,
         transaction: Transaction,
@@ -93,8 +96,8 @@ impl Core {
         Some(Done { result: result.map_or_else(refuse, |()| progress.out), hold })
     }
 
-    /// Runs a transaction of one request without copying it, and appends the reply to `out`. After `None` nothing has
-    /// changed, and the request goes to [`Core::begin`].
+    /// Runs a one-request transaction without copying it, and appends the reply to `out`. After
+    /// `None`, nothing has changed and the caller must pass the request to [`Core::begin`].
     pub fn attempt_atomic(
         &mut self,
         request: AtomicRequest<'_>,
@@ -119,7 +122,8 @@ impl Core {
         Some(Done { result: (), hold })
     }
 
-    /// Like [`Core::attempt`], for work that writes several keys as one. It needs no locks, as nothing runs in between.
+    /// Like [`Core::attempt`], for work that writes several keys atomically. It needs no locks,
+    /// because nothing else runs in between.
     fn attempt_on_keys<'k>(
         &mut self,
         keys: impl Iterator<Item = &'k [u8]>,
@@ -128,7 +132,7 @@ impl Core {
     ) -> Option<Done<Result<(), Error>>> {
         let mut tokens: SmallVec<[Token; 32]> = SmallVec::new();
         for token in keys.map(|key| self.shards.token_key().token(key)) {
-            assert!(self.replication.is_none(), "replicated keys change one by one");
+            assert!(self.replication.is_none(), "replicated keys are modified one at a time");
             if !self.shards.owns(token)
                 || self.is_taken(token, access)
                 || tokens.len() == KEY_COUNT_AT_ONCE
@@ -137,7 +141,7 @@ impl Core {
             }
             tokens.push(token);
         }
-        // A reply in the queue of a connection waits for one log at most.
+        // A reply in a connection's queue can wait for at most one log.
         let shard = |token: &Token| self.shards.layout().shard_of(*token);
         let has_two_logs =
             self.shards.have_logs() && tokens.iter().any(|it| shard(it) != shard(&tokens[0]));
@@ -157,7 +161,7 @@ impl Core {
         (result != Err(Error::Busy)).then_some(Done { result, hold })
     }
 
-    /// Sends a client's transaction on its way. [`CoreOutput::Reply`] or [`CoreOutput::Declined`] follows.
+    /// Starts a client's transaction. A [`CoreOutput::Reply`] or [`CoreOutput::Declined`] follows.
     pub fn begin(&mut self, transaction: Transaction, reply_slot: ReplySlot) {
         let is_multi = transaction.is_multi();
         let reply_count = if is_multi { 1 } else { transaction.request_count() };
@@ -171,7 +175,7 @@ impl Core {
         self.open(execution, Receiver::Callback(on_end));
     }
 
-    /// Removes all keys of a node that is in no cluster. The reply is empty.
+    /// Removes all keys of a standalone node. The reply is empty.
     pub fn flush(&mut self, on_end: OnEnd) {
         let execution = Execution::of_flush(self.next_id(), &self.shards);
         self.open(execution, Receiver::Callback(on_end));
@@ -201,7 +205,8 @@ impl Core {
         self.advance_transactions();
     }
 
-    /// Handles the messages of transactions from another core. They release locks, so a driver never puts them off.
+    /// Handles transaction messages from another core. They release locks, so the driver must never
+    /// postpone them.
     pub fn take_steps(&mut self, steps: TransactionSteps) {
         steps.0.into_iter().for_each(|step| self.send(self.id, step));
         self.advance_transactions();
@@ -223,7 +228,8 @@ impl Core {
         }
     }
 
-    /// Runs another core's transaction at once, like one of a client here, if all of its keys are here and have no log.
+    /// Runs another core's transaction immediately, like a local client's, if all its keys are on
+    /// this core and have no write-ahead log.
     fn attempt_visit(&mut self, execution: &Execution) -> Option<TransactionProgress> {
         let Execution { id, transaction, access, stops, .. } = execution;
         let is_plain = *access != Access::Any && transaction.declined_above.is_none();
@@ -245,7 +251,7 @@ impl Core {
     }
 
     fn on_report(&mut self, report: Report) {
-        // It has failed already if one of its cores has stopped.
+        // The transaction has already failed if one of its cores has stopped.
         let Entry::Occupied(mut entry) = self.transactions.open.entry(report.number) else {
             return;
         };
@@ -289,7 +295,7 @@ impl Core {
         self.outputs.push_back(output);
     }
 
-    /// Ends the transactions that need a core that has stopped.
+    /// Aborts the transactions that involve a stopped core.
     pub(super) fn abort_transactions(&mut self, core: usize) {
         for (number, mut open) in std::mem::take(&mut self.transactions.open) {
             if open.participants.contains(&core) {
@@ -304,7 +310,7 @@ impl Core {
     }
 }
 
-/// The reply to a transaction that has failed as a whole.
+/// Returns the reply for a transaction that failed as a whole.
 fn refusal(failure: &Failure, is_multi: bool) -> Vec<u8> {
     let (mut text, mut out) = (failure.to_string(), Vec::new());
     if is_multi && !text.starts_with("UNKNOWN ") {

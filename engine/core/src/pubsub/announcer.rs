@@ -1,8 +1,9 @@
-//! Tells each peer which topics this node wants, over links that may lose what was sent.
+//! Announces this node's subscribed topics to each peer, over links that may lose messages.
 //!
-//! A peer gets a series of numbered updates, one at a time, each repeated until it is answered. A peer that has lost
-//! the series, by a restart or because it gave this node up, says so, and a new series tells it all topics. An update
-//! has the present state of its topics, so nothing queues up for a slow peer but their names.
+//! A peer receives a series of numbered updates, one at a time, and each is retransmitted until it
+//! is acknowledged. A peer that has lost the series, because it restarted or declared this node
+//! dead, rejects the update, and a new series sends it all topics. An update carries the current
+//! state of its topics, so only topic names accumulate for a slow peer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,63 +14,66 @@ use gridkv_cluster::{Instant, NodeId};
 use super::directory::{Directory, UPDATE_BYTES_MAX, update_bytes};
 
 const REPEAT_AFTER: Duration = Duration::from_millis(200);
-/// While this node wants anything, each peer is asked this often whether it still knows.
+/// While this node has subscriptions, it checks at this interval that each peer still has them.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// After this many bytes of news without an answer, a new series is cheaper to keep than their names.
+/// After this many bytes of unacknowledged changes, starting a new series is cheaper than keeping
+/// their names.
 const NEWS_BYTES_MAX: usize = 8 << 20;
 
-/// Topics, each with whether it is wanted.
+/// Topics, each with a flag that is true if this node subscribes to it.
 type Update = Vec<(Topic, bool)>;
 
 #[derive(Debug, Default)]
 struct Peer {
-    /// That of the latest update.
+    /// The position of the latest update.
     position: Position,
-    /// Topics whose state it may not know.
+    /// Topics whose state the peer may not know.
     untold: BTreeSet<Topic>,
-    /// The topics of an update without an answer, and the version that it completes, if any.
+    /// The topics of the unacknowledged update, and the version that it completes, if any.
     unanswered: Option<(Update, Option<u64>)>,
-    /// The time to send, even without news.
+    /// When to send the next message even if nothing has changed.
     due_at: Option<Instant>,
-    /// Whether any update of the series has had a topic.
+    /// True if any update of the series contained a topic.
     has_topics: bool,
     /// The peer may have lost the series since the latest update was sent.
     must_check: bool,
     confirmed: u64,
-    /// Bytes of the topics that have changed since its last answer.
+    /// The bytes of the topics that have changed since the last acknowledgement.
     news_bytes: usize,
-    /// Set when the series has ended: the time for the next one.
+    /// Set when the series has been abandoned: the start time of the next one.
     restarts_at: Option<Instant>,
-    /// The last update could not be sent, so no subscriber waits for this peer.
+    /// True if the last update could not be sent. Subscribers do not wait for such a peer.
     is_cut: bool,
 }
 
-/// The announcer of a node, on one of its cores.
+/// The announcer of a node. It runs on one of the node's cores.
 #[derive(Debug)]
 pub struct Announcer {
     peers: BTreeMap<NodeId, Peer>,
     last_series: u64,
-    /// The version of the directory's interest that was taken.
+    /// The directory's interest version as of the last changes taken from it.
     version: u64,
 }
 
 impl Announcer {
-    /// `seed` must differ from run to run.
+    /// Creates an announcer. `seed` must differ from run to run.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self { peers: BTreeMap::new(), last_series: seed, version: 0 }
     }
 
-    /// True when [`Announcer::turn`] has news to send.
+    /// Returns true if [`Announcer::turn`] has changes to send.
     #[inline]
     pub fn has_news(&self, directory: &Directory) -> bool {
         directory.interest_version() != self.version
     }
 
-    /// Sends what is due to `members`, the peers that are alive; `None` while this node is not a member.
+    /// Sends the updates that are due to `members`, the live peers. `members` is `None` while this
+    /// node is not a member.
     ///
-    /// `send` returns false when a message cannot leave. Call it after
-    /// news and answers, and every tenth of a second. Returns true when the directory's confirmed version has risen.
+    /// `send` returns false if a message cannot be sent. Call this after changes and
+    /// acknowledgements, and every 100 ms. Returns true if the directory's confirmed version has
+    /// increased.
     pub fn turn(
         &mut self,
         now: Instant,
@@ -107,8 +111,9 @@ impl Announcer {
             && directory.confirm(awaited.map(|peer| peer.confirmed).min().unwrap_or(self.version))
     }
 
-    /// Takes the interest of a peer, and returns the answer. There is none while the peer is considered dead, because
-    /// it would confirm subscriptions to which this node sends nothing.
+    /// Applies an update from a peer and returns the acknowledgement. Returns `None` while the peer
+    /// is considered dead, because an acknowledgement would confirm subscriptions to which this
+    /// node sends nothing.
     pub fn on_interest(
         &mut self,
         now: Instant,
@@ -120,14 +125,14 @@ impl Announcer {
         if !directory.is_reachable(from) {
             return None;
         }
-        // A peer that begins anew may have lost this node's series, too.
+        // A peer that starts a new series may also have lost this node's series.
         if let Some(peer) = self.peers.get_mut(&from).filter(|_| position.number == 1) {
             (peer.due_at, peer.must_check) = (Some(now), true);
         }
         Some(PeerMessage::Taken(position, directory.on_interest(from, position, topics)))
     }
 
-    /// Takes the answer of a peer.
+    /// Handles an acknowledgement from a peer.
     pub fn on_taken(&mut self, now: Instant, from: NodeId, position: Position, is_taken: bool) {
         let Some(peer) = self.peers.get_mut(&from).filter(|it| it.position == position) else {
             return;
@@ -187,7 +192,8 @@ impl Peer {
         }
         (self.due_at, self.must_check) = (Some(now + REPEAT_AFTER), false);
         let (topics, _) = self.unanswered.get_or_insert_with(|| {
-            // The first of a series could not be repeated without its topics: a peer that has lost it would take it.
+            // Use a new number. Repeating the first update without its topics would be accepted by
+            // a peer that has lost the series.
             self.position.number += 1;
             (Vec::new(), None)
         });

@@ -1,7 +1,7 @@
-//! The keys that change on one core while any client has a near cache, and those whose cached values expire.
+//! Collects the keys that change or expire on one core while any client uses client-side caching.
 //!
-//! A store finds expired values when it gets round to them, and knows nothing of fields. So a read of a value that
-//! expires sets a timer on the node that runs it.
+//! A store removes expired values lazily and is unaware of hash fields. A read of a value with an
+//! expiry therefore sets a timer on the node that executes the read.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,11 +15,12 @@ use gridkv_storage::{RemovalCause, StoreEvent};
 
 use super::directory::Directory;
 
-/// Memory for timers on one core. Beyond it the next ones to expire are invalidated early.
+/// Memory limit for the timers of one core. Beyond it, the keys that expire soonest are invalidated
+/// early.
 const TIMER_BYTES_MAX: usize = 32 << 20;
-/// Memory of a timer besides its key, roughly.
+/// Approximate memory of a timer, excluding its key.
 const TIMER_BYTES: usize = 112;
-/// Timers that expire in one turn.
+/// Maximum number of timers that fire in one event loop iteration.
 const EXPIRED_COUNT_TURN: usize = 1_024;
 
 #[derive(Debug, Default)]
@@ -48,30 +49,31 @@ impl Timers {
     }
 }
 
-/// Shared by the shards of a core and its router.
+/// The pending invalidations of a core, shared by its shards and its router.
 #[derive(Debug, Default)]
 pub struct ChangedKeys {
     directory: Arc<Directory>,
     writer: Cell<u64>,
-    /// Entries for the changes of the stores, and for timers that have ended.
+    /// Encoded entries for store changes and fired timers.
     written: RefCell<Vec<u8>>,
     timers: RefCell<Timers>,
 }
 
 impl ChangedKeys {
-    /// It notes nothing unless the directory has near caches.
+    /// Creates a collector that records nothing unless the directory has tracking clients.
     #[must_use]
     pub fn new(directory: Arc<Directory>) -> Self {
         Self { directory, ..Self::default() }
     }
 
-    /// The directory of the node.
+    /// Returns the node's directory.
     #[inline]
     pub const fn directory(&self) -> &Arc<Directory> {
         &self.directory
     }
 
-    /// Names the client that makes the next changes and does not want to hear of them; 0 for none.
+    /// Sets the client that makes the next changes and does not want invalidations for them, or 0
+    /// for none.
     #[inline]
     pub fn set_writer(&self, client: u64) {
         self.writer.set(client);
@@ -88,7 +90,7 @@ impl ChangedKeys {
     fn note(&self, event: &StoreEvent<'_>) {
         let (key, writer) = match *event {
             StoreEvent::Applied(_, mutation) => (mutation.key, self.writer.get()),
-            // A timer speaks for one that has expired, if it was read.
+            // If an expired key was read, its timer sends the invalidation.
             StoreEvent::Removed { key: None, .. }
             | StoreEvent::Removed { cause: RemovalCause::Expired, .. } => return,
             StoreEvent::Removed { key: Some(key), .. } => (key, 0),
@@ -96,7 +98,7 @@ impl ChangedKeys {
         };
         self.timers.borrow_mut().remove(key);
         Entry::Changed { key, writer }.push(&mut self.written.borrow_mut());
-        // This client may keep what it has written, without a read.
+        // The writer may cache its own write without reading it.
         if let StoreEvent::Applied(_, mutation) = event
             && let mutation = mutation.without_receipts()
             && let Some(value) = mutation.value.filter(|_| writer != 0)
@@ -106,7 +108,8 @@ impl ChangedKeys {
         }
     }
 
-    /// A near cache may keep a value only until its key or a field expires.
+    /// Sets a timer for a cached value, which a client may keep only until its key or one of its
+    /// fields expires.
     #[cold]
     pub(crate) fn on_kept(
         &self,
@@ -137,7 +140,7 @@ impl ChangedKeys {
         }
     }
 
-    /// True when there are entries to take.
+    /// Returns true if there are entries to take.
     #[inline]
     pub fn has_any(&self, now: WallTime) -> bool {
         !self.written.borrow().is_empty() || self.timers.borrow().is_due(now)

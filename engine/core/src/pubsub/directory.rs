@@ -1,15 +1,17 @@
-//! Who wants which topic: the cores of this node, listeners of the embedded API, and other nodes.
+//! Maps topics to their subscribers: the cores of this node, embedded API listeners, and other
+//! nodes.
 //!
 //! # Why it is shared
 //!
-//! A message that is published after a subscription was confirmed must find it, on any core. Mail to all cores would
-//! need a round of answers for each subscription. So there is one table, with a version: a core keeps what it has looked
-//! up until the version changes, and takes the lock only then.
+//! A message that is published after a subscription was confirmed must find that subscription from
+//! any core. Notifying all cores by mail would take a round of acknowledgements per subscription.
+//! Instead there is one versioned table. A core caches its lookups until the version changes, and
+//! takes the lock only then.
 //!
 //! # Unknown peers
 //!
-//! A reachable peer whose subscriptions have not arrived yet counts as subscribed to every channel. That is the state after
-//! either node starts, and after a peer was considered dead.
+//! A reachable peer whose subscriptions have not arrived yet counts as subscribed to every channel.
+//! This is the state after either node starts, and after a peer was considered dead.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -22,37 +24,38 @@ use smallvec::SmallVec;
 
 use crate::glob;
 
-/// Steps for comparing one channel with all patterns: about a millisecond. The remaining patterns count as matching
-/// for the way of a message, and the cores of their subscribers decide.
+/// Step budget for matching one channel against all patterns: about a millisecond. The remaining
+/// patterns are treated as matching for routing, and their subscribers' cores do the exact check.
 const MATCH_STEPS_MAX: u64 = 1_000_000;
 
-/// An update of a node's interest takes no further topic beyond this size. So a smaller one completes the interest.
+/// No more topics are added to an interest update once it reaches this size. A smaller update
+/// therefore completes the node's interest.
 pub(super) const UPDATE_BYTES_MAX: usize = 256 << 10;
 
-/// What a topic adds to the size of an update. Nodes must agree on it.
+/// Returns the size that a topic adds to an update. All nodes must compute the same value.
 pub(super) const fn update_bytes(topic: &Topic) -> usize {
     topic.name.len() + 32
 }
 
-/// Gets messages outside of the cores. It is called on the publisher's thread, and must not block.
+/// Receives messages outside the cores. It is called on the publisher's thread and must not block.
 pub trait Listener: Debug + Send + Sync {
-    /// Takes a message. A listener of a pattern has to compare the channel with it.
+    /// Handles a message. A pattern listener must match the channel against its pattern itself.
     fn on_message(&self, channel: &[u8], payload: &[u8]);
 }
 
 /// A subscriber on this node.
 #[derive(Clone, Debug)]
 pub enum Subscriber {
-    /// A client of the core with this number.
+    /// A client of the core with this index.
     Client(usize),
     /// A caller of the embedded API.
     Listener(Arc<dyn Listener>),
 }
 
-/// Those who want a topic, or a message.
+/// The subscribers of a topic, or the recipients of a message.
 #[derive(Clone, Debug, Default)]
 pub struct Audience {
-    /// The subscriptions on this node.
+    /// The number of subscriptions on this node.
     pub count: usize,
     /// Cores, each with the number of its subscriptions.
     pub cores: SmallVec<[(usize, usize); 2]>,
@@ -87,23 +90,26 @@ impl Audience {
 
 #[derive(Debug, Default)]
 struct Table {
-    /// By their kinds.
+    /// Indexed by topic kind.
     topics: [BTreeMap<Vec<u8>, Audience>; 4],
-    /// The last interest of each node, and all topics that it wants.
+    /// For each node, the position of its last update and all its topics.
     peers: BTreeMap<NodeId, (Position, BTreeSet<Topic>)>,
     /// The reachable other members; `None` unless this node is a member.
     members: Option<BTreeSet<NodeId>>,
-    /// The peers of which all topics have arrived.
+    /// The peers whose topics have all arrived.
     complete: BTreeSet<NodeId>,
-    /// A number for the time since which each node wants changed keys, and the last such number.
+    /// For each node that tracks changed keys, a number that identifies when it started.
+    /// `last_beginning` is the last number issued.
     beginnings: BTreeMap<NodeId, u64>,
     last_beginning: u64,
-    /// In a cluster: the topics that this node has begun or ceased to want since they were last taken.
+    /// In a cluster, the topics that gained their first or lost their last local subscriber since
+    /// the announcer last took them.
     unannounced: Option<BTreeSet<Topic>>,
 }
 
 impl Table {
-    /// Returns true when this node has begun or ceased to want the topic.
+    /// Applies `change`. Returns true if the topic gained its first or lost its last local
+    /// subscriber.
     fn change(&mut self, topic: &Topic, change: impl FnOnce(&mut Audience)) -> bool {
         let topics = &mut self.topics[topic.kind as usize];
         let audience = topics.entry(topic.name.clone()).or_default();
@@ -138,21 +144,24 @@ impl Table {
     }
 }
 
-/// The subscriptions that a node knows, for all of its threads.
+/// The subscriptions known to a node, shared by all its threads.
 #[derive(Debug, Default)]
 pub struct Directory {
     table: RwLock<Table>,
     version: AtomicU64,
-    /// Counts the changes of what this node wants; and up to which of them all peers know them.
+    /// Counts the changes to this node's set of topics. `confirmed_version` is the latest change
+    /// that all peers know.
     interest_version: AtomicU64,
     confirmed_version: AtomicU64,
-    /// Whether clients of this node have near caches, and whether those of any node have.
+    /// True if a client of this node uses client-side caching. `is_tracked` covers the clients of
+    /// all nodes.
     is_tracked_here: AtomicBool,
     is_tracked: AtomicBool,
 }
 
 impl Directory {
-    /// A directory whose changes an [`Announcer`](super::announcer::Announcer) takes.
+    /// Creates a directory whose changes are consumed by an
+    /// [`Announcer`](super::announcer::Announcer).
     #[must_use]
     pub fn of_cluster() -> Self {
         let table = Table { unannounced: Some(BTreeSet::new()), ..Table::default() };
@@ -211,26 +220,27 @@ impl Directory {
         });
     }
 
-    /// Changes with each change of the table.
+    /// Returns a number that changes whenever the table changes.
     #[inline]
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Acquire)
     }
 
-    /// True when a client of any node has a near cache.
+    /// Returns true if a client of any node uses client-side caching.
     #[inline]
     pub fn is_tracked(&self) -> bool {
         self.is_tracked.load(Ordering::Acquire)
     }
 
-    /// True when a client of this node has a near cache.
+    /// Returns true if a client of this node uses client-side caching.
     #[inline]
     pub fn is_tracked_here(&self) -> bool {
         self.is_tracked_here.load(Ordering::Acquire)
     }
 
-    /// Those who get a message: the subscribers of its channel and, for [`TopicKind::Channel`], of matching patterns.
-    /// Also returns the steps that the patterns have taken.
+    /// Returns the recipients of a message: the subscribers of its channel and, for
+    /// [`TopicKind::Channel`], of matching patterns. Also returns the number of pattern matching
+    /// steps taken.
     pub fn audience(&self, kind: TopicKind, name: &[u8]) -> (Audience, u64) {
         let table = self.read();
         let mut audience = table.topics[kind as usize].get(name).cloned().unwrap_or_default();
@@ -252,22 +262,23 @@ impl Directory {
         (audience, MATCH_STEPS_MAX - steps)
     }
 
-    /// The number of subscriptions to exactly this topic on this node.
+    /// Returns the number of subscriptions to exactly this topic on this node.
     pub fn count(&self, kind: TopicKind, name: &[u8]) -> usize {
         self.read().topics[kind as usize].get(name).map_or(0, |it| it.count)
     }
 
-    /// The nodes that want changed keys, each with a number that changes when it begins anew.
+    /// Returns the nodes that track changed keys, each with a number that changes when the node
+    /// restarts tracking.
     pub(super) fn tracking_beginnings(&self) -> BTreeMap<NodeId, u64> {
         self.read().beginnings.clone()
     }
 
-    /// The number of names of a kind that have subscribers on this node.
+    /// Returns the number of topics of `kind` that have subscribers on this node.
     pub fn topic_count(&self, kind: TopicKind) -> usize {
         self.read().topics[kind as usize].values().filter(|it| it.count > 0).count()
     }
 
-    /// Visits the names of a kind that have subscribers on this node, in order.
+    /// Visits, in order, the topics of `kind` that have subscribers on this node.
     pub fn visit(&self, kind: TopicKind, mut visit: impl FnMut(&[u8])) {
         let table = self.read();
         table.topics[kind as usize]
@@ -276,24 +287,25 @@ impl Directory {
             .for_each(|(name, _)| visit(name));
     }
 
-    /// Counts the changes of what this node wants; 0 outside of a cluster.
+    /// Returns the number of changes to this node's set of topics. Always 0 outside a cluster.
     #[inline]
     pub fn interest_version(&self) -> u64 {
         self.interest_version.load(Ordering::Acquire)
     }
 
-    /// The [`Directory::interest_version`] that all peers which can be reached know.
+    /// Returns the [`Directory::interest_version`] that all reachable peers have acknowledged.
     #[inline]
     pub fn confirmed_version(&self) -> u64 {
         self.confirmed_version.load(Ordering::Acquire)
     }
 
-    /// Returns true when the version is new.
+    /// Raises the confirmed version. Returns true if it increased.
     pub(super) fn confirm(&self, version: u64) -> bool {
         self.confirmed_version.fetch_max(version, Ordering::SeqCst) < version
     }
 
-    /// The topics whose state the peers have to be told, and the version that these bring them to.
+    /// Takes the topics that must be announced, and returns them with the interest version that
+    /// they complete.
     pub(super) fn take_unannounced(&self) -> (BTreeSet<Topic>, u64) {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         (
@@ -302,7 +314,7 @@ impl Directory {
         )
     }
 
-    /// Applies the interest of a peer. Returns false when an earlier one is missing.
+    /// Applies an interest update from a peer. Returns false if an earlier update is missing.
     pub(super) fn on_interest(
         &self,
         node: NodeId,
@@ -339,12 +351,12 @@ impl Directory {
         true
     }
 
-    /// Whether this node is a member of a cluster, as last seen by the announcer.
+    /// Returns true if this node is a cluster member, as last seen by the announcer.
     pub fn is_member(&self) -> bool {
         self.read().members.is_some()
     }
 
-    /// Whether messages are sent to this peer.
+    /// Returns true if messages are sent to this peer.
     pub(super) fn is_reachable(&self, node: NodeId) -> bool {
         self.read().members.as_ref().is_some_and(|members| members.contains(&node))
     }

@@ -58,10 +58,10 @@ impl Disconnect {
                 "ERR messages were missed: a subscribed channel received more than this core can deliver",
             ),
             Self::MissedEvents => {
-                Some("ERR changes were missed: more was written than `change_log` keeps")
+                Some("ERR keyspace events were missed: more was written than `change_log` retains")
             }
             Self::SlowPatterns => Some(
-                "ERR it takes too long to compare messages with these subscriptions: use fewer or simpler patterns",
+                "ERR matching messages against these subscriptions takes too long: use fewer or simpler patterns",
             ),
         }
     }
@@ -87,21 +87,22 @@ pub struct Outlet {
 
 /// The output queues of a core's connections, which the driver owns. No method performs I/O or blocks.
 pub trait Connections<C> {
-    /// `None` once the connection is closing, or was passed to [`Connections::disconnect`].
+    /// Returns `None` once the connection is closing or was passed to [`Connections::disconnect`].
     fn outlet(&mut self, connection: C) -> Option<Outlet>;
-    /// Whether the connection's user may read a key.
+    /// Returns true if the connection's user may read `key`.
     fn may_read(&mut self, connection: C, key: &[u8]) -> bool;
     /// Appends a copy of `bytes` to the queue of a connection that has an outlet.
     fn write(&mut self, connection: C, bytes: &[u8]);
     /// Appends a reference to `frame` to the queue of a connection that has an outlet.
     fn share(&mut self, connection: C, frame: &SharedFrame);
-    /// Ends a connection.
+    /// Closes a connection.
     fn disconnect(&mut self, connection: C, reason: Disconnect);
-    /// All connections that reference shared frames, including those that have unsubscribed or are closing.
+    /// Returns all connections that reference shared frames, including those that have unsubscribed
+    /// or are closing.
     fn shared_backlogs(&mut self) -> Vec<(C, SharedBacklog)>;
 }
 
-/// The work in progress, with the number of the next client to visit.
+/// The work in progress, with the ID of the next client to visit.
 #[derive(Debug)]
 enum Task {
     /// Queues the run with this length, at the current offset of the first batch.
@@ -161,7 +162,7 @@ fn messages(run: &[u8]) -> impl Iterator<Item = (TopicKind, &[u8], &[u8])> {
     })
 }
 
-/// The length in bytes of the run at the start of `batch`; 0 at its end.
+/// Returns the length in bytes of the run at the start of `batch`, or 0 if `batch` is empty.
 fn run_len(batch: &[u8]) -> usize {
     let topic_of = |entry| match entry {
         Some(Entry::Message { kind, channel, .. }) => Some((kind, channel)),
@@ -179,7 +180,7 @@ fn run_len(batch: &[u8]) -> usize {
     len
 }
 
-/// Encodes all of a message but its payload.
+/// Encodes a message without its payload.
 fn encode_head<'o>(
     out: &'o mut Vec<u8>,
     protocol: Protocol,
@@ -199,7 +200,7 @@ fn encode_head<'o>(
 }
 
 impl Encoder {
-    /// The frame of a short run.
+    /// Returns the frame of a short run.
     fn short(
         &mut self,
         run: &[u8],
@@ -226,7 +227,7 @@ impl Encoder {
         self.cache.patterned.get_or_insert_with(|| (pattern.to_vec(), protocol, create())).2.clone()
     }
 
-    /// The frame with the payload of a long message.
+    /// Returns the frame with the payload of a long message.
     fn long(&mut self, payload: &[u8], effort: &Effort) -> SharedFrame {
         let create = || {
             let mut out = Vec::with_capacity(payload.len() + 32);
@@ -267,7 +268,8 @@ impl<X> Sender<'_, X> {
         }
     }
 
-    /// Queues one message with a private head. Its payload is `shared`, or else private too.
+    /// Queues one message with a private header. The payload is `shared` if given, and a private
+    /// copy otherwise.
     fn queue_one<C: Copy>(
         &mut self,
         connection: C,
@@ -322,7 +324,7 @@ impl Outlet {
 }
 
 impl<C: Copy> Fanout<C> {
-    /// The fan-out of the core with this number. Its work is added to `effort`.
+    /// Creates the fan-out of `core`. Its work is charged to `effort`.
     #[must_use]
     pub fn new(core: usize, directory: Arc<Directory>, effort: Effort) -> Self {
         Self {
@@ -344,28 +346,29 @@ impl<C: Copy> Fanout<C> {
         }
     }
 
-    /// True when [`Fanout::deliver`] has work to do.
+    /// Returns true if [`Fanout::deliver`] has work to do.
     #[inline]
     #[must_use]
     pub fn has_work(&self) -> bool {
         !self.batches.is_empty() || !self.lost.is_empty() || self.task.is_some()
     }
 
-    /// Bytes of the shared frames that connections still reference.
+    /// Returns the bytes of the shared frames that connections still reference.
     #[must_use]
     pub fn shared_bytes(&self) -> usize {
         self.encoder.frames.live_bytes()
     }
 
-    /// The argument for [`Replies::fill_output`](crate::replies::Replies::fill_output), in bytes. It shrinks with the
-    /// number of subscribers, which bounds the private copies of all of them and the work of one iteration.
+    /// Returns the argument for [`Replies::fill_output`](crate::replies::Replies::fill_output), in
+    /// bytes. It shrinks as the number of subscribers grows, which bounds both their private copies
+    /// and the work of one iteration.
     #[must_use]
     pub fn piece_bytes(&self) -> usize {
         (2 * Effort::TURN / self.subscriptions.subscriber_count().max(1))
             .clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX)
     }
 
-    /// Queues pending messages until none is left or the effort is spent.
+    /// Queues pending messages until none remains or the work budget is exhausted.
     pub fn deliver(&mut self, now: Instant, limits: Limits, connections: &mut impl Connections<C>) {
         self.subscriptions.renew_budgets(now);
         while let Some(task) = self.task.take().or_else(|| self.next_task()) {
@@ -387,7 +390,8 @@ impl<C: Copy> Fanout<C> {
         Some(Task::Run { len: run_len(&self.batches.front()?.messages[self.offset..]), next: 0 })
     }
 
-    /// Returns the rest of the task, if the effort was spent before its end.
+    /// Queues a run for its subscribers. Returns the remaining task if the work budget runs out
+    /// first.
     fn send_run(
         &mut self,
         len: usize,
@@ -417,7 +421,8 @@ impl<C: Copy> Fanout<C> {
         None
     }
 
-    /// Returns the rest of the task, if the effort was spent before its end.
+    /// Disconnects the subscribers of `topic`. Returns the remaining task if the work budget runs
+    /// out first.
     fn report_loss(
         &mut self,
         topic: Topic,

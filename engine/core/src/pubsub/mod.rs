@@ -1,23 +1,26 @@
-//! Messages for subscribers, and invalidations for near caches, over all cores and nodes. Nothing of it is stored.
+//! Pub/sub messages and client-side cache invalidations, across all cores and nodes. Nothing is
+//! persisted.
 //!
 //! ```text
-//!   PUBLISH ----------------+              +--> cores with subscribers or near caches
-//!                           +--> Router ---+--> listeners of the embedded API
-//!   stores --> ChangedKeys -+      ^       +--> nodes that want them --> their Router
+//!   PUBLISH ----------------+              +--> cores with subscribers or tracking clients
+//!                           +--> Router ---+--> embedded API listeners
+//!   stores --> ChangedKeys -+      ^       +--> subscribed nodes --> their Router
 //!                                  |
-//!   SUBSCRIBE, TRACKING ------> Directory <---> Announcer: what each node wants
+//!   SUBSCRIBE, TRACKING ------> Directory <---> Announcer: the topics of each node
 //! ```
 //!
-//! - [`directory`]: who wants which topic; [`announcer`] tells the other nodes
+//! - [`directory`]: the subscribers of each topic; [`announcer`]: announces them to other nodes
 //! - [`router`]: batches for cores and nodes; [`published`]: the messages of a transaction
-//! - [`subscriptions`]: those of one core's clients; [`fanout`]: queues messages on their connections
-//! - [`changed`]: keys that change or expire; [`tracking`]: the clients that have cached them; [`streams`]: whether the
-//!   changes of other nodes arrive
+//! - [`subscriptions`]: the subscriptions of one core's clients; [`fanout`]: queues messages on
+//!   their connections
+//! - [`changed`]: keys that change or expire; [`tracking`]: the clients that have cached them;
+//!   [`streams`]: detects gaps in the invalidations from other nodes
 //!
 //! # Invariants
 //!
-//! - A message arrives at most once. Those of one publisher take one way to each core, so they keep their order.
-//! - An invalidation that may have been lost is replaced by one for all keys.
+//! - A message is delivered at most once. The messages of one publisher take a single path to each
+//!   core, so they stay in order.
+//! - An invalidation that may have been lost is replaced by an invalidation of all keys.
 
 pub mod announcer;
 pub mod changed;

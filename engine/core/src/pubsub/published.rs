@@ -1,17 +1,18 @@
-//! The messages that a transaction or a script has published, on their way back with its reply.
+//! Attaches the messages that a transaction or script has published to its reply.
 //!
 //! ```text
-//!   | reply | entries | their length 4 | 0 |
+//!   | reply | entries | length of entries (4 bytes) | 0 |
 //! ```
 //!
-//! A transaction may run on any core or node, several times, and fail after it has run. Its reply reaches the client's
-//! core once, after its writes, and only if they were made: so that core sends the messages. A reply of RESP ends with a
-//! line feed, never with a zero.
+//! A transaction may run on any core or node, may run several times, and may fail after running.
+//! Its reply reaches the client's core exactly once, after its writes, and only if they were
+//! applied. That core therefore sends the messages. The trailer is unambiguous, because a RESP
+//! reply ends with a line feed and never with a zero.
 
-/// Most bytes of messages of one transaction.
+/// Maximum total size of the messages of one transaction, in bytes.
 pub(crate) const BYTES_MAX: usize = 32 << 20;
 
-/// Appends a batch of entries, if it has any, to a complete reply.
+/// Appends a batch of entries to a complete reply. Does nothing if the batch is empty.
 pub(crate) fn attach(reply: &mut Vec<u8>, entries: &[u8]) {
     if !entries.is_empty() {
         reply.extend_from_slice(entries);
@@ -20,7 +21,7 @@ pub(crate) fn attach(reply: &mut Vec<u8>, entries: &[u8]) {
     }
 }
 
-/// The reply for the client, and the entries behind it.
+/// Splits `bytes` into the reply for the client and the attached entries.
 #[inline]
 #[must_use]
 pub fn detach(bytes: &[u8]) -> (&[u8], &[u8]) {

@@ -1,16 +1,17 @@
-//! One core's batches of messages and changed keys, for the cores and nodes that want them.
+//! Batches one core's messages and changed keys for the subscribed cores and nodes.
 //!
 //! # Backpressure and loss
 //!
-//! The backlog of a core is what its [fan-out](super::fanout) has not processed yet. It depends on CPU time only, never on
-//! how fast subscribers read. As it grows past the [`Limits`]:
+//! The backlog of a core is the work that its [fan-out](super::fanout) has not processed yet. It
+//! depends only on CPU time, never on how fast subscribers read. As it grows past the [`Limits`]:
 //!
 //! 1. Each [`Publisher`] that keeps adding to it waits before its next command that can publish.
 //! 2. All publishers wait.
-//! 3. Messages that cannot wait (those of other nodes, and of transactions in flight) are dropped, except for a reserve
-//!    for quiet channels. The core is notified of each channel that has lost one, and disconnects only its subscribers.
+//! 3. Messages that cannot wait (those of other nodes, and of transactions in flight) are dropped,
+//!    except for a reserve for quiet channels. The core is notified of each channel that has lost a
+//!    message, and disconnects only that channel's subscribers.
 //!
-//! Invalidations have a separate limit. Beyond it they are replaced by one for all keys.
+//! Invalidations have a separate limit. Beyond it they are replaced by an invalidation of all keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -27,15 +28,15 @@ use super::streams::HEARTBEAT;
 use crate::account::Effort;
 use crate::replies::shared::REFERENCE_BYTES;
 
-/// Bytes of invalidations that may wait for one core.
+/// Maximum bytes of invalidations queued for one core.
 const INVALIDATION_BYTES_MAX: usize = 64 << 20;
 /// The fan-out never copies a longer message for each subscriber.
 pub(super) const COPY_BYTES_MAX: usize = 16 << 10;
-/// Bytes of messages that a core keeps for other nodes until this node is a member.
+/// Maximum bytes of messages that a core buffers for other nodes until this node becomes a member.
 const EARLY_BYTES_MAX: usize = 32 << 20;
-/// What a message to one subscriber counts, besides its bytes.
+/// The work charged for one message to one subscriber, in addition to its bytes.
 pub const DELIVERY_WORK: usize = 64;
-/// Most audiences that are kept, and the longest name among them.
+/// Maximum number of cached audiences. Names longer than `KEPT_NAME_BYTES_MAX` are not cached.
 const KEPT_COUNT_MAX: usize = 4_096;
 const KEPT_NAME_BYTES_MAX: usize = 256;
 
@@ -46,7 +47,8 @@ pub struct Limits {
     pub work: usize,
     /// The work that one publisher may add during a congestion before it waits.
     pub publisher_work: usize,
-    /// The bytes of messages beyond which they are dropped. All publishers wait from half of it on.
+    /// The bytes of queued messages beyond which new ones are dropped. All publishers wait once
+    /// half of it is reached.
     pub bytes: usize,
     /// The additional bytes for quiet channels, in a core's backlog or on a link to a peer.
     pub reserve_bytes: usize,
@@ -64,7 +66,8 @@ impl Default for Limits {
     }
 }
 
-/// What one connection has added to congested cores. The default has never published.
+/// The work that one connection has added to congested cores. The default value has never
+/// published.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Publisher {
     /// The congestion that `work` belongs to, counted from 1.
@@ -81,7 +84,7 @@ pub enum Intent {
     MayPublish,
 }
 
-/// What all cores have posted to one of them, and it has not processed yet.
+/// The work that all cores have posted to one core and that it has not processed yet.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 pub struct Backlog {
@@ -90,7 +93,7 @@ pub struct Backlog {
     invalidation_bytes: AtomicUsize,
 }
 
-/// Counts in a backlog until it is dropped.
+/// A charge against a backlog, released on drop.
 #[derive(Debug)]
 struct Charge {
     backlog: Arc<Backlog>,
@@ -121,34 +124,34 @@ impl Drop for Charge {
 /// A client, with the core that serves it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientAt {
-    /// Its number in the node.
+    /// The client ID, unique in the node.
     pub id: u64,
-    /// The number of the core.
+    /// The index of the core.
     pub core: usize,
 }
 
 /// Mail about `CLIENT TRACKING REDIRECT`.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Redirect {
-    /// Keys for the client `to`, which `from` has cached; `None` for all.
-    #[expect(missing_docs, reason = "the variant's text explains them")]
+    /// Invalidates, for client `to`, keys that `from` has cached. `None` means all keys.
+    #[expect(missing_docs, reason = "documented on the variant")]
     Keys { from: ClientAt, to: u64, keys: Option<Vec<Vec<u8>>> },
-    /// The client to which this one redirects is gone.
+    /// The redirect target of this client has disconnected.
     Broken(u64),
 }
 
 /// A batch for one core.
 #[derive(Debug, Default)]
 pub struct Delivery {
-    /// Entries of [`Entry::Message`].
+    /// Encoded [`Entry::Message`] entries.
     pub messages: Vec<u8>,
-    /// Other entries.
+    /// Encoded invalidation entries.
     pub changes: Vec<u8>,
-    /// For single clients.
+    /// Mail for individual clients.
     pub redirects: Vec<Redirect>,
-    /// The channels of which a message for this core was dropped.
+    /// The channels for which a message to this core was dropped.
     pub lost: BTreeSet<Topic>,
-    /// Any key may have changed.
+    /// True if any key may have changed.
     pub is_flushed: bool,
     work: usize,
     redirect_bytes: usize,
@@ -211,8 +214,9 @@ impl Outbox {
     }
 }
 
-/// The router of one core. A driver calls [`Router::collect`], [`Router::post`] and [`Router::poll_peer`] in each turn in
-/// which [`Router::has_work`], before replies leave; and at least every tenth of a second.
+/// The router of one core. The driver calls [`Router::collect`], [`Router::post`] and
+/// [`Router::poll_peer`] at least every 100 ms, and in each event loop iteration in which
+/// [`Router::has_work`], before replies are sent.
 #[derive(Debug)]
 pub struct Router {
     /// The same on all cores of a node.
@@ -220,30 +224,33 @@ pub struct Router {
     core: usize,
     changed: Rc<ChangedKeys>,
     effort: Effort,
-    /// Audiences as of this version of the directory, by their kinds.
+    /// The directory version for which the cached audiences, indexed by topic kind, are valid.
     version: u64,
     kept: [BTreeMap<Vec<u8>, Rc<Audience>>; 4],
     outboxes: Vec<Outbox>,
     has_mail: bool,
-    /// The congested core for which publishers wait, and the number of this congestion.
+    /// The congested core that publishers wait for. `congestion` numbers the current congestion.
     awaited: Option<usize>,
     congestion: u64,
     link_reserves: BTreeMap<NodeId, Reserve>,
     messages: BTreeMap<NodeId, Vec<u8>>,
-    /// Messages that were published before this node was a member, and the number of those that did not fit.
+    /// Messages published before this node became a member. `dropped_count` counts those that did
+    /// not fit.
     early: Vec<u8>,
     dropped_count: u64,
     changes: Vec<(NodeId, PeerMessage)>,
-    /// The last batch of changes for each node that wants them, and when the next is due.
+    /// For each tracking node, the position of the last batch of changes and the time at which the
+    /// next is due.
     streams: BTreeMap<NodeId, (Position, Instant)>,
-    /// [`Directory::tracking_beginnings`], as of this version of the directory.
+    /// [`Directory::tracking_beginnings`] as of directory version `streams_version`.
     beginnings: BTreeMap<NodeId, u64>,
     streams_version: u64,
     last_series: u64,
 }
 
 impl Router {
-    /// `backlogs` are those of all cores. `seed` must differ from run to run.
+    /// Creates the router of `core`. `backlogs` has one entry per core. `seed` must differ from run
+    /// to run.
     #[must_use]
     pub fn new(
         core: usize,
@@ -280,13 +287,13 @@ impl Router {
         }
     }
 
-    /// The directory of the node.
+    /// Returns the node's directory.
     #[inline]
     pub fn directory(&self) -> &Directory {
         self.changed.directory()
     }
 
-    /// The changed keys of this core.
+    /// Returns the changed keys of this core.
     #[inline]
     pub fn changed(&self) -> &ChangedKeys {
         &self.changed
@@ -309,7 +316,7 @@ impl Router {
         audience
     }
 
-    /// Sends a message to all who want it. Returns the number of its subscribers on this node.
+    /// Sends a message to all its subscribers. Returns the number of subscribers on this node.
     pub fn publish(
         &mut self,
         publisher: &mut Publisher,
@@ -337,7 +344,7 @@ impl Router {
         }
     }
 
-    /// Sends the messages that were published before this node was a member, if it is one now.
+    /// Sends the messages that were buffered before this node became a member, if it is one now.
     #[inline]
     fn send_early(&mut self) {
         if self.early.is_empty() || !self.directory().is_member() {
@@ -351,7 +358,8 @@ impl Router {
         }
     }
 
-    /// The number of messages for other nodes that were dropped since the last call, before this node was a member.
+    /// Returns and resets the number of messages for other nodes that were dropped before this node
+    /// became a member.
     pub fn take_dropped_count(&mut self) -> u64 {
         std::mem::take(&mut self.dropped_count)
     }
@@ -399,7 +407,7 @@ impl Router {
         audience
     }
 
-    /// Passes entries about changed keys to the cores with near caches; `None` for all keys.
+    /// Passes invalidation entries to the cores with tracking clients. `None` invalidates all keys.
     pub fn invalidate(&mut self, entries: Option<&[u8]>) {
         for (core, _) in &self.audience(TopicKind::Changes, b"").cores {
             let outbox = &mut self.outboxes[*core];
@@ -411,7 +419,8 @@ impl Router {
         }
     }
 
-    /// Sends mail to the core of a client. If too much waits there, it stands for all keys.
+    /// Sends redirect mail to a client's core. If that core's queue is full, the key list is
+    /// replaced by an invalidation of all keys.
     pub fn redirect(&mut self, core: usize, mut redirect: Redirect) {
         let outbox = &mut self.outboxes[core];
         if let Redirect::Keys { keys, .. } = &mut redirect {
@@ -424,19 +433,20 @@ impl Router {
         self.has_mail = true;
     }
 
-    /// True while a core to which this one has sent messages is congested.
+    /// Returns true while a core to which this core has sent messages is congested.
     #[inline]
     pub const fn is_congested(&self) -> bool {
         self.awaited.is_some()
     }
 
-    /// True when this core itself is congested. If so, the driver wakes the other cores after the fan-out has run.
+    /// Returns true if this core itself is congested. In that case the driver wakes the other cores
+    /// after the fan-out has run.
     pub fn is_backlogged(&self) -> bool {
         self.outboxes[self.core].backlog.work.load(Ordering::SeqCst) > self.limits.work
     }
 
-    /// Whether a connection must wait for [`Router::poll_room`] before a command that can publish. See the
-    /// [module](self) for the rules.
+    /// Returns true if a connection must wait for [`Router::poll_room`] before a command that can
+    /// publish. See the [module](self) for the rules.
     pub fn must_wait(&self, publisher: Publisher, intent: Intent) -> bool {
         let is_heavy =
             publisher.congestion == self.congestion && publisher.work > self.limits.publisher_work;
@@ -454,7 +464,7 @@ impl Router {
         has_ended
     }
 
-    /// True when there is something to send, or room for publishers that wait.
+    /// Returns true if there is something to send, or if waiting publishers may continue.
     #[inline]
     pub fn has_work(&self, now: WallTime) -> bool {
         self.has_mail
@@ -463,7 +473,7 @@ impl Router {
             || self.awaited.is_some_and(|core| self.outboxes[core].work() <= self.limits.work)
     }
 
-    /// Takes the keys that have changed or expired on this core.
+    /// Collects the keys that have changed or expired on this core.
     pub fn collect(&mut self, now: Now) {
         self.send_early();
         let written = self.changed.take(now.wall);
@@ -474,7 +484,7 @@ impl Router {
             return self.streams.clear();
         }
         let audience = self.audience(TopicKind::Changes, b"");
-        // A node that has ceased to want changes and begun again may have missed some.
+        // A node that stopped and restarted tracking may have missed changes.
         if std::mem::replace(&mut self.streams_version, self.version) != self.version {
             let beginnings = self.directory().tracking_beginnings();
             self.streams.retain(|node, _| beginnings.get(node) == self.beginnings.get(node));
@@ -490,7 +500,7 @@ impl Router {
             }
             (position.number, *due_at) = (position.number + 1, now.at + HEARTBEAT);
             let [core, core_count] = [self.core, self.outboxes.len()]
-                .map(|it| u32::try_from(it).expect("cores are few"));
+                .map(|it| u32::try_from(it).expect("the core count fits into u32"));
             let head = ChangesHead {
                 position: *position,
                 core,
@@ -501,8 +511,8 @@ impl Router {
         }
     }
 
-    /// Posts batches to cores, this one among them. `post` returns a batch for which there is no room; it is offered
-    /// again by the next call.
+    /// Posts batches to cores, including this one. If `post` returns a batch because the mailbox is
+    /// full, the next call offers it again.
     pub fn post(&mut self, mut post: impl FnMut(usize, Delivery) -> Option<Delivery>) {
         if !std::mem::take(&mut self.has_mail) {
             return;
@@ -518,8 +528,9 @@ impl Router {
         }
     }
 
-    /// Prepares a batch of messages for the link to `node`. If that is congested, it keeps only the messages that fit the
-    /// reserve for quiet channels. Returns whether it kept all.
+    /// Filters a batch of messages for the link to `node`. If the link is congested, only the
+    /// messages that fit into the reserve for quiet channels remain. Returns true if none was
+    /// dropped.
     pub fn admit_to_link(
         &mut self,
         node: NodeId,
@@ -541,7 +552,7 @@ impl Router {
         entries.len() == all.len()
     }
 
-    /// The next message for a peer. One that cannot be sent is dropped.
+    /// Returns the next message for a peer. The driver drops a message that it cannot send.
     pub fn poll_peer(&mut self) -> Option<(NodeId, PeerMessage)> {
         let messages =
             self.messages.pop_first().map(|(node, entries)| (node, PeerMessage::Messages(entries)));

@@ -1,8 +1,9 @@
-//! Watches whether the changed keys of all other nodes arrive. Where that is in doubt, near caches are emptied.
+//! Detects gaps in the invalidations from other nodes. Whenever one may have been missed,
+//! client-side caches are flushed.
 //!
-//! Each core of each peer sends a numbered series of batches, an empty one at least every [`HEARTBEAT`]. A batch that
-//! does not follow its predecessor, and a core without a recent batch, are lapses. A batch counts by the time at which
-//! it was sent, so that a link which is slow is one, too.
+//! Each core of each peer sends a numbered series of batches, and an empty batch at least every
+//! [`HEARTBEAT`]. A *lapse* is a batch that does not follow its predecessor, or a core without a
+//! recent batch. A batch is dated by its send time, so a slow link also causes a lapse.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,11 +11,12 @@ use std::time::Duration;
 use gridkv_cluster::wire::pubsub::{ChangesHead, Position};
 use gridkv_cluster::{NodeId, WallTime};
 
-/// Longest time between two batches of a core.
+/// Maximum interval between two batches from a core.
 pub const HEARTBEAT: Duration = Duration::from_millis(200);
-/// Longest time for which the changes of a core may be unknown.
+/// Maximum time for which the changes of a core may be unknown.
 pub const SILENCE_MAX: Duration = Duration::from_millis(1_500);
-/// Time between two lapses while a peer stays silent: values that were read meanwhile may come from it.
+/// Interval between lapses while a peer stays unreachable. Values read in the meantime may have
+/// come from that peer.
 const LAPSE_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
@@ -40,12 +42,13 @@ impl Peer {
     }
 }
 
-/// Also true after the clock was set back.
+/// Returns true if `a` and `b` differ by at least `distance` in either direction, which covers a
+/// clock that was set back.
 fn is_apart(a: WallTime, b: WallTime, distance: Duration) -> bool {
     a.saturating_since(b).max(b.saturating_since(a)) >= distance
 }
 
-/// The series that a node receives while it has near caches.
+/// The invalidation series that a node receives while it has tracking clients.
 #[derive(Debug, Default)]
 pub struct Streams {
     peers: BTreeMap<NodeId, Peer>,
@@ -53,7 +56,7 @@ pub struct Streams {
 }
 
 impl Streams {
-    /// Notes a batch. Returns true when changes before it may have been missed.
+    /// Records a batch. Returns true if earlier changes may have been missed.
     pub fn on_batch(&mut self, now: WallTime, from: NodeId, head: ChangesHead) -> bool {
         let peer = self.peers.entry(from).or_insert_with(|| Peer::new(now));
         if std::mem::replace(&mut peer.core_count, head.core_count) != head.core_count {
@@ -65,8 +68,8 @@ impl Streams {
         next != Some(head.position)
     }
 
-    /// Returns true when changes may have been missed. `alive` are the peers whose copies reads may use. Call it every
-    /// tenth of a second.
+    /// Returns true if changes may have been missed. `alive` lists the peers whose replicas may
+    /// serve reads. Call this every 100 ms.
     pub fn poll_lapse(&mut self, now: WallTime, alive: &BTreeSet<NodeId>) -> bool {
         let has_lost_peer = self.peers.extract_if(.., |node, _| !alive.contains(node)).count() > 0;
         for node in alive {

@@ -22,20 +22,21 @@ pub(super) const KEYSPACE: &[u8] = b"__keyspace@0__:";
 /// The prefix of the channels that report the keys of one event.
 pub(super) const KEYEVENT: &[u8] = b"__keyevent@0__:";
 
-/// Most patterns of one client, and of one user with restricted rights on a core.
+/// Maximum number of patterns per client. `USER_PATTERN_COUNT_MAX` applies per restricted user and
+/// core.
 const PATTERN_COUNT_MAX: usize = 1_024;
 const USER_PATTERN_COUNT_MAX: usize = 16 * PATTERN_COUNT_MAX;
-/// Most channels of one client: they are all unsubscribed in one step.
+/// Maximum number of channels per client, because all of them are unsubscribed in one step.
 const CHANNEL_COUNT_MAX: usize = 100_000;
 /// A name is stored for its client, its core and the node.
 const NAME_COPY_COUNT: usize = 3;
 
 /// The interval to which the budgets below apply. A step takes about a nanosecond.
 const WORK_INTERVAL: Duration = Duration::from_secs(1);
-/// Comparison steps for one client, and for one user with restricted rights.
+/// Budget of matching steps per client. `USER_WORK_MAX` applies per restricted user.
 const WORK_MAX: u64 = 100_000_000;
 const USER_WORK_MAX: u64 = 2 * WORK_MAX;
-/// Comparison steps for one message and one client.
+/// Budget of matching steps per message and client.
 const MESSAGE_WORK_MAX: u64 = 200_000;
 /// The publisher chooses the channel name, so this many passes over it are not charged to a subscriber.
 const FREE_PASS_COUNT: u64 = 32;
@@ -43,11 +44,11 @@ const FREE_PASS_COUNT: u64 = 32;
 /// The client that subscribes. `C` identifies a connection to the driver.
 #[derive(Debug)]
 pub struct Applicant<'a, C> {
-    /// Its number, unique in the node.
+    /// The client ID, unique in the node.
     pub client: u64,
     /// Its connection.
     pub connection: C,
-    /// The name of its user, if that has restricted rights.
+    /// The name of the client's user, if that user is restricted.
     pub user: Option<&'a str>,
     /// The accounts to which the memory of its subscriptions is charged.
     pub owner: Owner,
@@ -64,7 +65,7 @@ pub struct Subscriptions<C> {
     with_patterns: BTreeSet<u64>,
     /// Subscribers with a name that a keyspace event can match.
     with_events: BTreeSet<u64>,
-    /// The totals of users with restricted rights.
+    /// The totals of restricted users.
     users: BTreeMap<String, UserTotals>,
     /// The start of the current [`WORK_INTERVAL`].
     counted_since: Instant,
@@ -106,7 +107,8 @@ const fn bytes_of(name: &[u8]) -> usize {
     NAME_COPY_COUNT * (name.len() + ENTRY_BYTES)
 }
 
-/// Whether a keyspace event can match a subscription. For a pattern this may be a false positive.
+/// Returns true if a keyspace event can match a subscription. For a pattern this may be a false
+/// positive.
 #[must_use]
 pub fn is_for_events(kind: TopicKind, name: &[u8]) -> bool {
     let is_special = |byte: &u8| matches!(byte, b'*' | b'?' | b'[' | b'\\');
@@ -123,7 +125,7 @@ impl UserTotals {
     fn check(&self) -> Result<(), Failure> {
         if self.pattern_count >= USER_PATTERN_COUNT_MAX {
             return Err(Failure::text(format!(
-                "ERR a user can subscribe to {USER_PATTERN_COUNT_MAX} patterns"
+                "ERR a user may subscribe to at most {USER_PATTERN_COUNT_MAX} patterns"
             )));
         }
         if self.work > USER_WORK_MAX {
@@ -160,7 +162,9 @@ impl<C: Copy> Subscriptions<C> {
             _ => (CHANNEL_COUNT_MAX, "channels"),
         };
         if self.counts(applicant.client)[kind as usize] >= count_max {
-            return Err(Failure::text(format!("ERR a client can subscribe to {count_max} {what}")));
+            return Err(Failure::text(format!(
+                "ERR a client may subscribe to at most {count_max} {what}"
+            )));
         }
         let user = applicant.user.filter(|_| kind == TopicKind::Pattern);
         user.and_then(|user| self.users.get(user)).map_or(Ok(()), UserTotals::check)
@@ -271,25 +275,25 @@ impl<C: Copy> Subscriptions<C> {
         }
     }
 
-    /// The numbers of a client's channels, patterns and shard channels.
+    /// Returns the numbers of a client's channels, patterns and shard channels.
     #[must_use]
     pub fn counts(&self, client: u64) -> [usize; 3] {
         self.subscribers.get(&client).map_or([0; 3], |it| it.names.each_ref().map(BTreeSet::len))
     }
 
-    /// The number of clients with subscriptions.
+    /// Returns the number of clients with subscriptions.
     #[must_use]
     pub fn subscriber_count(&self) -> usize {
         self.subscribers.len()
     }
 
-    /// Whether a keyspace event can match any subscription.
+    /// Returns true if a keyspace event can match any subscription.
     #[must_use]
     pub fn wants_events(&self) -> bool {
         !self.with_events.is_empty()
     }
 
-    /// Copies of a client's subscribed names of one kind, sorted.
+    /// Returns the sorted names of a client's subscriptions of one kind.
     #[must_use]
     pub fn names(&self, client: u64, kind: TopicKind) -> Vec<Vec<u8>> {
         self.subscribers
@@ -300,7 +304,7 @@ impl<C: Copy> Subscriptions<C> {
             .collect()
     }
 
-    /// Whether `is_allowed` accepts every subscription of a client.
+    /// Returns true if `is_allowed` accepts every subscription of a client.
     pub fn all(&self, client: u64, is_allowed: impl Fn(TopicKind, &[u8]) -> bool) -> bool {
         let Some(subscriber) = self.subscribers.get(&client) else { return true };
         KINDS
@@ -308,8 +312,8 @@ impl<C: Copy> Subscriptions<C> {
             .all(|kind| subscriber.names[kind as usize].iter().all(|name| is_allowed(kind, name)))
     }
 
-    /// Visits the subscribers of a channel and the clients with patterns, each once, in the order of their numbers from
-    /// `first` on. Stops after `visit` has returned false, and then returns the number at which to resume.
+    /// Visits the subscribers of a channel and the clients with patterns, once each, in ID order
+    /// starting at `first`. If `visit` returns false, stops and returns the ID at which to resume.
     pub(super) fn visit(
         &mut self,
         (kind, channel): (TopicKind, &[u8]),
@@ -344,7 +348,8 @@ impl<C: Copy> Subscriptions<C> {
         }
     }
 
-    /// Visits the clients that a keyspace event can match and that `is_allowed` accepts. All their comparisons count.
+    /// Visits the clients that a keyspace event can match and that `is_allowed` accepts. All
+    /// matching steps are charged to them.
     pub(super) fn visit_for_event<X>(
         &mut self,
         channel: &[u8],
@@ -363,7 +368,7 @@ impl<C: Copy> Subscriptions<C> {
         }
     }
 
-    /// The connections of the clients that a keyspace event can match.
+    /// Returns the connections of the clients that a keyspace event can match.
     pub(super) fn event_connections(&self) -> impl Iterator<Item = C> {
         self.with_events.iter().map(|client| self.subscribers[client].connection)
     }

@@ -1,4 +1,4 @@
-//! The parts of pub/sub, with lost messages and chosen times.
+//! Tests of the pub/sub components, with message loss and controlled time.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -52,7 +52,8 @@ impl Node {
     }
 }
 
-/// Two nodes change their minds, restart, give each other up and lose messages; then all is quiet.
+/// Two nodes change their subscriptions, restart, declare each other dead and lose messages. They
+/// converge once the faults stop.
 #[test]
 fn interests_arrive_despite_losses_and_restarts() {
     for seed in 0..200 {
@@ -112,7 +113,7 @@ fn subscription_waits_only_for_reachable_peers() {
     assert!(node.announcer.turn(later, &node.directory, Some(&alive), |_, _| false));
 }
 
-/// The peer has more topics than one update takes.
+/// The peer has more topics than fit into one update.
 #[test]
 fn unknown_peer_gets_every_message() {
     let (mut node, mut peer, now) = (Node::new(1), Node::new(2), Instant::ZERO);
@@ -216,7 +217,7 @@ fn trackers_are_told_once_for_each_read() {
     assert_eq!([told(b"b1", 0), told(b"b1", 3), told(b"c", 0)], [vec![3], vec![3], vec![]]);
 }
 
-/// The router of the first of two cores; the second has a subscriber of this topic.
+/// Creates the router of the first of two cores. The second core has a subscriber to `topic`.
 fn router(topic: &Topic) -> Router {
     let directory = Arc::new(Directory::default());
     directory.add(topic, Subscriber::Client(1));

@@ -1,7 +1,8 @@
-//! The near caches of one core's clients: who has read which key, and who wants all keys with a prefix.
+//! Key tracking for the client-side caches of one core's clients: the keys that each client has
+//! read, and the prefixes that it subscribes to.
 //!
-//! A key is noted here before its read is sent, so no change after the read can miss it. Only 64 bits of a keyed hash
-//! are kept: an invalidation brings its key along.
+//! A key is recorded before its read is dispatched, so no change after the read can be missed. Only
+//! a 64-bit keyed hash is stored, because an invalidation carries its key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,64 +11,66 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::router::ClientAt;
 
-/// Most pairs of a key and a client on one core, of about 30 bytes each. Beyond it their caches are emptied.
+/// Maximum number of (key, client) pairs on one core, at about 30 bytes each. Beyond it, the
+/// clients' caches are flushed.
 pub const READ_COUNT_MAX: usize = 1 << 20;
 
-/// The keys of which a client is told.
+/// The keys for which a client receives invalidations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Mode {
-    /// All that it has read.
+    /// All keys that the client has read.
     #[default]
     Reads,
-    /// Those that it has read after `CLIENT CACHING YES`.
+    /// Keys read after `CLIENT CACHING YES`.
     OptIn,
-    /// Those that it has read, unless after `CLIENT CACHING NO`.
+    /// All keys read, except after `CLIENT CACHING NO`.
     OptOut,
-    /// All with its prefixes.
+    /// All keys that match the client's prefixes.
     Broadcast,
 }
 
 /// The options of `CLIENT TRACKING ON`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Options {
-    /// Which keys.
+    /// The tracking mode.
     pub mode: Mode,
-    /// For [`Mode::Broadcast`]; none begins with another.
+    /// The prefixes for [`Mode::Broadcast`]. None is a prefix of another.
     pub prefixes: BTreeSet<Vec<u8>>,
-    /// The client is not told of its own writes.
+    /// True if the client receives no invalidations for its own writes.
     pub skips_own: bool,
-    /// The client that is told in its place.
+    /// The client that receives the invalidations instead.
     pub redirect: Option<ClientAt>,
 }
 
-/// The clients of a core that have near caches, by their numbers. `C` is what the driver keeps with each.
+/// The tracking clients of a core, by ID. `C` is the driver's state for each client.
 #[derive(Debug)]
 pub struct Trackers<C> {
     seed: u64,
     clients: BTreeMap<u64, (Options, C)>,
-    /// Hashes of keys, each with a client that has read it. Clients that have left stay until the key changes.
+    /// Pairs of a key hash and a client that has read the key. Entries of departed clients remain
+    /// until the key changes.
     reads: BTreeSet<(u64, u64)>,
     prefixes: BTreeMap<Vec<u8>, BTreeSet<u64>>,
 }
 
 impl<C> Trackers<C> {
-    /// `seed` keys the hashes.
+    /// Creates an empty table. `seed` keys the hashes.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self { seed, clients: BTreeMap::new(), reads: BTreeSet::new(), prefixes: BTreeMap::new() }
     }
 
-    /// The options of a client that has a near cache.
+    /// Returns the options of a tracking client.
     pub fn get(&self, client: u64) -> Option<&(Options, C)> {
         self.clients.get(&client)
     }
 
-    /// The number of clients, of keys that they have read, and of prefixes.
+    /// Returns the numbers of clients, tracked reads and prefixes.
     pub fn counts(&self) -> [usize; 3] {
         [self.clients.len(), self.reads.len(), self.prefixes.len()]
     }
 
-    /// Adds a client, or gives it other options. Its prefixes must include the earlier ones.
+    /// Adds a client or replaces its options. The new prefixes must include the previous ones.
     pub fn insert(&mut self, client: u64, options: Options, kept: C) {
         for prefix in &options.prefixes {
             self.prefixes.entry(prefix.clone()).or_default().insert(client);
@@ -75,7 +78,7 @@ impl<C> Trackers<C> {
         self.clients.insert(client, (options, kept));
     }
 
-    /// Returns whether the client had a near cache.
+    /// Removes a client. Returns true if it was tracking.
     pub fn remove(&mut self, client: u64) -> bool {
         let Some((options, _)) = self.clients.remove(&client) else { return false };
         for prefix in &options.prefixes {
@@ -91,24 +94,25 @@ impl<C> Trackers<C> {
         true
     }
 
-    /// Notes that a client is about to read a key.
+    /// Records that a client is about to read a key.
     pub fn on_read(&mut self, client: u64, key: &[u8]) {
         self.reads.insert((xxh3_64_with_seed(key, self.seed), client));
     }
 
-    /// True when [`Trackers::flush`] is due.
+    /// Returns true if the table is over its limit and [`Trackers::flush`] must be called.
     #[inline]
     pub fn is_overfull(&self) -> bool {
         self.reads.len() > READ_COUNT_MAX
     }
 
-    /// Forgets all reads. Returns the clients, whose caches have to be emptied.
+    /// Forgets all reads. Returns the clients whose caches must be flushed.
     pub fn flush(&mut self) -> Vec<u64> {
         self.reads.clear();
         self.clients.keys().copied().collect()
     }
 
-    /// Calls `tell` with each client and the keys that it has to drop; `None` for all.
+    /// Calls `tell` with each affected client and the keys that it must drop. `None` means all
+    /// keys.
     pub fn invalidate(
         &mut self,
         entries: &[u8],
@@ -124,7 +128,7 @@ impl<C> Trackers<C> {
         for entry in Entry::all(entries) {
             let Entry::Changed { key, writer } = entry else { continue };
             let hash = xxh3_64_with_seed(key, self.seed);
-            // A client that is not told of its write may keep the key.
+            // A client that is not notified of its own write may keep caching the key.
             let is_silent = |client| {
                 client == writer && self.clients.get(&client).is_some_and(|it| it.0.skips_own)
             };

@@ -1,7 +1,8 @@
-//! The commands in an append-only file: as clients send them, with notes in between.
+//! Reads the commands in an append-only file. They are stored as clients send them, with
+//! annotations in between.
 //!
 //! ```text
-//!   #TS:1734900000            the time of what follows
+//!   #TS:1734900000            timestamp of the commands that follow
 //!   *3 | $3 | SET | $1 | k | $1 | v
 //! ```
 
@@ -9,13 +10,14 @@ use std::io::{self, BufRead, ErrorKind, Read};
 
 use super::{STRING_BYTES_MAX, invalid};
 
-/// Largest number of words of a command, as in Redis. Memory is allocated only for words that the file contains.
+/// Maximum number of arguments of a command, as in Redis. Memory is allocated only for arguments
+/// that the file contains.
 const WORD_COUNT_MAX: u64 = (1 << 31) - 1;
-/// Longest line with a length.
+/// Maximum size of a length line, in bytes.
 const LINE_BYTES_MAX: u64 = 1 << 10;
 
-/// The commands, each as its words. After an error the iterator ends. If the file ends within a command, as after a
-/// crash, the error is of the kind `UnexpectedEof`.
+/// An iterator over commands, each as its list of arguments. It ends after an error. If the file
+/// ends within a command, as it can after a crash, the error kind is `UnexpectedEof`.
 #[derive(Debug)]
 pub struct Commands<R> {
     input: R,
@@ -37,7 +39,7 @@ impl<R: BufRead> Commands<R> {
             return Ok(None);
         }
         let count = number(&line, b'*').filter(|count| (1..=WORD_COUNT_MAX).contains(count));
-        let count = count.ok_or_else(|| invalid("no command where one begins"))?;
+        let count = count.ok_or_else(|| invalid("expected the start of a command"))?;
         (0..count).map(|_| self.word()).collect::<io::Result<_>>().map(Some)
     }
 
@@ -47,7 +49,7 @@ impl<R: BufRead> Commands<R> {
             return Err(ErrorKind::UnexpectedEof.into());
         }
         let len = number(&line, b'$').filter(|len| *len <= STRING_BYTES_MAX);
-        let len = len.ok_or_else(|| invalid("a command with a word of unknown length"))?;
+        let len = len.ok_or_else(|| invalid("invalid argument length"))?;
         let mut word = Vec::new();
         (&mut self.input).take(len + 2).read_to_end(&mut word)?;
         if (word.len() as u64) < len + 2 {
@@ -60,14 +62,14 @@ impl<R: BufRead> Commands<R> {
         Ok(word)
     }
 
-    /// A line with its end; empty at the end of the file.
+    /// Reads a line including its terminator. Returns an empty line at the end of the file.
     fn line(&mut self) -> io::Result<Vec<u8>> {
         let mut line = Vec::new();
         (&mut self.input).take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
         match line.last() {
             None | Some(b'\n') => Ok(line),
             Some(_) if (line.len() as u64) < LINE_BYTES_MAX => Err(ErrorKind::UnexpectedEof.into()),
-            Some(_) => Err(invalid("a line without an end")),
+            Some(_) => Err(invalid("a line is too long or not terminated")),
         }
     }
 }
@@ -85,7 +87,7 @@ impl<R: BufRead> Iterator for Commands<R> {
     }
 }
 
-/// The number in a line that begins with `mark`.
+/// Parses the number in a line that starts with `mark`.
 fn number(line: &[u8], mark: u8) -> Option<u64> {
     let digits = line.strip_prefix(&[mark])?.trim_ascii_end();
     std::str::from_utf8(digits).ok()?.parse().ok()

@@ -1,12 +1,12 @@
-//! Hashes in files and payloads of Redis and Valkey.
+//! Decodes the hashes in RDB files and `DUMP` payloads of Redis and Valkey.
 //!
 //! | type | fields | expiries |
 //! |---|---|---|
 //! | 4 | a count, then names and values | none |
-//! | 13, 16 | in a ziplist, in a listpack | none |
-//! | 22 of Valkey | as 4 | 8 bytes behind each value; all ones for none |
-//! | 22, 24 of Redis | as 4 | a length before each name; 0 for none. 24 counts them from 1 before a time at its head |
-//! | 23, 25 | in a listpack; 25 has a time at its head | an element behind each value; 0 for none |
+//! | 13, 16 | ziplist, listpack | none |
+//! | 22 (Valkey) | as type 4 | 8 bytes after each value; all ones for none |
+//! | 22, 24 (Redis) | as type 4 | a length before each name; 0 for none. In type 24 it is the offset from a leading time, plus 1 |
+//! | 23, 25 | listpack; type 25 has a leading time | an element after each value; 0 for none |
 
 use std::io::{self, BufRead};
 
@@ -18,7 +18,7 @@ use super::packed::Packing;
 use super::{Counting, Dialect, Value, invalid};
 use crate::shard::parse_integer;
 
-/// The type of a hash that is skipped.
+/// The type name reported for a hash that is skipped because of its size.
 pub(super) const TOO_LONG: &str = "hash that is too long";
 
 /// A name, a value, and an expiry in milliseconds.
@@ -46,19 +46,20 @@ impl<R: BufRead> Counting<R> {
         }
         Edit::normalize(&mut edits);
         if edits.len() != fields.len() {
-            return Err(invalid("a hash has a field twice"));
+            return Err(invalid("a hash has a duplicate field"));
         }
         let mut value = Vec::new();
         Fields::default().write(&edits, None, None, &mut value);
         Ok(Value::Hash(value))
     }
 
-    /// A field takes a hundred bytes while it is read, however short it is.
+    /// Returns the maximum number of fields. While it is read, even a short field takes about 100
+    /// bytes.
     fn field_count_max(&self) -> u64 {
         (self.string_bytes_max / 16).max(1_024)
     }
 
-    /// `None` if they are too long or too many.
+    /// Reads the fields of an unpacked hash. Returns `None` if they are too long or too many.
     fn listed_fields(
         &mut self,
         kind: u8,
@@ -80,7 +81,7 @@ impl<R: BufRead> Counting<R> {
             } else {
                 None
             };
-            // Compressed strings may be many times as long as their input.
+            // Compressed strings can expand to many times their input size.
             bytes += (name.len() + value.len() + 3) as u64;
             fields.take_if(|_| bytes > self.string_bytes_max);
             if let Some(fields) = &mut fields {
@@ -101,7 +102,8 @@ impl<R: BufRead> Counting<R> {
             return Ok(None);
         }
         let elements = elements.filter(|it| it.len() % step == 0);
-        let mut elements = elements.ok_or_else(|| invalid("a hash cannot be unpacked"))?;
+        let mut elements = elements
+            .ok_or_else(|| invalid("a hash has an invalid ziplist or listpack encoding"))?;
         let field = |words: &mut [Vec<u8>]| {
             let at =
                 words.get(2).and_then(|at| parse_integer(at)?.try_into().ok()).filter(|at| *at > 0);

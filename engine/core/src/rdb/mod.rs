@@ -1,16 +1,19 @@
-//! Redis' and Valkey's format for files and for `DUMP`. Strings and hashes are read with their expiries; keys of other types
-//! are skipped, and reported by type.
+//! The RDB format that Redis and Valkey use for dump files and for `DUMP`. Strings and hashes are
+//! read with their expiries. Keys of other types are skipped and reported by type.
 //!
 //! ```text
-//!   REDIS0011 | items, each after a byte that says what it is | 255 | CRC-64 of all before, 8 bytes; 0: none
+//!   REDIS0011 | items, each preceded by a type or opcode byte | 255 | CRC-64, 8 bytes; 0 for none
 //!   VALKEY080
 //! ```
 //!
-//! Based on `rdb.h` and `rdb.c` of Redis 7.2 and on files written by Redis 8.8 and Valkey 9.1. Valkey 9 numbers its
-//! versions from 80 and assigns its own meanings to type 22 and opcode 243. LZF is that of libLZF.
+//! The checksum covers all preceding bytes.
 //!
-//! Both servers allocate a new type or opcode when a layout changes. Any version is therefore accepted, and reading
-//! fails at the first type or opcode that is not known.
+//! Based on `rdb.h` and `rdb.c` of Redis 7.2 and on files written by Redis 8.8 and Valkey 9.1.
+//! Valkey 9 numbers its versions from 80 and assigns its own meanings to type 22 and opcode 243.
+//! The compression format is that of libLZF.
+//!
+//! Both servers allocate a new type or opcode when a layout changes. Any version is therefore
+//! accepted, and reading fails at the first unknown type or opcode.
 
 mod commands;
 mod hashes;
@@ -31,27 +34,27 @@ use self::writer::{type_of, write_value};
 pub use self::commands::Commands;
 pub use self::writer::Writer;
 
-/// The version in the output of `DUMP`: Redis from 5.0 on accepts it, and all versions of Valkey.
+/// The version that `DUMP` writes. Redis 5.0 and later and all versions of Valkey accept it.
 const DUMP_VERSION: u16 = 9;
 /// The first version of Valkey's own numbering. Valkey 8 and earlier use the numbers of Redis.
 const VALKEY_VERSION: u16 = 80;
 /// Files of earlier versions have no checksum.
 const CHECKSUM_VERSION_MIN: u16 = 5;
-/// Longest string in Redis, in bytes.
+/// Maximum string length in Redis, in bytes.
 const STRING_BYTES_MAX: u64 = 512 << 20;
 const TYPE_STRING: u8 = 0;
 const TYPE_HASH: u8 = 4;
-/// A hash whose fields expire, in Valkey 9. Redis has another format under this number.
+/// A hash with field expiries in Valkey 9. Redis uses this number for a different format.
 const TYPE_EXPIRING_HASH: u8 = 22;
 /// Module metadata for the next key in Redis; an unfinished slot import in Valkey.
 const OPCODE_METADATA: u8 = 0xf3;
-/// An auxiliary field with the expiries of the next hash, 8 bytes for each field. The version of files that all servers
-/// load has no other place for them.
+/// An auxiliary field with the field expiries of the next hash, 8 bytes per field. The RDB version
+/// that all servers can load has no other place for them.
 const FIELD_EXPIRIES: &[u8] = b"gridkv-field-expiries";
 
 static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
-/// Whose types and opcodes a file or payload has.
+/// The server whose types and opcodes a file or payload uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Dialect {
     Redis,
@@ -59,12 +62,12 @@ enum Dialect {
 }
 
 impl Dialect {
-    /// The dialect of a `DUMP` payload, which carries a version but no signature.
+    /// Returns the dialect of a `DUMP` payload, which carries a version but no signature.
     const fn of(version: u16) -> Self {
         if version < VALKEY_VERSION { Self::Redis } else { Self::Valkey }
     }
 
-    /// The data type that a type byte encodes, or `None` if the byte is not known.
+    /// Returns the data type that a type byte encodes, or `None` if the byte is unknown.
     const fn type_name(self, kind: u8) -> Option<&'static str> {
         Some(match (kind, self) {
             (TYPE_STRING, _) => "string",
@@ -81,7 +84,7 @@ impl Dialect {
     }
 }
 
-/// A key of a file.
+/// A key in an RDB file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// The number of its database.
@@ -90,19 +93,19 @@ pub struct Entry {
     pub key: Vec<u8>,
     /// Its value.
     pub value: Value,
-    /// When it expires, in milliseconds since 1970.
+    /// The expiry, in milliseconds since the Unix epoch.
     pub expires_at: Option<u64>,
 }
 
-/// The value of a key in a file of Redis. Only strings and hashes are read; for other values the type is
-/// reported.
+/// The value of a key in an RDB file. Only strings and hashes are read. For other values, only the
+/// type is reported.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
     /// A string.
     String(Vec<u8>),
-    /// A hash, in the bytes of [`gridkv_cluster::hash`].
+    /// A hash, in the encoding of [`gridkv_cluster::hash`].
     Hash(Vec<u8>),
-    /// A value of another type, by its name: `list`, `set`, ...
+    /// A value of another type, identified by its name: `list`, `set`, ...
     Other(&'static str),
 }
 
@@ -110,8 +113,8 @@ fn invalid(what: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, what.into())
 }
 
-/// The keys of a file, one after the other. After an error the iterator ends. A wrong checksum is an error behind the
-/// last key: read a file to its end before its keys are used.
+/// An iterator over the keys of an RDB file. It ends after an error. A checksum mismatch is
+/// reported after the last key, so read a file to its end before using its keys.
 #[derive(Debug)]
 pub struct Entries<R> {
     input: Counting<R>,
@@ -126,17 +129,17 @@ impl<R: BufRead> Entries<R> {
     ///
     /// # Errors
     ///
-    /// When it is not a file of Redis or Valkey, or has an impossible version; and any error of `input`.
+    /// Fails if the input is not a Redis or Valkey dump, has an invalid version, or cannot be read.
     pub fn new(input: R) -> io::Result<Self> {
         let mut input = Counting::new(input, Dialect::Redis);
         let head: [u8; 9] = input.array()?;
         let digits = match &head {
             [b'R', b'E', b'D', b'I', b'S', digits @ ..] => &digits[..],
             [b'V', b'A', b'L', b'K', b'E', b'Y', digits @ ..] => &digits[..],
-            _ => return Err(invalid("this is no file of Redis or Valkey (dump.rdb)")),
+            _ => return Err(invalid("not a Redis or Valkey dump file (dump.rdb)")),
         };
         let version = std::str::from_utf8(digits).ok().and_then(|it| it.parse::<u16>().ok());
-        let version = version.ok_or_else(|| invalid("its version is no number"))?;
+        let version = version.ok_or_else(|| invalid("the dump version is not a number"))?;
         let dialect = if digits.len() == 4 { Dialect::Redis } else { Dialect::Valkey };
         if Dialect::of(version) != dialect {
             return Err(invalid(format!("{dialect:?} has no dump version {version}")));
@@ -145,30 +148,31 @@ impl<R: BufRead> Entries<R> {
         Ok(Self { input, version, database: 0, libraries: Vec::new(), is_over: false })
     }
 
-    /// The names of the libraries of functions that were skipped so far.
+    /// Returns the names of the function libraries skipped so far.
     #[must_use]
     pub fn libraries(&self) -> &[String] {
         &self.libraries
     }
 
-    /// What follows the file. An append-only file may begin with one, and go on with [`Commands`].
+    /// Returns the input that follows the dump. An append-only file may start with a dump and
+    /// continue with [`Commands`].
     #[must_use]
     pub fn into_rest(self) -> R {
         self.input.input
     }
 
-    /// Reads and compares the checksum.
+    /// Reads and verifies the checksum.
     fn check(&mut self) -> io::Result<()> {
         if self.version < CHECKSUM_VERSION_MIN {
             return Ok(());
         }
         let expected = self.input.checksum.clone().finalize();
         let found = u64::from_le_bytes(self.input.array()?);
-        // Zero stands for no checksum (`rdbchecksum no`).
+        // Zero means that the file has no checksum (`rdbchecksum no`).
         if found == 0 || found == expected { Ok(()) } else { Err(invalid("the checksum is wrong")) }
     }
 
-    /// The next key; `None` at the end.
+    /// Reads the next key. Returns `None` at the end of the dump.
     fn read(&mut self) -> io::Result<Option<Entry>> {
         let mut expires_at = None;
         loop {
@@ -195,7 +199,7 @@ impl<R: BufRead> Entries<R> {
                 0xf8 => self.input.skip_lens(1)?,
                 0xf9 => self.input.skip::<1>()?,
                 0xf7 => {
-                    // The module, then the time at which its data is to be read.
+                    // The module ID, then the load phase of its data.
                     self.input.skip_lens(3)?;
                     self.input.skip_module()?;
                 }
@@ -241,7 +245,7 @@ impl<R: BufRead> Iterator for Entries<R> {
     }
 }
 
-/// The name of a library of functions, from the first line of its source: `#!lua name=NAME`.
+/// Returns the name of a function library from the first line of its source: `#!lua name=NAME`.
 pub(crate) fn library_name(source: &[u8]) -> String {
     let first = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
     let text = String::from_utf8_lossy(&first[..first.len().min(256)]).into_owned();
@@ -249,7 +253,7 @@ pub(crate) fn library_name(source: &[u8]) -> String {
     name.unwrap_or("?").to_owned()
 }
 
-/// An input that counts the bytes read, and computes their checksum.
+/// A reader that counts the bytes read and computes their checksum.
 struct Counting<R> {
     input: R,
     dialect: Dialect,
@@ -289,8 +293,9 @@ impl<R: BufRead> Counting<R> {
 
     fn check_len(&self, len: u64) -> io::Result<()> {
         let is_short = len <= self.string_bytes_max;
-        let too_long =
-            || io::Error::new(ErrorKind::FileTooLarge, format!("a string of {len} bytes"));
+        let too_long = || {
+            io::Error::new(ErrorKind::FileTooLarge, format!("a string of {len} bytes is too long"))
+        };
         is_short.then_some(()).ok_or_else(too_long)
     }
 
@@ -298,7 +303,7 @@ impl<R: BufRead> Counting<R> {
         Ok(self.array::<1>()?[0])
     }
 
-    /// Reads `len` bytes. A length beyond the end of the input costs no memory.
+    /// Reads `len` bytes. A length beyond the end of the input allocates no extra memory.
     fn bytes(&mut self, len: u64) -> io::Result<Vec<u8>> {
         self.check_len(len)?;
         let mut bytes = Vec::new();
@@ -308,7 +313,7 @@ impl<R: BufRead> Counting<R> {
         if bytes.len() as u64 == len { Ok(bytes) } else { Err(ErrorKind::UnexpectedEof.into()) }
     }
 
-    /// A length, or the number of a special encoding.
+    /// Reads a length, or the number of a special encoding.
     fn prefix(&mut self) -> io::Result<Prefix> {
         let first = self.byte()?;
         let low = u64::from(first & 0x3f);
@@ -318,14 +323,14 @@ impl<R: BufRead> Counting<R> {
             (_, 0x80) => Prefix::Len(u64::from(u32::from_be_bytes(self.array()?))),
             (_, 0x81) => Prefix::Len(u64::from_be_bytes(self.array()?)),
             (3, _) => Prefix::Encoding(first & 0x3f),
-            _ => return Err(invalid(format!("a length that begins with {first:#x}"))),
+            _ => return Err(invalid(format!("invalid length prefix {first:#x}"))),
         })
     }
 
     fn len(&mut self) -> io::Result<u64> {
         match self.prefix()? {
             Prefix::Len(len) => Ok(len),
-            Prefix::Encoding(_) => Err(invalid("a string where a number is expected")),
+            Prefix::Encoding(_) => Err(invalid("expected a length, but found an encoded string")),
         }
     }
 
@@ -339,9 +344,9 @@ impl<R: BufRead> Counting<R> {
                 let (packed_len, len) = (self.len()?, self.len()?);
                 self.check_len(len)?;
                 let packed = self.bytes(packed_len)?;
-                unpack(&packed, len).ok_or_else(|| invalid("a string that cannot be unpacked"))
+                unpack(&packed, len).ok_or_else(|| invalid("cannot decompress an LZF string"))
             }
-            Prefix::Encoding(other) => Err(invalid(format!("a string of encoding {other}"))),
+            Prefix::Encoding(other) => Err(invalid(format!("unsupported string encoding {other}"))),
         }
     }
 
@@ -360,8 +365,8 @@ enum Prefix {
     Encoding(u8),
 }
 
-/// Unpacks LZF: runs of bytes, and copies of earlier output. `None` if the data is invalid, or its length is not
-/// `len`.
+/// Decompresses LZF, which consists of literal runs and back-references. Returns `None` if the data
+/// is invalid or does not expand to `len` bytes.
 fn unpack(mut packed: &[u8], len: u64) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     while let Some((control, rest)) = packed.split_first() {
@@ -379,7 +384,7 @@ fn unpack(mut packed: &[u8], len: u64) -> Option<Vec<u8>> {
             if count <= back {
                 out.extend_from_within(from..from + count);
             } else {
-                // It copies bytes that it has just written.
+                // The back-reference overlaps its own output.
                 (from..from + count).for_each(|at| out.push(out[at]));
             }
             packed = rest;
@@ -391,7 +396,7 @@ fn unpack(mut packed: &[u8], len: u64) -> Option<Vec<u8>> {
     (out.len() as u64 == len).then_some(out)
 }
 
-/// Encodes a value like `DUMP`. A hash with a field that expires needs Valkey 9.
+/// Encodes a value like `DUMP`. Restoring a hash with field expiries requires Valkey 9.
 #[must_use]
 pub fn dump(value_type: ValueType, value: &[u8], now: WallTime) -> Vec<u8> {
     let mut out = Vec::with_capacity(value.len() + 32);
@@ -407,21 +412,21 @@ pub fn dump(value_type: ValueType, value: &[u8], now: WallTime) -> Vec<u8> {
 /// The reason why a payload cannot be restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotRestored {
-    /// It is truncated, or its checksum is wrong.
+    /// The payload is truncated or its checksum is wrong.
     Damaged,
     /// The checksum is correct, but the bytes are not a valid value.
     Malformed,
-    /// The value is longer than allowed.
+    /// The value exceeds the size limit.
     TooLong,
-    /// A value of an unsupported type, by its name: `list`, `set`, ...
+    /// A value of an unsupported type, identified by its name: `list`, `set`, ...
     Other(&'static str),
 }
 
-/// The value in a payload of `DUMP`, which may have `bytes_max` bytes.
+/// Decodes a `DUMP` payload whose value may have at most `bytes_max` bytes.
 ///
 /// # Errors
 ///
-/// When the payload has no valid string or hash.
+/// Fails if the payload does not contain a valid string or hash.
 pub fn restore(payload: &[u8], bytes_max: usize) -> Result<(ValueType, Vec<u8>), NotRestored> {
     let Some((body, checksum)) = payload.split_last_chunk::<8>() else {
         return Err(NotRestored::Damaged);
@@ -514,7 +519,7 @@ mod tests {
         assert_eq!(keys(&file(b"REDIS0013", &items)), expected);
     }
 
-    /// The items of a file of this kind: `VALKEY080`, then everything up to the checksum.
+    /// Builds a file from a header such as `VALKEY080` and its items, and appends the checksum.
     fn file(head: &[u8], items: &[u8]) -> Vec<u8> {
         let mut file = [head, items, &[0xff]].concat();
         file.extend(CHECKSUM.checksum(&file).to_le_bytes());
@@ -531,7 +536,7 @@ mod tests {
         entries.map(key).collect()
     }
 
-    /// Type 22 and opcode 243 are laid out in two ways.
+    /// Type 22 and opcode 243 have a different layout in each dialect.
     #[test]
     fn each_dialect_has_its_own_types() {
         let string = b"\x00\x01k\x01v";
@@ -568,7 +573,7 @@ mod tests {
 
     #[test]
     fn runs_and_copies_are_unpacked() {
-        // A byte, then a copy of it eight times as long.
+        // One literal byte, then a back-reference that repeats it eight times.
         assert_eq!(unpack(&[0, b'a', 0xc0, 0], 9).as_deref(), Some(&b"aaaaaaaaa"[..]));
         assert_eq!(unpack(&[1, b'a', b'b', 0x40, 1, 0, b'c'], 7).as_deref(), Some(&b"abababc"[..]));
         for damaged in [&[5, b'a'][..], &[0x20, 0], &[0, b'a', 0xe0], &[0, b'a', 0xc0, 9]] {

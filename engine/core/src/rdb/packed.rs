@@ -1,11 +1,12 @@
-//! The elements of a listpack or a ziplist, in which Redis keeps small hashes; integers become their decimal digits.
+//! Decodes listpacks and ziplists, in which Redis stores small hashes. Integers are converted to
+//! decimal strings.
 //!
-//! Written after the descriptions of both formats in Redis' `listpack.md` and `ziplist.c`. Their heads repeat lengths
-//! that the elements give anyway, and are skipped.
+//! Based on the format descriptions in `listpack.md` and `ziplist.c` of Redis. The headers only
+//! repeat lengths that follow from the elements, so they are skipped.
 
 const END: u8 = 0xff;
 
-/// A format, with the length of its head.
+/// A packed format. The discriminant is its header length in bytes.
 #[derive(Clone, Copy)]
 pub(super) enum Packing {
     Listpack = 6,
@@ -13,7 +14,7 @@ pub(super) enum Packing {
 }
 
 impl Packing {
-    /// The elements, up to `count_max`; `None` if the bytes are malformed.
+    /// Decodes up to `count_max` elements. Returns `None` if the bytes are malformed.
     pub(super) fn elements(self, bytes: &[u8], count_max: usize) -> Option<Vec<Vec<u8>>> {
         let (mut rest, mut elements) = (bytes.get(self as usize..)?, Vec::new());
         while rest != [END] && elements.len() < count_max {
@@ -34,7 +35,7 @@ fn byte(rest: &mut &[u8]) -> Option<u8> {
     rest.split_off_first().copied()
 }
 
-/// A signed little-endian integer of `len` bytes.
+/// Reads a signed little-endian integer of `len` bytes.
 fn integer(rest: &mut &[u8], len: usize) -> Option<Vec<u8>> {
     let mut bytes = [0; 8];
     bytes[8 - len..].copy_from_slice(take(rest, len)?);
@@ -63,14 +64,15 @@ fn listpack_element(rest: &mut &[u8]) -> Option<Vec<u8>> {
         first @ 0xf1..=0xf4 => integer(rest, [2, 3, 4, 8][usize::from(first - 0xf1)])?,
         _ => return None,
     };
-    // Its length follows in groups of 7 bits. Some writers put a group of zeros first where all bits are ones.
+    // The element's length follows in 7-bit groups. If all its bits are ones, some writers prepend
+    // a group of zeros.
     let group_count = (before - rest.len()).ilog2() as usize / 7 + 1;
     take(rest, group_count + usize::from(*rest.first()? == 0))?;
     Some(element)
 }
 
 fn ziplist_element(rest: &mut &[u8]) -> Option<Vec<u8>> {
-    // The length of the element before.
+    // Skip the length of the previous element.
     if byte(rest)? == 0xfe {
         take(rest, 4)?;
     }

@@ -73,7 +73,7 @@ impl<R: BufRead> Counting<R> {
         })
     }
 
-    /// A score as text, or one of three codes without text.
+    /// Skips a score, which is either text or one of three codes without text.
     fn skip_score(&mut self) -> io::Result<()> {
         match self.byte()? {
             253..=255 => Ok(()),

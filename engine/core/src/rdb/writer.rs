@@ -1,4 +1,4 @@
-//! Writes files that Redis from 5.0 on and Valkey load.
+//! Writes RDB files that Redis 5.0 and later and Valkey can load.
 
 use crc::{Digest, Table};
 
@@ -8,10 +8,11 @@ use gridkv_cluster::{ValueType, WallTime};
 use super::{CHECKSUM, FIELD_EXPIRIES, TYPE_HASH, TYPE_STRING};
 use crate::shard::Versioned;
 
-/// The beginning of a file: the version that all of them know.
+/// The file signature, with the version that all supported servers can load.
 const HEAD: &[u8] = b"REDIS0009";
 
-/// Writes a file piece by piece: [`Writer::begin`], then [`Writer::entry`] for each key, then [`Writer::end`].
+/// Writes a file incrementally: call [`Writer::begin`], then [`Writer::entry`] for each key, then
+/// [`Writer::end`].
 pub struct Writer {
     checksum: Digest<'static, u64, Table<16>>,
 }
@@ -29,11 +30,11 @@ impl Default for Writer {
 }
 
 impl Writer {
-    /// Appends the beginning of a file to `out`.
+    /// Appends the file header to `out`.
     pub fn begin(&mut self, out: &mut Vec<u8>) {
         self.write(out, |out| {
             out.extend_from_slice(HEAD);
-            // Who has written it, and the one database.
+            // Identify the writer and select database 0.
             out.push(0xfa);
             write_string(out, b"gridkv-version");
             write_string(out, env!("CARGO_PKG_VERSION").as_bytes());
@@ -41,7 +42,7 @@ impl Writer {
         });
     }
 
-    /// Appends a key. The expiries of fields stand where only GridKV reads them.
+    /// Appends a key. Field expiries go into an auxiliary field that only GridKV reads.
     pub fn entry(&mut self, out: &mut Vec<u8>, key: &[u8], record: &Versioned, now: WallTime) {
         let fields =
             Fields::of(if record.value_type == ValueType::Hash { &record.value } else { &[] });
@@ -85,7 +86,8 @@ fn expiry_of(field: Field<'_>) -> [u8; 8] {
     field.expires_at.map_or(u64::MAX, WallTime::as_millis).to_le_bytes()
 }
 
-/// Appends a string, or the live fields of a hash, which may have Valkey's expiries behind them.
+/// Appends a string or the live fields of a hash. If `has_expiries` is set, each field is followed
+/// by its expiry in Valkey's format.
 pub(super) fn write_value(
     out: &mut Vec<u8>,
     value_type: ValueType,

@@ -1,5 +1,5 @@
-//! Removes the keys of this core's shards after all keys of the cluster were removed. Until this is
-//! done, the core serves no keys.
+//! Removes the keys of this core's shards after a cluster-wide flush. The core serves no keys until
+//! this completes.
 
 use std::time::Duration;
 
@@ -10,18 +10,18 @@ use crate::error::Error;
 use crate::shards::Shards;
 use crate::wait::Wait;
 
-/// Pause before a store is cleared again whose disk was full.
+/// Delay before retrying to clear a store whose disk was full.
 const FULL_RETRY: Duration = Duration::from_millis(500);
 
-/// The progress of the removal.
+/// The progress of the flush on this core.
 #[derive(Debug, Default)]
 pub(super) struct Clearing {
-    /// Everything up to the first version is to be removed; everything up to the second was.
+    /// All records up to this version must be removed. Those up to `done` have been.
     wanted: Version,
     done: Version,
-    /// The ticket for room in a log that it waits for.
+    /// The ticket with which the flush waits for space in a write-ahead log.
     wait: Option<Wait>,
-    /// The time to try again, after a disk was full.
+    /// When to retry after a disk was full.
     again_at: Option<Instant>,
 }
 
@@ -47,14 +47,14 @@ impl Replication {
         }
     }
 
-    /// Tries again, if it is time to.
+    /// Retries the flush if the retry is due.
     pub(super) fn clear_again(&mut self, now: Now, shards: &mut Shards) {
         if self.clearing.again_at.is_some_and(|at| at <= now.at) {
             self.clear(now, shards);
         }
     }
 
-    /// Goes on if `wait` is the ticket that it waits for. Returns whether it was.
+    /// Resumes the flush if it was waiting for `wait`. Returns true if it was.
     pub(super) fn go_on_clearing(&mut self, now: Now, shards: &mut Shards, wait: Wait) -> bool {
         if self.clearing.wait != Some(wait) {
             return false;
@@ -70,8 +70,8 @@ impl Replication {
         let cleared = shards.iter_mut().try_for_each(|shard| shard.clear_through(wanted));
         match cleared {
             Ok(()) => {
-                // Nothing waits for durability: after a crash the removal is found in the log, or
-                // done again.
+                // There is no need to wait for durability. After a crash, the flush is either
+                // replayed from the log or repeated.
                 shards.take_holds();
                 self.clearing.done = wanted;
             }
@@ -80,9 +80,9 @@ impl Replication {
                 self.clearing.again_at = Some(now.at + FULL_RETRY);
                 shards.forget_waits();
             }
-            // The store accepts no more writes, and the core stays as it is: it serves no keys.
+            // The store accepts no more writes, so the core continues to serve no keys.
             Err(error) => {
-                tracing::error!(%error, "a shard could not be cleared");
+                tracing::error!(%error, "cannot clear a shard after a flush; this core will serve no keys");
                 shards.forget_waits();
             }
         }

@@ -1,5 +1,5 @@
-//! Removes tombstones once all members agree that no older write can arrive any more: see
-//! [`gridkv_cluster::topology::collection`].
+//! Tombstone garbage collection. Removes tombstones once all members agree that no older write can
+//! still arrive. See [`gridkv_cluster::topology::collection`].
 
 use gridkv_cluster::topology::collection::{Collection, Settled};
 use gridkv_cluster::{Now, Timestamp, Token, Version};
@@ -8,25 +8,26 @@ use gridkv_storage::LogPosition;
 use super::{Replication, ReplicationOutput};
 use crate::shards::Shards;
 
-/// Number of entries that a turn looks at.
+/// Maximum number of entries examined per event loop iteration.
 const TURN_COUNT: usize = 512;
 
-/// The state of removing tombstones, and of reporting that the core has compared its copies.
+/// The state of this core's tombstone scan and of its anti-entropy report.
 #[derive(Debug, Default)]
 pub(super) struct Collecting {
-    /// The next token to look at, and the version up to which tombstones are removed; `None` when
-    /// all were looked at.
+    /// The next token to examine, or `None` if the scan is complete. Tombstones up to version
+    /// `through` are removed.
     at: Option<Token>,
     through: Version,
-    /// The round in which the last scan began.
+    /// The round in which the last scan started.
     round: u64,
-    /// A report that is sent when the logs are durable up to these positions: a comparison has to
-    /// survive a crash.
+    /// A report to send once the logs are durable up to these positions. The repairs made by
+    /// anti-entropy must survive a crash.
     telling: Option<(Settled, Vec<LogPosition>)>,
 }
 
 impl Replication {
-    /// Scans for tombstones once per round. Even if the version has not risen, older records may have expired since.
+    /// Starts a tombstone scan once per round. Even if the version has not increased, older records
+    /// may have expired since the last scan.
     pub(super) fn forget_through(&mut self, shards: &Shards, collection: &Collection) {
         let has_risen = collection.collected() > self.collecting.through;
         let is_due = collection.round != self.collecting.round && self.collecting.at.is_none();
@@ -37,13 +38,13 @@ impl Replication {
         }
     }
 
-    /// Removes some tombstones.
+    /// Removes a bounded number of tombstones, and sends the pending report once it is durable.
     pub(super) fn go_on_collecting(&mut self, shards: &mut Shards) {
         if let Some(at) = self.collecting.at {
             let shard = shards.of(at);
             let (next, last) =
                 (shard.forget_dead(at, self.collecting.through, TURN_COUNT), shard.range().last());
-            assert!(next.is_none_or(|next| next > at), "the walk advances");
+            assert!(next.is_none_or(|next| next > at), "the tombstone scan advances");
             let end = shards.ends().map(|(_, end)| end);
             self.collecting.at = next.or_else(|| last.next().filter(|next| Some(*next) <= end));
         }
@@ -55,7 +56,7 @@ impl Replication {
         }
     }
 
-    /// Called when all copies of this core were compared in a round.
+    /// Schedules the report that anti-entropy has compared all replicas of this core in `round`.
     pub(super) fn tell_when_durable(
         &mut self,
         now: Now,
@@ -71,7 +72,7 @@ impl Replication {
         }
     }
 
-    /// Whether there are more tombstones to look at.
+    /// Returns true if the tombstone scan is in progress.
     pub(super) const fn is_collecting(&self) -> bool {
         self.collecting.at.is_some()
     }

@@ -1,17 +1,21 @@
-//! Clients' commands in a cluster: each runs as a dry run, and its reads and writes become
-//! an operation of the core's coordinator.
+//! Executes client requests in a cluster. Each request first runs as a dry run, and its reads and
+//! writes become an operation of the core's coordinator.
 //!
-//! | the command | becomes |
+//! | the request | becomes |
 //! |---|---|
-//! | writes without reading | a write at the client's level |
-//! | only reads | a read at the client's level |
-//! | reads and writes, or deletes | a change: agreed, whatever the level |
+//! | writes without reading | a write at the client's consistency level |
+//! | only reads | a read at the client's consistency level |
+//! | reads and writes, or deletes | a read-modify-write through consensus, at any level |
 //!
-//! A deletion returns whether there was a value, so that only one of two deletions reports one:
-//! that takes agreement.
+//! A deletion reports whether the key existed. Only one of two concurrent deletions may report that
+//! it did, which requires consensus.
 //!
-//! The reply of a command is kept until its operation has ended, and replaced by an error if the
-//! operation failed.
+//! A `Runner` wraps a client request or an embedded API call. It is held by a `Incoming` until it
+//! starts, and then by either a `Pending` (coordinated by this core) or a `Handed` (run by another
+//! node).
+//!
+//! The reply is held until the operation completes, and is replaced by an error if the operation
+//! fails.
 
 use std::collections::VecDeque;
 
@@ -20,8 +24,8 @@ use gridkv_cluster::wire::command::{CommandReply, End};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Now, Token, Version, mutation};
 
-use super::forwarding::{Local, Route};
-use super::traces::Part as Traced;
+use super::forwarding::{LocalKind, Route};
+use super::traces::SpanPart;
 use super::{Ended, Replication, ReplicationOutput};
 use crate::commands::failure::Failure;
 use crate::error::Error;
@@ -32,12 +36,13 @@ use crate::shard::KEY_BYTES_MAX;
 use crate::shard::dry_run::{DryRun, Effect};
 use crate::shards::Shards;
 
-/// Reads of this core's clients since the last reset. The stores count none of them: they are asked for copies.
+/// Hits and misses of this core's clients since the last reset. The stores cannot count them,
+/// because they see only replica reads.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Lookups {
     /// Reads that found a value.
     pub hit_count: u64,
-    /// Reads that found none.
+    /// Reads that found no value.
     pub miss_count: u64,
 }
 
@@ -48,31 +53,32 @@ impl Lookups {
     }
 }
 
-/// A request that was not begun yet.
+/// A request that has not started yet.
 pub(crate) struct Incoming {
     pub(super) runner: Runner,
     pub(super) level: Level,
-    /// Whether it must be run here, even if another node would propose it better.
+    /// True if the request must run on this node even if another node is the preferred proposer.
     pub(super) stays: bool,
 }
 
-/// Work that runs as a dry run.
+/// A request on a replicated key, from a client or the embedded API. It executes as a dry run.
 pub(super) enum Runner {
     Request { request: Box<Request>, part: Part, out: Vec<u8> },
     Job(Box<dyn Job>),
 }
 
-/// The purpose of an operation.
+/// The kind of coordinator operation that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// To get the record, which is all that is needed.
+    /// Fetches the record, from which the reply is then computed.
     Read,
-    /// To replicate the write of a command that has run; its reply waits.
+    /// Replicates the write of a request that has already run. Its reply is held.
     Write,
+    /// Performs a read-modify-write through consensus.
     Change,
 }
 
-/// A command with an unfinished operation.
+/// A request whose coordinator operation is in flight.
 pub(super) struct Pending {
     runner: Runner,
     step: Step,
@@ -80,30 +86,30 @@ pub(super) struct Pending {
 }
 
 impl Pending {
-    fn local(&self) -> Local {
+    fn local(&self) -> LocalKind {
         if self.runner.is_for_others() {
-            Local::Forwarded
+            LocalKind::Forwarded
         } else if self.step == Step::Write && self.level != Level::Linearizable {
-            Local::PlainWrite
+            LocalKind::PlainWrite
         } else {
-            Local::Other
+            LocalKind::Other
         }
     }
 }
 
 impl Incoming {
-    /// A part of a request of a client, of this core or another.
+    /// Wraps a single-key request from a client of any core of this node.
     pub(crate) fn request(request: Request, level: Level) -> Self {
         Self { runner: Runner::of(Box::new(request)), level, stays: false }
     }
 
-    /// A command that another node has handed over; `stays` if that node would have proposed it
-    /// itself.
+    /// Wraps a request that another node has forwarded. `stays` is true if that node is the
+    /// preferred proposer and has relayed the request.
     pub(super) fn handed(request: Request, stays: bool) -> Self {
         Self { runner: Runner::of(Box::new(request)), level: Level::Linearizable, stays }
     }
 
-    /// A command that could not be handed to another node, or that it has not run.
+    /// Wraps a request that could not be forwarded, or that the other node did not run.
     pub(super) fn unsent(runner: Runner) -> Self {
         Self { runner, level: Level::Linearizable, stays: true }
     }
@@ -126,8 +132,9 @@ impl Runner {
         }
     }
 
-    /// The source whose operations on a key keep their order. Calls of the API have no connection: those of one
-    /// level count as one source, which covers a batch.
+    /// Returns the client whose operations on a key must stay in order. API calls have no
+    /// connection, so all calls at one consistency level count as one client, which keeps a batch
+    /// in order.
     fn client(&self) -> ClientId {
         let level = match self {
             Self::Request { request, .. } => return ClientId(request.client),
@@ -149,7 +156,7 @@ impl Runner {
         }
     }
 
-    /// Whether the request comes from another node's client.
+    /// Returns true if the request comes from a client of another node.
     pub(super) fn is_for_others(&self) -> bool {
         matches!(self.reply_to(), Some(ReplyTo::Peer { .. }))
     }
@@ -161,7 +168,7 @@ impl Runner {
         }
     }
 
-    /// The name of the command, for traces.
+    /// Returns the command name, for traces.
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::Request { request, .. } => request.name(),
@@ -176,7 +183,7 @@ impl Runner {
         }
     }
 
-    /// Runs the work on its shard, as a dry run.
+    /// Executes the request on its shard as a dry run.
     fn run(&mut self, shards: &mut Shards, dry_run: DryRun) -> Effect {
         let token = self.token();
         shards.of(token).begin_dry_run(dry_run);
@@ -192,24 +199,27 @@ impl Runner {
 }
 
 impl Replication {
-    /// Queues requests that have waited again, before all later ones.
+    /// Requeues requests that were blocked, ahead of all later ones.
     pub(super) fn ask_first(&mut self, waiting: VecDeque<Incoming>) {
         for incoming in waiting.into_iter().rev() {
             self.incoming.push_front(incoming);
         }
     }
 
+    /// Starts a request: runs it as a dry run, then completes it, queues it behind earlier requests
+    /// for its key, forwards it, or passes it to the coordinator.
     pub(super) fn begin(&mut self, now: Now, shards: &mut Shards, incoming: Incoming) {
         let Incoming { mut runner, level, stays } = incoming;
         if let Some(ReplyTo::Peer { link, id, deadline }) = runner.reply_to()
             && now.wall > deadline
         {
-            // It has waited here, or was with another node.
+            // The deadline passed while the request was queued here or held by another node.
             return self.refuse_command(link, id);
         }
         let bytes = runner.key().len();
         if bytes > KEY_BYTES_MAX {
-            // No store has such a key, and no message could name the longest that a client may send.
+            // No store can hold such a key, and the longest key that a client may send would not
+            // fit into a message.
             let error = Error::KeyTooLarge { bytes, max_bytes: KEY_BYTES_MAX };
             return self.finish(runner, Err(error), Version::ZERO);
         }
@@ -218,9 +228,9 @@ impl Replication {
         let effect = runner.run(shards, DryRun::unknown(version));
         let step = match (&effect, runner.access()) {
             (Effect::Nothing | Effect::DeletedNothing, _) => {
-                // Requests for the key that already wait come first.
-                if !runner.is_for_others() && self.forwarding.must_wait(token, Route::Stays, None) {
-                    self.forwarding.wait(token, Incoming { runner, level, stays });
+                // Requests that are already queued for the key go first.
+                if !runner.is_for_others() && self.forwarder.must_wait(token, Route::Stays, None) {
+                    self.forwarder.wait(token, Incoming { runner, level, stays });
                 } else {
                     self.finish(runner, Ok(()), Version::ZERO);
                 }
@@ -233,8 +243,8 @@ impl Replication {
         let is_for_others = runner.is_for_others();
         let proposer =
             if step == Step::Change && !stays { self.proposer(now, token) } else { None };
-        // Another node hands commands over because this one seems to propose best. So this node proposes
-        // them, or passes them on in its place.
+        // A peer forwarded the request because it considers this node the preferred proposer. This
+        // node must therefore propose it or relay it, but never forward it again.
         let proposer = proposer.filter(|(_, route)| !is_for_others || *route == Route::GoesOn);
         let handed = proposer
             .and_then(|(to, route)| Some((to, route, self.encode_command(now, &runner, route)?)));
@@ -242,14 +252,14 @@ impl Replication {
         let to = handed.as_ref().map(|(to, ..)| to.node);
         let needs_consensus =
             step == Step::Change || level == Level::Linearizable && step == Step::Write;
-        // The node that has handed them over keeps the order of its commands.
+        // The node that forwarded a request is responsible for its ordering.
         let must_wait = match route {
-            Route::Stays if is_for_others => !stays && self.forwarding.must_others_wait(token),
-            Route::Stays if needs_consensus && self.forwarding.has_plain_writes(token) => true,
-            _ => self.forwarding.must_wait(token, route, to),
+            Route::Stays if is_for_others => !stays && self.forwarder.must_others_wait(token),
+            Route::Stays if needs_consensus && self.forwarder.has_plain_writes(token) => true,
+            _ => self.forwarder.must_wait(token, route, to),
         };
         if must_wait {
-            return self.forwarding.wait(token, Incoming { runner, level, stays });
+            return self.forwarder.wait(token, Incoming { runner, level, stays });
         }
         if let Some((to, route, entry)) = handed {
             return self.hand_over(now, to, route, runner, entry);
@@ -265,20 +275,20 @@ impl Replication {
 
     fn begin_op(&mut self, now: Now, shards: &Shards, pending: Pending, work: Work) {
         let (key, token) = (pending.runner.key(), pending.runner.token());
-        self.forwarding.begin_here(token, pending.local());
+        self.forwarder.begin_here(token, pending.local());
         if shards.was_rekeyed() && shards.token_key().token(key) != token {
-            // It was requested before the node was a member.
+            // The request was made before the node joined the cluster.
             let error = Error::NotApplied { why: Why::NoCluster };
             return self.end(pending, Err(error), Version::ZERO);
         }
         let op =
             self.coordinator.begin(now, pending.runner.client(), token, key, pending.level, work);
-        self.traces.begin(now.at, Traced::Whole(op), pending.runner.name(), key);
+        self.traces.begin(now.at, SpanPart::Operation(op), pending.runner.name(), key);
         let before = self.pending.insert(op, pending);
-        assert!(before.is_none(), "an operation is begun once");
+        assert!(before.is_none(), "an operation starts only once");
     }
 
-    /// Called when a read has ended with the record.
+    /// Completes a read with the record that the coordinator fetched.
     pub(super) fn on_record(
         &mut self,
         now: Now,
@@ -286,9 +296,9 @@ impl Replication {
         op: OpId,
         record: Option<Archive>,
     ) {
-        let mut pending = self.pending.remove(&op).expect("an operation ends once");
+        let mut pending = self.pending.remove(&op).expect("an operation completes only once");
         assert_eq!(pending.step, Step::Read, "only reads get a record");
-        self.traces.end(now.at, Traced::Whole(op), "done");
+        self.traces.end(now.at, SpanPart::Operation(op), "done");
         let found =
             record.as_ref().map(|it| mutation::access(it).expect("a local archive is valid"));
         self.lookups.note(found.is_some_and(|it| it.value.is_some()));
@@ -299,7 +309,8 @@ impl Replication {
         self.end(pending, Ok(()), found);
     }
 
-    /// Called when the coordinator needs the result of a change of a record.
+    /// Computes the result of a read-modify-write from the current record, at the coordinator's
+    /// request.
     pub(super) fn on_compute(
         &mut self,
         now: Now,
@@ -309,10 +320,10 @@ impl Replication {
         version: Version,
     ) {
         let computed = match self.pending.get_mut(&op) {
-            // Its deadline has passed meanwhile.
+            // The deadline of the request has passed in the meantime.
             None => Computed::Keep,
             Some(pending) => {
-                assert_eq!(pending.step, Step::Change, "only changes are computed");
+                assert_eq!(pending.step, Step::Change, "only read-modify-writes are computed");
                 match pending.runner.run(shards, DryRun::known(record, version)) {
                     Effect::Wrote(draft) => Computed::Put(draft),
                     Effect::Nothing => Computed::Keep,
@@ -324,15 +335,15 @@ impl Replication {
         self.coordinator.computed(now, op, computed);
     }
 
-    /// Called when an operation has ended.
+    /// Completes a request with the outcome of its operation.
     pub(super) fn on_done(&mut self, now: Now, op: OpId, outcome: Outcome) {
         let end = match outcome {
             Outcome::Acknowledged { .. } => "done",
             Outcome::NotApplied(_) => "refused",
             Outcome::Unknown(_) => "unknown",
         };
-        self.traces.end(now.at, Traced::Whole(op), end);
-        let pending = self.pending.remove(&op).expect("an operation ends once");
+        self.traces.end(now.at, SpanPart::Operation(op), end);
+        let pending = self.pending.remove(&op).expect("an operation completes only once");
         let (result, version) = match outcome {
             Outcome::Acknowledged { version, .. } => (Ok(()), version),
             Outcome::NotApplied(Why::Refused(Reason::DiskFull)) => {
@@ -344,15 +355,15 @@ impl Replication {
         self.end(pending, result, version);
     }
 
-    /// Ends work that was begun here: answers the client, and continues with requests that have
-    /// waited for it.
+    /// Completes a request that this core coordinated: replies to the client and requeues the
+    /// requests that were waiting for it.
     fn end(&mut self, pending: Pending, result: Result<(), Error>, version: Version) {
-        let waiting = self.forwarding.end_here(pending.runner.token(), pending.local());
+        let waiting = self.forwarder.end_here(pending.runner.token(), pending.local());
         self.finish(pending.runner, result, version);
         self.ask_first(waiting);
     }
 
-    /// Sends the result to the client.
+    /// Sends the result of a request to its client or caller.
     pub(super) fn finish(&mut self, runner: Runner, result: Result<(), Error>, version: Version) {
         match runner {
             Runner::Job(mut job) => {
@@ -366,7 +377,7 @@ impl Replication {
         }
     }
 
-    /// Sends the reply to its sender.
+    /// Sends a reply to the sender of the request.
     pub(super) fn reply(
         &mut self,
         reply_to: ReplyTo,
@@ -389,6 +400,7 @@ impl Replication {
         self.tell(reply_to, Part::Failed, end, text, Version::ZERO);
     }
 
+    /// Delivers a reply: to a peer as a `CommandReply`, or to a local client through `Ended`.
     pub(super) fn tell(
         &mut self,
         reply_to: ReplyTo,

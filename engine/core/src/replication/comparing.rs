@@ -1,4 +1,5 @@
-//! A core's part in comparing its copies with those of its peers: see [`gridkv_cluster::anti_entropy`].
+//! Drives anti-entropy between this core's replicas and those of its peers. See
+//! [`gridkv_cluster::anti_entropy`].
 
 use std::collections::BTreeMap;
 
@@ -48,15 +49,15 @@ impl anti_entropy::Versions for Versions<'_> {
     }
 }
 
-/// The token that a request is about: that of a key, or the first of a range.
+/// Returns the token that a request concerns: that of its key, or the first of its range.
 pub(super) fn token_of(token_key: &TokenKey, ask: &Ask, mutation: &Mutation<'_>) -> Token {
     let first = if ask.kind == AskKind::Compare { first_token(mutation) } else { None };
     first.unwrap_or_else(|| token_key.token(mutation.key))
 }
 
 impl Replication {
-    /// Begins comparisons that are due, and continues others. Returns whether there was anything to
-    /// do.
+    /// Starts the anti-entropy comparisons that are due and advances the others. Returns true if
+    /// there was any work.
     pub(super) fn go_on_comparing(&mut self, now: Now, shards: &mut Shards) -> bool {
         self.anti_entropy.go_on(now, &Versions(shards));
         let mut has_work = false;
@@ -69,7 +70,8 @@ impl Replication {
                     self.outputs.extend(ask);
                 }
                 AntiEntropyOutput::Merge { ask, record } => self.local.push_back((ask, record)),
-                // These three are repeated. What was deleted must not come back after a crash.
+                // Anti-entropy repeats these three outputs. Drop them until the removal of deleted
+                // keys is durable, so that a crash cannot resurrect those keys.
                 AntiEntropyOutput::CaughtUp { .. }
                 | AntiEntropyOutput::Settled(..)
                 | AntiEntropyOutput::Filled(_)
@@ -89,22 +91,22 @@ impl Replication {
         has_work
     }
 
-    /// Starts the repair `id`, unless it has begun already, and returns its progress on this core.
+    /// Starts the repair `id` unless it has already started, and returns its progress on this core.
     pub fn repair(&mut self, now: Instant, id: u64) -> RepairProgress {
         self.anti_entropy.repair(now, id)
     }
 
-    /// Counters of this core's comparisons, since it was started.
+    /// Returns this core's anti-entropy counters since it started.
     pub const fn comparison_stats(&self) -> Stats {
         self.anti_entropy.stats()
     }
 
-    /// The progress of the comparisons with each peer.
+    /// Returns the anti-entropy progress with each peer.
     pub fn compared(&self, now: Instant) -> BTreeMap<NodeId, Compared> {
         self.anti_entropy.compared(now)
     }
 
-    /// The number of the core's parts of slots that lack nothing, and the number of all parts.
+    /// Returns how many of the core's slot ranges are complete, and the total number of ranges.
     pub fn whole_count(&self) -> (usize, usize) {
         self.anti_entropy.whole_count()
     }

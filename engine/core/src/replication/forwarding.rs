@@ -1,31 +1,33 @@
-//! Agreed changes of a key are best proposed by one node: the first replica of the key that answers.
-//! Other nodes hand their commands to it, and get the replies. So changes of one key do not outbid
-//! each other, and those that come together share a round. Calls of the API are sent as [the command
-//! that does the same](crate::equivalent).
+//! Forwards read-modify-write requests to the key's preferred proposer, which is its first
+//! reachable replica. A single proposer avoids ballot conflicts and lets concurrent requests share
+//! a consensus round. API calls are forwarded as [their equivalent commands](crate::equivalent).
 //!
-//! The encoding is in [`wire::command`](gridkv_cluster::wire::command). A command is not begun after its deadline,
-//! since its sender has given up by then. A node that stood still finds old commands in its sockets, and refuses them:
-//! the sender may have reported their outcome as unknown, and gone on. If it has not, it runs them itself.
+//! The encoding is in [`wire::command`](gridkv_cluster::wire::command). A request is never started
+//! after its deadline, because its sender has timed out by then. A node that was paused finds old
+//! requests in its sockets and rejects them, since the sender may already have reported their
+//! outcome as unknown and moved on. If the sender is still waiting, it runs them itself.
 //!
 //! # Nodes that start and stop
 //!
-//! If two nodes propose changes of one key, some of these end with an unknown outcome. So a node that is about to
-//! stop, or has just started, lets the next replica propose in its place, and passes on commands that it is handed,
-//! until the other nodes know of the change: whichever of the two they hand a command to, only one proposes. Commands
-//! for a key that such a node runs itself must end before it passes on others, and the other way round.
+//! If two nodes propose for one key, some requests complete with an unknown outcome. A node that is
+//! about to stop or has just started therefore *relays* requests to the next replica, including
+//! those forwarded to it, until the other nodes know its new state. Whichever of the two nodes
+//! receives a request, only one proposes. For any one key, the requests that such a node runs
+//! locally must complete before it relays others, and vice versa.
 //!
-//! # Nodes that do not answer
+//! # Unresponsive nodes
 //!
-//! A node may be alive for others and not be able to answer this one, and the link to it takes seconds to fail. So
-//! after one command without an answer it proposes nothing for this node for a while ([`AVOIDED`]), like a suspected
-//! member.
+//! A node may be reachable by others but unable to reply to this node, and the link to it takes
+//! seconds to fail. After one request times out, that node is not used as a proposer for
+//! [`AVOIDED`], like a suspected member.
 //!
 //! # Invariants
 //!
-//! - A command that was handed over ends once: with its reply, or as *unknown*.
-//! - Commands of one client on one key keep their order: while one is with another node, later ones
-//!   for the key wait here, unless they go to the same node; and no command is handed over while one
-//!   for the key runs here. (This holds by token: two keys with one token wait for each other.)
+//! - A forwarded request completes exactly once: with its reply, or with an *unknown* outcome.
+//! - Requests of one client on one key stay in order. While one is forwarded, later requests for
+//!   the key wait here unless they go to the same node. No request is forwarded while another for
+//!   the key runs locally. Ordering is by token, so two keys with the same token wait for each
+//!   other.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -37,7 +39,7 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use super::commands::Runner;
-use super::traces::Part as Traced;
+use super::traces::SpanPart;
 use super::{Incoming, Place, Replication, ReplicationOutput, place};
 use crate::commands::Command as Clients;
 use crate::commands::table::command_of;
@@ -50,112 +52,117 @@ use crate::shards::Shards;
 
 const UNKNOWN: &str = "the peer forwarded an unknown command";
 
-/// The error if it is unknown whether another node has run the command.
+/// The error when it is unknown whether the other node has run the request.
 const UNANSWERED: Error = Error::Unknown { why: Why::TimedOut { answered: 0, needed: 1 } };
 
-/// Time that a command and its reply may take on their way.
+/// Allowance for the network round trip of a request and its reply.
 const ON_THE_WAY: Duration = Duration::from_millis(150);
 
-/// Time within which, nearly always, all other nodes know that a node has started.
+/// Time within which all other nodes almost always learn that a node has started.
 pub(super) const KNOWN_AFTER: Duration = Duration::from_secs(1);
 
-/// Time for which a node is handed no commands after it has left one without an answer: longer than a link takes to
-/// fail.
+/// Time for which nothing is forwarded to a node after a request to it timed out. Longer than a
+/// link takes to fail.
 const AVOIDED: Duration = Duration::from_secs(10);
 
-/// The node that runs a command.
+/// Where a request runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Route {
+    /// On this node.
     Stays,
-    /// The node that proposes best.
+    /// On the preferred proposer, which is another node.
     Goes,
-    /// The next replica, though this node would propose best.
+    /// On the next replica, because this node is the preferred proposer but is starting or
+    /// stopping.
     GoesOn,
 }
 
-/// The kind of a command that this core's coordinator runs.
+/// The kind of a request that this core's coordinator runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Local {
-    /// A write without consensus. It may be retried with a larger version, so no change may overtake it.
+pub(super) enum LocalKind {
+    /// A write without consensus. It may be retried with a higher version, so no read-modify-write
+    /// may overtake it.
     PlainWrite,
-    /// Any other command of this node's clients.
+    /// Any other request of this node's clients.
     Other,
-    /// A command that another node has forwarded.
+    /// A request that another node has forwarded.
     Forwarded,
 }
 
-/// The numbers of unfinished commands for one token.
+/// The in-flight and queued requests for one token.
 #[derive(Default)]
 struct KeyQueue {
-    /// Run by this core's coordinator for clients of this node.
+    /// The number of requests that this core coordinates for clients of this node.
     here: u32,
-    /// The plain writes among them.
+    /// The number of plain writes among them.
     plain_writes: u32,
-    /// Run by this core's coordinator for clients of other nodes.
+    /// The number of requests that this core coordinates for clients of other nodes.
     here_for_others: u32,
-    /// Handed to another node.
+    /// The number of requests forwarded to another node.
     away: u32,
-    /// The node that has them.
+    /// The node to which they were forwarded.
     away_to: Option<NodeId>,
-    /// Those of `away` that the other node proposes in this node's place.
+    /// The number of forwarded requests that were relayed.
     relayed: u32,
     waiting: VecDeque<Incoming>,
 }
 
-/// A command that another node runs.
+/// A request that was forwarded to another node and awaits its reply.
 pub(super) struct Handed {
     runner: Runner,
     pub(super) node: NodeId,
     pub(super) until: Instant,
-    /// Whether this node would propose best.
+    /// True if this node is the preferred proposer and relayed the request.
     is_relayed: bool,
 }
 
-/// The commands that one core has handed over, and those that wait for them.
+/// The requests that one core has forwarded, and those queued behind them.
 #[derive(Default)]
 pub(super) struct Forwarding {
     queues: FxHashMap<Token, KeyQueue>,
     handed: BTreeMap<u64, Handed>,
     next_id: u64,
-    /// Nodes that have left a command without an answer, with the end of the time for which they are avoided.
+    /// Nodes that let a request time out, each with the time until which it is avoided.
     avoided: BTreeMap<NodeId, Instant>,
 }
 
 impl Forwarding {
-    /// Whether no command was handed over or waits.
+    /// Returns true if no request is forwarded or queued.
     pub(super) fn is_empty(&self) -> bool {
         self.handed.is_empty() && self.queues.values().all(|queue| queue.waiting.is_empty())
     }
 
-    /// The number of commands ever handed over.
+    /// Returns the total number of requests ever forwarded.
     pub(super) const fn count(&self) -> u64 {
         self.next_id
     }
 
     pub(super) fn due_at(&self) -> Option<Instant> {
-        // All have the same time limit, so the one handed over first is due first.
+        // All requests have the same timeout, so the oldest is due first.
         self.handed.values().next().map(|handed| handed.until)
     }
 
-    /// The nodes that propose nothing for this one at the moment.
+    /// Returns the nodes that are currently not used as proposers.
     pub(super) fn avoided(&self) -> impl Iterator<Item = NodeId> {
         self.avoided.keys().copied()
     }
 
-    /// When the first of them is not avoided any more.
+    /// Returns the earliest time at which a node stops being avoided.
     pub(super) fn avoided_until(&self) -> Option<Instant> {
         self.avoided.values().min().copied()
     }
 
-    /// Whether a command that was handed over but not run is tried here. That holds for calls of the API, which return
-    /// their own errors, and for commands that were passed on to a node that may not know the others yet.
+    /// Returns true if a forwarded request that failed without effect is retried locally. This
+    /// applies to API calls, which need their own typed errors, and to requests relayed to a node
+    /// that may not know the other members yet.
     fn is_tried_here(&self, id: u64) -> bool {
         let handed = self.handed.get(&id);
         handed.is_some_and(|it| it.is_relayed || matches!(it.runner, Runner::Job(_)))
     }
 
-    /// Whether a command for the token has to wait. One that is handed over (`to` a node) waits for those that run
-    /// here or on a third node, and the other way round; all wait behind those that wait already.
+    /// Returns true if a request for `token` must wait. A request that is forwarded to `to` waits
+    /// for those that run locally or on a third node, and vice versa. Every request waits behind
+    /// those that are already queued.
     pub(super) fn must_wait(&self, token: Token, route: Route, to: Option<NodeId>) -> bool {
         self.queues.get(&token).is_some_and(|queue| {
             let others = match route {
@@ -168,8 +175,8 @@ impl Forwarding {
         })
     }
 
-    /// Whether a command of another node's client has to wait: until no other node proposes in this node's place any
-    /// more. It waits for nothing else, so that no two nodes wait for each other.
+    /// Returns true if a request from another node's client must wait until this node's relayed
+    /// requests have completed. It waits for nothing else, so two nodes never wait for each other.
     pub(super) fn must_others_wait(&self, token: Token) -> bool {
         let is_theirs = |it: &Incoming| it.runner.is_for_others();
         let queue = self.queues.get(&token);
@@ -180,34 +187,34 @@ impl Forwarding {
         self.queues.entry(token).or_default().waiting.push_back(incoming);
     }
 
-    /// Counts a command that begins here.
-    pub(super) fn begin_here(&mut self, token: Token, local: Local) {
+    /// Counts a request that starts locally.
+    pub(super) fn begin_here(&mut self, token: Token, local: LocalKind) {
         let queue = self.queues.entry(token).or_default();
         *queue.count_here(local) += 1;
-        queue.plain_writes += u32::from(local == Local::PlainWrite);
+        queue.plain_writes += u32::from(local == LocalKind::PlainWrite);
     }
 
     pub(super) fn has_plain_writes(&self, token: Token) -> bool {
         self.queues.get(&token).is_some_and(|queue| queue.plain_writes > 0)
     }
 
-    /// Counts a command that has ended here. Returns the commands that have waited for it.
+    /// Counts the completion of a local request. Returns the requests that it unblocks.
     #[must_use]
-    pub(super) fn end_here(&mut self, token: Token, local: Local) -> VecDeque<Incoming> {
+    pub(super) fn end_here(&mut self, token: Token, local: LocalKind) -> VecDeque<Incoming> {
         let queue = self.queues.get_mut(&token).expect("the key has a queue");
-        queue.plain_writes -= u32::from(local == Local::PlainWrite);
+        queue.plain_writes -= u32::from(local == LocalKind::PlainWrite);
         let count = queue.count_here(local);
-        assert!(*count > 0, "a local command was begun");
+        assert!(*count > 0, "a completed local request was counted at its start");
         *count -= 1;
         self.end(token)
     }
 
     fn end_away(&mut self, token: Token, is_relayed: bool) -> VecDeque<Incoming> {
         let queue = self.queues.get_mut(&token).expect("the key has a queue");
-        assert!(queue.away > 0, "an answered command was forwarded");
+        assert!(queue.away > 0, "a completed forwarded request was counted at its start");
         queue.away -= 1;
         queue.relayed -= u32::from(is_relayed);
-        assert!(queue.relayed <= queue.away, "relayed commands count as forwarded");
+        assert!(queue.relayed <= queue.away, "relayed requests count as forwarded");
         self.end(token)
     }
 
@@ -225,14 +232,14 @@ impl Forwarding {
 }
 
 impl KeyQueue {
-    fn count_here(&mut self, local: Local) -> &mut u32 {
-        if local == Local::Forwarded { &mut self.here_for_others } else { &mut self.here }
+    fn count_here(&mut self, local: LocalKind) -> &mut u32 {
+        if local == LocalKind::Forwarded { &mut self.here_for_others } else { &mut self.here }
     }
 }
 
 impl Replication {
-    /// The node that should propose changes of the token, if it is another one. `None` if this node is no
-    /// member.
+    /// Returns the node that should propose for `token`, if that is another node. Returns `None` if
+    /// this node is not a member.
     pub(super) fn proposer(&self, now: Now, token: Token) -> Option<(Place, Route)> {
         let view = self.coordinator.view()?;
         let own = view.own?;
@@ -246,12 +253,13 @@ impl Replication {
         Some((place(self.state.as_ref()?, node, token)?, route))
     }
 
-    /// Whether some other nodes may not know yet that this node has started.
+    /// Returns true if some nodes may not know yet that this node has started.
     pub(super) fn is_new(&self, now: Now) -> bool {
         self.is_new_until.is_none_or(|until| now.at < until)
     }
 
-    /// Encodes the next command to hand over; `None` for a call without an equivalent command.
+    /// Encodes a request under the next forwarding ID. Returns `None` for an API call without an
+    /// equivalent command.
     pub(super) fn encode_command(
         &self,
         now: Now,
@@ -265,7 +273,7 @@ impl Replication {
             Some(ReplyTo::Peer { deadline, .. }) => deadline.min(until),
             _ => until,
         };
-        let id = self.forwarding.next_id;
+        let id = self.forwarder.next_id;
         let encode = |protocol, words| {
             let protocol = if protocol == Protocol::Resp3 { 3 } else { 2 };
             Command { id, deadline, protocol, is_relayed, words }.encode()
@@ -275,13 +283,14 @@ impl Replication {
             Runner::Job(job) => {
                 let words = job.command()?;
                 let words: SmallVec<[&[u8]; 8]> = words.iter().map(Vec::as_slice).collect();
-                let command = command_of(words[0], || None).expect("calls know the commands");
+                let command = command_of(words[0], || None)
+                    .expect("an equivalent command is in the command table");
                 encode(equivalent::PROTOCOL, command.words_of_part(&words))
             }
         })
     }
 
-    /// Hands the last encoded command to another node.
+    /// Forwards the request that was just encoded to another node.
     pub(super) fn hand_over(
         &mut self,
         now: Now,
@@ -290,43 +299,47 @@ impl Replication {
         runner: Runner,
         entry: Vec<u8>,
     ) {
-        assert_ne!(route, Route::Stays, "a local command is not forwarded");
-        let (id, token) = (self.forwarding.next_id, runner.token());
-        self.forwarding.next_id += 1;
-        // The other node has the full time limit from when it begins.
+        assert_ne!(route, Route::Stays, "a local request is not forwarded");
+        let (id, token) = (self.forwarder.next_id, runner.token());
+        self.forwarder.next_id += 1;
+        // The other node gets the full timeout from the moment it starts the request.
         let until = now.at + self.request_timeout + ON_THE_WAY;
-        assert!(self.forwarding.due_at().is_none_or(|due_at| due_at <= until), "in their order");
+        assert!(
+            self.forwarder.due_at().is_none_or(|due_at| due_at <= until),
+            "deadlines increase with the request ID"
+        );
         let is_relayed = route == Route::GoesOn;
-        self.traces.begin(now.at, Traced::Handed(id, to.node), runner.name(), runner.key());
-        self.forwarding.handed.insert(id, Handed { runner, node: to.node, until, is_relayed });
-        let queue = self.forwarding.queues.entry(token).or_default();
+        self.traces.begin(now.at, SpanPart::Forwarded(id, to.node), runner.name(), runner.key());
+        self.forwarder.handed.insert(id, Handed { runner, node: to.node, until, is_relayed });
+        let queue = self.forwarder.queues.entry(token).or_default();
         queue.away += 1;
         queue.away_to = Some(to.node);
         queue.relayed += u32::from(is_relayed);
         self.outputs.push_back(ReplicationOutput::Command { to, id, entry });
     }
 
-    /// Called when a command could not be sent: it is run here.
+    /// Runs a request locally after the driver failed to send it.
     pub fn on_unsent(&mut self, now: Now, shards: &mut Shards, id: u64) {
         self.assert_drained();
         self.take_back(id);
         self.run(now, shards);
     }
 
-    /// Takes back a command that no other node has begun, or will: it is run here.
+    /// Reclaims a forwarded request that the other node has not started and never will, and queues
+    /// it to run locally.
     fn take_back(&mut self, id: u64) {
-        let Some(handed) = self.forwarding.handed.remove(&id) else { return };
+        let Some(handed) = self.forwarder.handed.remove(&id) else { return };
         let token = handed.runner.token();
-        let queue = self.forwarding.queues.get_mut(&token).expect("the key has a queue");
+        let queue = self.forwarder.queues.get_mut(&token).expect("the key has a queue");
         queue.waiting.push_front(Incoming::unsent(handed.runner));
         self.end_handed(token, handed.is_relayed);
     }
 
-    /// Handles commands that another node has handed over.
+    /// Handles requests that another node has forwarded. Returns their number.
     ///
     /// # Errors
     ///
-    /// The error in the commands; those before it were accepted.
+    /// Fails at the first invalid request. The preceding requests have been accepted.
     pub fn on_commands(
         &mut self,
         now: Now,
@@ -348,7 +361,7 @@ impl Replication {
             }
             let token = shards.token_key().token(arguments[command.key_of_part()]);
             if !shards.owns(token) {
-                return Err("a command is about another core's key");
+                return Err("the peer forwarded a command for a key of another core");
             }
             if now.wall > deadline || now.at < self.refuses_until {
                 self.refuse_command(link, id);
@@ -370,7 +383,7 @@ impl Replication {
         Ok(count)
     }
 
-    /// Tells another node that its command was not begun, and will not be.
+    /// Notifies a peer that its request has not started and never will.
     pub(super) fn refuse_command(&mut self, link: LinkId, id: u64) {
         let clock = self.coordinator.clock_mut().latest();
         let (version, end) = (Version::ZERO, End::Unbegun);
@@ -378,11 +391,11 @@ impl Replication {
         self.outputs.push_back(ReplicationOutput::CommandReply { link, entry });
     }
 
-    /// Handles another node's replies to commands that were handed over to it.
+    /// Handles a peer's replies to forwarded requests. Returns their number.
     ///
     /// # Errors
     ///
-    /// The error in the replies; those before it were accepted.
+    /// Fails at the first invalid reply. The preceding replies have been accepted.
     pub fn on_command_replies(
         &mut self,
         now: Now,
@@ -395,17 +408,18 @@ impl Replication {
         while !rest.is_empty() {
             count += 1;
             let CommandReply { id, clock, version, end, bytes } = CommandReply::take(&mut rest)?;
-            if self.forwarding.handed.get(&id).is_some_and(|handed| handed.node != from) {
-                // Another node was handed this command: only its reply counts.
+            if self.forwarder.handed.get(&id).is_some_and(|handed| handed.node != from) {
+                // The request was forwarded to a different node, and only that node's reply counts.
                 continue;
             }
-            // The client's next request must follow the change that was made for it there. A clock that is too far
-            // ahead has made no version that others have accepted.
+            // The client's next request must be ordered after the write that the peer made for it.
+            // A clock that is too far ahead can be ignored, because no replica has accepted its
+            // versions.
             let _ = self.coordinator.clock_mut().observe(clock, now.wall);
             let part = match end {
                 End::Reply => Part::Reply,
                 End::Count(counts) => Part::Count(counts),
-                End::Failed if self.forwarding.is_tried_here(id) => {
+                End::Failed if self.forwarder.is_tried_here(id) => {
                     self.take_back(id);
                     continue;
                 }
@@ -415,8 +429,8 @@ impl Replication {
                     continue;
                 }
             };
-            if let Some(handed) = self.forwarding.handed.remove(&id) {
-                self.traces.end(now.at, Traced::Handed(id, handed.node), "answered");
+            if let Some(handed) = self.forwarder.handed.remove(&id) {
+                self.traces.end(now.at, SpanPart::Forwarded(id, handed.node), "answered");
                 let token = handed.runner.token();
                 self.end_elsewhere(handed.runner, part, end, bytes, version);
                 self.end_handed(token, handed.is_relayed);
@@ -426,22 +440,22 @@ impl Replication {
         Ok(count)
     }
 
-    /// Ends handed commands that are not waited for any longer, with an unknown outcome.
+    /// Completes the forwarded requests that match `is_over` with an unknown outcome.
     pub(super) fn give_up_handed(&mut self, is_over: impl Fn(&Handed) -> bool) {
-        let handed = &self.forwarding.handed;
+        let handed = &self.forwarder.handed;
         let ids: Vec<u64> = handed.iter().filter(|it| is_over(it.1)).map(|it| *it.0).collect();
         for id in ids {
-            let handed = self.forwarding.handed.remove(&id).expect("the command was forwarded");
+            let handed = self.forwarder.handed.remove(&id).expect("the request was forwarded");
             let token = handed.runner.token();
             self.finish(handed.runner, Err(UNANSWERED), Version::ZERO);
             self.end_handed(token, handed.is_relayed);
         }
     }
 
-    /// Avoids the nodes that have left a command without an answer, and those of before no longer than needed.
-    /// Returns whether these are other nodes than before.
+    /// Starts avoiding the nodes with timed-out requests, and stops avoiding those whose period has
+    /// ended. Returns true if the set of avoided nodes changed.
     pub(super) fn avoid_silent(&mut self, now: Now) -> bool {
-        let Forwarding { avoided, handed, .. } = &mut self.forwarding;
+        let Forwarding { avoided, handed, .. } = &mut self.forwarder;
         let before = avoided.len();
         avoided.retain(|_, until| *until > now.at);
         let has_ended = avoided.len() < before;
@@ -451,7 +465,7 @@ impl Replication {
         has_ended || new_count > 0
     }
 
-    /// Sends another node's reply to its sender.
+    /// Passes a peer's reply on to the sender of the request.
     fn end_elsewhere(
         &mut self,
         runner: Runner,
@@ -473,12 +487,12 @@ impl Replication {
     }
 
     fn end_handed(&mut self, token: Token, is_relayed: bool) {
-        let waiting = self.forwarding.end_away(token, is_relayed);
+        let waiting = self.forwarder.end_away(token, is_relayed);
         self.ask_first(waiting);
     }
 }
 
-/// The command with that name, which may have several words.
+/// Returns the command with this name, which may have the form `container|subcommand`.
 fn command_called(name: &[u8]) -> Option<&'static Clients> {
     let word_end = name.iter().position(|byte| *byte == b'|').unwrap_or(name.len());
     let command = command_of(&name[..word_end], || name.get(word_end + 1..));

@@ -1,5 +1,5 @@
-//! Removes records that this node does not keep, a bounded piece in each turn: slots that other nodes keep from now on,
-//! and keys that were deleted while this node's store lost the deletion.
+//! Removes records that this node should no longer hold, a bounded number per event loop iteration:
+//! slots that have migrated to other nodes, and deleted keys whose deletion this node's store lost.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,28 +11,28 @@ use gridkv_storage::LogPosition;
 use super::Replication;
 use crate::shards::Shards;
 
-/// Number of entries that a turn looks at.
+/// Maximum number of entries examined per event loop iteration.
 const TURN_COUNT: usize = 512;
-/// Number of ranges that a turn goes through, if they are empty.
+/// Maximum number of empty ranges skipped per event loop iteration.
 const TURN_RANGE_COUNT: usize = 256;
-/// Pause after a log had no room.
+/// Delay before retrying after a write-ahead log was full.
 const AGAIN: Duration = Duration::from_millis(10);
 
 /// The records to remove.
 #[derive(Debug, Default)]
 pub(super) struct Leaving {
-    /// The token from which the core continues to look for slots.
+    /// The token at which the scan for migrated slots resumes.
     at: Option<Token>,
-    /// Tokens of deleted keys, and the versions of the records that are left.
+    /// The tokens of deleted keys, with the versions of their stale records.
     deleted: VecDeque<(Token, Version)>,
-    /// The ends of the logs when the last of these was removed.
+    /// The log positions after the last removal of such a record.
     removed_at: Vec<LogPosition>,
-    /// Time of the next attempt.
+    /// The time of the next attempt.
     again_at: Instant,
 }
 
 impl Leaving {
-    /// When to go on, if there is more to remove.
+    /// Returns when to continue, if there is more to remove.
     pub(super) fn due_at(&self) -> Option<Instant> {
         let has_more = self.at.is_some() || !self.deleted.is_empty();
         has_more.then_some(self.again_at)
@@ -40,25 +40,25 @@ impl Leaving {
 }
 
 impl Replication {
-    /// Starts to look through all slots, as some may now belong to other nodes.
+    /// Starts a scan of all slots, because some may now belong to other nodes.
     pub(super) fn forget_what_left(&mut self, shards: &Shards) {
-        // A node that is no member keeps its data.
+        // A node that is not a member keeps its data.
         let is_member = self.state.as_ref().is_some_and(|state| state.own.is_some());
         self.leaving.at = shards.ends().map(|(first, _)| first).filter(|_| is_member);
     }
 
-    /// Removes the record of a deleted key, unless another one replaces it before.
+    /// Schedules the removal of a deleted key's record, unless a newer record replaces it first.
     pub(super) fn forget_deleted(&mut self, token: Token, version: Version) {
         self.leaving.deleted.push_back((token, version));
     }
 
-    /// Whether all deleted keys are removed for good.
+    /// Returns true if the removal of all deleted keys is durable.
     pub(super) fn has_forgotten(&self, shards: &Shards) -> bool {
         let mut logs = shards.iter().zip(&self.leaving.removed_at);
         self.leaving.deleted.is_empty() && logs.all(|(shard, position)| shard.is_durable(*position))
     }
 
-    /// Removes some of these records.
+    /// Removes a bounded number of the pending records.
     pub(super) fn go_on_forgetting(&mut self, now: Instant, shards: &mut Shards) {
         if self.leaving.due_at().is_none_or(|at| at > now) {
             return;
@@ -70,7 +70,8 @@ impl Replication {
             shard.walk_versions(Stretch { first: token, last: token }, 1, &mut |_, version| {
                 there.push(version);
             });
-            // A write that came since then stays. There is one record, so a budget of one is enough.
+            // Keep a write that arrived in the meantime. There is one record, so a budget of one is
+            // enough.
             if there == [version] && shard.forget(token, token, 1).is_some() {
                 self.leaving.deleted.push_back((token, version));
                 self.leaving.again_at = now + AGAIN;
@@ -98,7 +99,7 @@ impl Replication {
             next = last.next();
             if !state.placement.set(first).nodes().contains(&own) {
                 left -= 1;
-                // The end of a shard is one of its ranges, too.
+                // A range also ends at a shard boundary.
                 let last = last.min(shards.of(first).range().last());
                 next = last.next();
                 if let Some(after) = shards.of(first).forget(first, last, TURN_COUNT) {
@@ -110,7 +111,7 @@ impl Replication {
                 }
             }
         }
-        assert!(next.is_none_or(|next| next >= at), "the walk does not go back");
+        assert!(next.is_none_or(|next| next >= at), "the slot scan never moves backwards");
         self.leaving.at = next.filter(|next| *next <= end);
     }
 }

@@ -1,32 +1,34 @@
-//! One core's part of a node in a cluster, without I/O. Clients' requests become operations of the
-//! coordinator, or go to another node; peers' requests are answered by the core's own replicas.
+//! One core's share of a cluster node, without I/O. Client requests become coordinator operations
+//! or are forwarded to another node. Requests from peers are served by the core's local replicas.
 //!
 //! ```text
-//!   clients --ask--> incoming --> staged on its shard --> coordinator ----> asks to peers
-//!                        |                                 ^    |  |
-//!                        |                     peers' replies   |  +-----> sync log
-//!                        |                                      v own
-//!                        +--> handed to another node        own replicas <-- peers' asks
+//!   clients --> queued --> dry run on its shard --> coordinator ----> requests to peers
+//!                 |                                  ^    |  |
+//!                 |                      peers' replies   |  +-----> sync log
+//!                 |                                       v
+//!                 +--> forwarded to another node    local replicas <-- peers' requests
 //! ```
 //!
-//! - `commands`: turns clients' commands into operations
-//! - `forwarding`: hands changes to a node that proposes them better
-//! - `clearing`: removes keys here after they were removed from all nodes
-//! - `comparing`: finds copies that differ from those of peers, and repairs them
-//! - `leaving`: removes slots that other nodes keep
-//! - `collecting`: removes tombstones
-//! - `replicas`: passes requests to the own replicas, and their answers back
-//! - [`readiness`]: whether requests at `quorum` would be served
-//! - [`traces`]: times of single operations
+//! - `commands`: turns client requests into coordinator operations
+//! - `forwarding`: forwards read-modify-writes to the preferred proposer
+//! - `clearing`: applies a cluster-wide flush to the local shards
+//! - `comparing`: finds and repairs replicas that differ from those of peers
+//! - `leaving`: removes slots that have migrated to other nodes
+//! - `collecting`: tombstone garbage collection
+//! - `replicas`: passes requests to the local replicas, and their replies back
+//! - [`readiness`]: checks whether requests at `quorum` would be served
+//! - [`traces`]: timing of sampled operations
 //!
-//! Events reach it through [`Core::replicate`](crate::machine::Core::replicate), which takes its outputs.
+//! Events arrive through [`Core::replicate`](crate::machine::Core::replicate), which also drains
+//! the outputs.
 //!
 //! # Invariants
 //!
-//! - Every command that was requested ends once: with its answer, or with [`ReplicationOutput::CommandReply`].
-//! - The coordinator's outputs for one event are carried out before it gets the next.
-//! - An answer to a coordinator leaves when the log is durable up to the position that it needs:
-//!   see [`gridkv_storage::replicated`].
+//! - Every request completes exactly once: with a local reply, or with a
+//!   [`ReplicationOutput::CommandReply`].
+//! - The coordinator's outputs for one event are executed before it receives the next event.
+//! - A reply to a coordinator is sent only when the write-ahead log is durable up to the position
+//!   that the reply depends on. See [`gridkv_storage::replicated`].
 
 mod clearing;
 pub(crate) mod collecting;
@@ -66,7 +68,7 @@ use self::collecting::Collecting;
 use self::commands::Pending;
 use self::forwarding::{Forwarding, KNOWN_AFTER};
 use self::leaving::Leaving;
-use self::traces::{Part as Traced, Traces};
+use self::traces::{SpanPart, Traces};
 use self::watermarks::Watermarks;
 use crate::account::Account;
 use crate::error::Error;
@@ -80,14 +82,14 @@ pub(crate) use self::commands::Incoming;
 pub use self::commands::Lookups;
 pub use self::output::{Place, ReplicationOutput};
 
-/// A core has a turn at least every tenth of a second. If it had none for this long, its node stood
-/// still, and other nodes may have given it up.
+/// A core runs an event loop iteration at least every 100 ms. A gap this long means that the
+/// process was paused, and other nodes may have declared it dead.
 const STOOD_STILL: Duration = Duration::from_millis(500);
 
-/// Time after such a pause in which all messages that had arrived by then are read.
+/// Time after a pause within which all messages that arrived during the pause have been read.
 const FLUSHED_AFTER: Duration = Duration::from_millis(200);
 
-/// Work of this node's own that has ended.
+/// A completed request or job of this node.
 pub(crate) enum Ended {
     Request { reply_to: ReplyTo, part: Part, bytes: Vec<u8> },
     Job { job: Box<dyn Job>, end: Result<(), Error> },
@@ -98,19 +100,19 @@ pub(crate) enum Ended {
 pub struct ReplicationSetup {
     /// The settings of the coordinator.
     pub config: Config,
-    /// Interval at which all copies are compared.
+    /// Interval between anti-entropy passes over all replicas.
     pub repair_interval: Duration,
-    /// Largest number of slots whose copies are compared at a time: a power of two.
+    /// Maximum number of slots that are compared at a time. Must be a power of two.
     pub section_slots: u16,
-    /// Largest number of bytes of copies that are fetched in a second.
+    /// Maximum rate at which records are fetched from peers, in bytes per second.
     pub move_rate: Option<u64>,
-    /// Size of the log of latest writes, from which peers catch up.
+    /// Size in bytes of the sync log, from which peers catch up on recent writes.
     pub sync_log_bytes: usize,
-    /// Seed of all random choices.
+    /// Seed for all random choices.
     pub seed: u64,
 }
 
-/// One core's part of a node in a cluster.
+/// One core's share of a cluster node.
 pub struct Replication {
     coordinator: Coordinator,
     grants: Grants,
@@ -118,41 +120,41 @@ pub struct Replication {
     reader: SyncReader,
     request_timeout: Duration,
     drift_max: Duration,
-    /// The numbers of replicas that `quorum` asks for writes and reads, where they are not a
-    /// majority.
+    /// The write and read quorum sizes for level `quorum`, where they are not a majority.
     quorums: Quorums,
     state: Option<ClusterState>,
     anti_entropy: AntiEntropy,
-    /// Peers whose links are down, so that messages to them would not arrive.
+    /// Peers whose links are down, so that messages to them would be lost.
     failing: BTreeSet<NodeId>,
     unopened: BTreeSet<NodeId>,
     clearing: Clearing,
     leaving: Leaving,
     collecting: Collecting,
     watermarks: Watermarks,
-    /// The time of the latest event, and the time until which commands of other nodes are refused
-    /// because the node stood still.
+    /// The time of the latest event. After a pause, forwarded requests are rejected until
+    /// `refuses_until`.
     last_at: Instant,
     refuses_until: Instant,
-    /// The time of the first state of the cluster.
+    /// When the first cluster state arrived.
     started_at: Option<Instant>,
     is_draining: bool,
-    /// Whether other threads may read the copies here.
+    /// True if other threads may read this core's replicas directly.
     is_sharing: bool,
-    /// Until then, some other nodes may not know that this one has started. It counts from the first
-    /// message of another node.
+    /// Until this time, some nodes may not know that this node has started. Measured from the first
+    /// message of a peer.
     is_new_until: Option<Instant>,
-    /// Requests that were not begun yet.
+    /// Requests that have not started yet.
     incoming: VecDeque<Incoming>,
     pending: FxHashMap<OpId, Pending>,
-    forwarding: Forwarding,
-    /// Outputs of the coordinator that are still to be carried out.
+    forwarder: Forwarding,
+    /// Coordinator outputs that have not been executed yet.
     todo: VecDeque<CoordinatorOutput>,
-    /// Messages of the coordinator to this core's own replicas, and their replies.
+    /// Requests from the coordinator to this core's local replicas. `own_replies` holds their
+    /// replies.
     local: VecDeque<(Ask, Archive)>,
     own_replies: VecDeque<(Reply, Option<AlignedVec>)>,
     traces: Traces,
-    /// Counted here, since stores are only asked for copies.
+    /// Hit and miss counters. They are kept here, because the stores see only replica reads.
     pub lookups: Lookups,
     waiting: Account,
     outputs: VecDeque<ReplicationOutput>,
@@ -162,7 +164,8 @@ pub struct Replication {
 impl Replication {
     pub(crate) fn new(parts: ReplicationSetup, shards: &Shards, waiting: Account) -> Self {
         let ReplicationSetup { config, sync_log_bytes, seed, .. } = parts;
-        // New versions lie above all that the stores have ever used, whatever the clock says.
+        // New versions must exceed every version that the stores have ever used, regardless of the
+        // wall clock.
         let opened_at = shards.iter().map(Shard::resume_after).max().unwrap_or_default().timestamp;
         let clock = HybridClock::new(NodeId(0), opened_at, config.drift_max);
         let shards = shards.iter().map(Shard::range).collect();
@@ -200,7 +203,7 @@ impl Replication {
             is_new_until: None,
             incoming: VecDeque::new(),
             pending: FxHashMap::default(),
-            forwarding: Forwarding::default(),
+            forwarder: Forwarding::default(),
             todo: VecDeque::new(),
             local: VecDeque::new(),
             own_replies: VecDeque::new(),
@@ -212,38 +215,38 @@ impl Replication {
         }
     }
 
-    /// The latest state of the cluster.
+    /// Returns the latest cluster state.
     pub fn state(&self) -> Option<&ClusterState> {
         self.state.as_ref()
     }
 
-    /// The core's coordinator, for its counters.
+    /// Returns the core's coordinator, for reading its counters.
     pub fn coordinator(&self) -> &Coordinator {
         &self.coordinator
     }
 
-    /// The number of commands that were handed to other nodes.
+    /// Returns the number of requests that were forwarded to other nodes.
     pub fn handed_count(&self) -> u64 {
-        self.forwarding.count()
+        self.forwarder.count()
     }
 
-    /// Whether all records up to `version` were removed here.
+    /// Returns true if all records up to `version` have been flushed from this core.
     pub fn has_cleared(&self, version: Version) -> bool {
         self.clearing.has_cleared(version)
     }
 
-    /// Whether no client waits for an unfinished request.
+    /// Returns true if no request is queued or in flight.
     pub(crate) fn is_settled(&self) -> bool {
-        self.incoming.is_empty() && self.pending.is_empty() && self.forwarding.is_empty()
+        self.incoming.is_empty() && self.pending.is_empty() && self.forwarder.is_empty()
     }
 
-    /// When to call [`Replication::turn`], if no event comes before.
+    /// Returns when to call [`Replication::turn`] if no event arrives first.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         let has_work = !self.incoming.is_empty() || self.is_collecting();
         let now = has_work.then_some(Instant::ZERO);
         let comparing = self.anti_entropy.poll_timeout();
         let forwarding =
-            [self.forwarding.due_at(), self.forwarding.avoided_until()].into_iter().flatten();
+            [self.forwarder.due_at(), self.forwarder.avoided_until()].into_iter().flatten();
         let others = [
             forwarding.min(),
             self.watermarks.due_at(),
@@ -254,7 +257,7 @@ impl Replication {
         times.flatten().min()
     }
 
-    /// The next output, the oldest first.
+    /// Returns the next output, oldest first.
     pub(crate) fn poll_output(&mut self) -> Option<ReplicationOutput> {
         self.outputs.pop_front().or_else(|| self.traces.poll().map(ReplicationOutput::Traced))
     }
@@ -263,50 +266,52 @@ impl Replication {
         self.ended.pop_front()
     }
 
-    /// A version for a write of the node itself.
+    /// Returns a new version for a write by the node itself.
     pub fn tick(&mut self, now: Now) -> Version {
         self.coordinator.clock_mut().tick_at(now.timestamp())
     }
 
-    /// Makes all later writes newer than `cut`.
+    /// Ensures that all later writes are newer than `cut`.
     pub fn pass(&mut self, cut: Timestamp) {
         self.coordinator.clock_mut().pass(cut);
     }
 
-    /// The time up to which values have expired by every node's clock, so that they may be freed.
+    /// Returns the time up to which values have expired by every node's clock and may be freed.
     pub(crate) fn ended_until(&self, now: Now) -> Option<WallTime> {
         self.coordinator.ended_until(now)
     }
 
-    /// Traces one in so many keys; 0 for none.
+    /// Traces one in `one_in` keys. 0 disables tracing.
     pub fn set_trace_sample(&mut self, one_in: u64) {
         self.traces.set_sample(one_in);
     }
 
-    /// Queues a client's request, which is begun at the next event.
+    /// Queues a client request, which starts at the next event.
     pub(crate) fn ask(&mut self, incoming: Incoming) {
         self.incoming.push_back(incoming);
     }
 
-    /// Accepts no writes until the next state of the cluster. Returns whether there are records, and
-    /// the time of the clock after them.
+    /// Freezes writes until the next cluster state. Returns whether the shards are empty, and a
+    /// clock reading later than all their records.
     pub fn survey(&mut self, shards: &Shards) -> Survey {
         if let Some(state) = &mut self.state
             && state.replica_state == ReplicaState::Serving
         {
             state.replica_state = ReplicaState::Frozen;
         }
-        // A node that is behind does not know what it held.
+        // A recovering node does not know which records it held.
         let is_empty = !self.is_behind() && shards.iter().all(|shard| shard.is_empty());
         Survey { is_empty, latest: self.coordinator.clock_mut().latest().0 }
     }
 
-    /// Sets whether the node is about to stop, so that another node proposes its changes.
+    /// Sets whether the node is about to stop, in which case it relays read-modify-writes to
+    /// another node.
     pub const fn set_draining(&mut self, is_draining: bool) {
         self.is_draining = is_draining;
     }
 
-    /// Begins requests, and does the work that is due. Returns whether there was any.
+    /// Starts queued requests and does the work that is due. Returns true if a request started or
+    /// timed out.
     pub fn turn(&mut self, now: Now, shards: &mut Shards) -> bool {
         self.assert_drained();
         let has_begun = !self.incoming.is_empty();
@@ -319,9 +324,9 @@ impl Replication {
         has_begun || has_expired
     }
 
-    /// Does the work that is due. Returns whether there was any. It runs before new messages are handled:
-    /// after a pause, commands whose clients were told long ago that the outcome is unknown must not go
-    /// on.
+    /// Handles expired timeouts. Returns true if a request timed out. This runs before new messages
+    /// are handled: after a pause, a request must not continue if its client received an unknown
+    /// outcome long ago.
     fn expire(&mut self, now: Now, shards: &mut Shards) -> bool {
         let has_stood_still =
             now.at.saturating_since(self.last_at) > STOOD_STILL && self.last_at > Instant::ZERO;
@@ -331,12 +336,12 @@ impl Replication {
         self.last_at = now.at;
         let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= now.at);
         let (is_late, is_handed_late) =
-            (is_due(self.coordinator.poll_timeout()), is_due(self.forwarding.due_at()));
+            (is_due(self.coordinator.poll_timeout()), is_due(self.forwarder.due_at()));
         if is_late {
             self.coordinator.handle_timeout(now);
         }
-        // After a pause the answers may wait in the sockets.
-        let is_avoided_late = is_due(self.forwarding.avoided_until());
+        // After a pause, the replies may be waiting in the sockets, so the peer is not avoided.
+        let is_avoided_late = is_due(self.forwarder.avoided_until());
         let has_other_silent =
             (is_handed_late && !has_stood_still || is_avoided_late) && self.avoid_silent(now);
         if is_handed_late {
@@ -352,7 +357,7 @@ impl Replication {
         is_late || is_handed_late
     }
 
-    /// Sets the state of the cluster.
+    /// Sets the cluster state.
     pub fn on_state(&mut self, now: Now, shards: &mut Shards, state: ClusterState) {
         self.assert_drained();
         let (cleared, is_collecting) = (state.topology.cleared(), state.is_collecting);
@@ -371,8 +376,9 @@ impl Replication {
         self.run(now, shards);
     }
 
-    /// Sets the nodes that cannot be reached. Messages to `failing` would not arrive; those to all
-    /// others would. Nothing was sent yet to the nodes in `unopened`: whether they answer is not known.
+    /// Sets the state of the peer links. Messages to `failing` would be lost, and those to all
+    /// other nodes would arrive. Nothing has been sent yet to the nodes in `unopened`, so their
+    /// reachability is unknown.
     pub fn on_links(
         &mut self,
         now: Now,
@@ -390,7 +396,7 @@ impl Replication {
         self.run(now, shards);
     }
 
-    /// Called when a peer will not answer its messages and commands any more.
+    /// Handles the loss of a peer that will not reply to its outstanding messages and requests.
     pub fn on_lost(&mut self, now: Now, shards: &mut Shards, node: NodeId) {
         self.assert_drained();
         self.coordinator.on_lost(now, node);
@@ -399,17 +405,19 @@ impl Replication {
         self.run(now, shards);
     }
 
-    /// Called before a peer's messages are handled. Its clock showed `remote` when it sent them.
+    /// Records a frame from a peer, before its messages are handled. `remote` is the peer's clock
+    /// when it sent the frame.
     pub fn on_heard(&mut self, now: Now, from: NodeId, remote: WallTime) {
         self.is_new_until.get_or_insert(now.at + KNOWN_AFTER);
         self.coordinator.on_heard(now, from, remote);
     }
 
-    /// Handles a peer's messages: a frame's body.
+    /// Handles the messages in the body of a peer's frame. Returns their number.
     ///
     /// # Errors
     ///
-    /// [`DecodeError`]; messages before the first invalid one were handled.
+    /// [`DecodeError`] at the first invalid message. Some of the preceding messages may have been
+    /// handled.
     pub fn on_messages(
         &mut self,
         now: Now,
@@ -422,7 +430,8 @@ impl Replication {
         self.assert_drained();
         self.expire(now, shards);
         let (mut messages, mut count) = (message::read(body), 0);
-        // Filled in place: a batch has some kilobytes, and most frames bring a message or two.
+        // Fill the batch in place. It takes several kilobytes, and most frames carry only one or
+        // two messages.
         let mut batch: SmallVec<[Message<'_>; BATCH]> = SmallVec::new();
         loop {
             for message in messages.by_ref().take(BATCH) {
@@ -444,7 +453,7 @@ impl Replication {
             for message in batch.drain(..) {
                 match message {
                     Message::Ask(ask, mutation) => {
-                        let token = tokens.next().expect("each that asks has one");
+                        let token = tokens.next().expect("each request has a token");
                         if matches!(ask.kind, AskKind::Mark | AskKind::ReadWatermark) {
                             self.on_mark(from, link, ask, &mutation);
                             continue;
@@ -461,12 +470,16 @@ impl Replication {
                     ) => {
                         self.on_recalled(from, request, mark.into());
                     }
-                    Message::Reply(reply, record) if AntiEntropy::is_its(reply.request) => {
+                    Message::Reply(reply, record) if AntiEntropy::owns_request(reply.request) => {
                         let versions = comparing::Versions(shards);
                         self.anti_entropy.on_reply(now, &versions, from, reply, record.as_ref());
                     }
                     Message::Reply(reply, record) => {
-                        self.traces.end(now.at, Traced::Asked(reply.request, from), "answered");
+                        self.traces.end(
+                            now.at,
+                            SpanPart::ReplicaRequest(reply.request, from),
+                            "answered",
+                        );
                         self.coordinator.on_answer(now, from, reply, record.as_ref());
                     }
                 }
@@ -475,7 +488,8 @@ impl Replication {
         }
     }
 
-    /// Handles a ticket of a store that is ready. Returns whether the machine has waited for it.
+    /// Handles a store ticket that has become ready. Returns true if replication was waiting for
+    /// it.
     pub(crate) fn on_ready(
         &mut self,
         now: Now,
@@ -502,7 +516,8 @@ impl Replication {
         is_its
     }
 
-    /// Lets durable answers leave, after the stores' turn. Returns whether there were any.
+    /// Releases the replica replies that have become durable. Call it after the stores have
+    /// advanced. Returns true if there were any.
     pub(crate) fn settle(&mut self, now: Now, shards: &mut Shards) -> bool {
         self.assert_drained();
         let mut has_answered = false;
@@ -517,12 +532,14 @@ impl Replication {
         has_answered
     }
 
-    /// Whether the copies here may lack writes that they had acknowledged.
+    /// Returns true if the local replicas are recovering and may be missing writes that they
+    /// acknowledged.
     pub fn is_behind(&self) -> bool {
         self.state.as_ref().is_some_and(|state| state.replica_state == ReplicaState::Behind)
     }
 
-    /// Whether the copies of this core take writes, and count for reads.
+    /// Returns the state that determines whether this core's replicas accept writes and count for
+    /// reads.
     pub fn replica_state(&self) -> ReplicaState {
         match &self.state {
             None => ReplicaState::Frozen,
@@ -531,8 +548,8 @@ impl Replication {
         }
     }
 
-    /// Updates the coordinator's view of the nodes that can be reached: those that answer, and have
-    /// no failing link.
+    /// Updates the coordinator's view of the reachable nodes: those that are alive and have no
+    /// failing link.
     fn refresh_view(&mut self, now: Now) {
         let Some(state) = &self.state else { return };
         let (topology, placement) = (Arc::clone(&state.topology), Arc::clone(&state.placement));
@@ -543,10 +560,11 @@ impl Replication {
         });
         view.has_restarted = state.has_restarted;
         view.suspected.clone_from(&state.suspected);
-        view.suspected.extend(self.forwarding.avoided());
-        // Not while it is frozen or in doubt: that passes soon, and requests wait for it.
+        view.suspected.extend(self.forwarder.avoided());
+        // The frozen and doubtful states do not count here. They are brief, and requests wait them
+        // out.
         view.serves = !matches!(self.replica_state(), ReplicaState::Empty | ReplicaState::Behind);
-        // Nodes that are stopping still answer earlier requests.
+        // Nodes that are stopping still reply to earlier requests.
         let mut answering = view.reachable.clone();
         answering.extend(state.stopping.difference(&self.failing));
         self.grants.on_view(now.at, &view);
@@ -556,7 +574,7 @@ impl Replication {
         self.give_up_handed(|handed| !answering.contains(&handed.node));
     }
 
-    /// Does all work that follows from an event.
+    /// Processes all work that follows from an event.
     fn run(&mut self, now: Now, shards: &mut Shards) {
         loop {
             self.coordinator.take_outputs(&mut self.todo);
@@ -582,8 +600,8 @@ impl Replication {
         match output {
             CoordinatorOutput::Send { to, ask, mutation, brief } => {
                 let key = mutation::access(&mutation).expect("a local archive is valid").key;
-                // A message without a key goes to the peer's shard that a link of this core's leads
-                // to.
+                // A message without a key goes to the peer's shard that this core already has a
+                // link to.
                 let any = shards.ends().map(|(first, _)| first);
                 let any = any.filter(|_| ask.kind == AskKind::Clock);
                 let token = any.unwrap_or_else(|| Slot::of(key).first());
@@ -604,7 +622,10 @@ impl Replication {
             }
             CoordinatorOutput::Log { sequence, mutation } => {
                 let given = self.log.push(&mutation);
-                assert_eq!(given.0, sequence, "the log and the coordinator count alike");
+                assert_eq!(
+                    given.0, sequence,
+                    "the sync log and the coordinator agree on sequence numbers"
+                );
             }
             CoordinatorOutput::CatchUp { peer, from } => {
                 let slice = self.reader.slice(from);
@@ -614,7 +635,7 @@ impl Replication {
         }
     }
 
-    /// Sends a message to replicas: this core's own, and peers'.
+    /// Sends a message to replicas, both local and remote.
     fn send(&mut self, nodes: &[NodeId], ask: Ask, token: Token, archive: &Archive) {
         let Some(state) = &self.state else { return };
         for node in nodes {
@@ -628,27 +649,27 @@ impl Replication {
     }
 
     fn on_own_reply(&mut self, now: Now, reply: Reply, record: Option<&AlignedVec>) {
-        if AntiEntropy::is_its(reply.request) {
+        if AntiEntropy::owns_request(reply.request) {
             let clock_trouble = self.coordinator.clock_trouble(now);
             return self.anti_entropy.on_merged(now, reply, clock_trouble);
         }
         let Some(own) = self.state.as_ref().and_then(|state| state.own) else { return };
         let record = record.map(|it| mutation::access(it).expect("a local archive is valid"));
-        self.traces.end(now.at, Traced::Asked(reply.request, own), "answered");
+        self.traces.end(now.at, SpanPart::ReplicaRequest(reply.request, own), "answered");
         self.coordinator.on_answer(now, own, reply, record.as_ref());
     }
 
     fn assert_drained(&self) {
-        assert!(self.outputs.is_empty(), "outputs are carried out before the next event");
+        assert!(self.outputs.is_empty(), "outputs must be drained before the next event");
     }
 
     fn assert_invariants(&self) {
         assert!(self.todo.is_empty() && self.local.is_empty() && self.own_replies.is_empty());
-        assert!(self.incoming.is_empty(), "all incoming commands were begun");
+        assert!(self.incoming.is_empty(), "all queued requests have started");
     }
 }
 
-/// The shard of a node for a token; `None` if the node is no member.
+/// Returns the shard of `node` that owns `token`, or `None` if the node is not a member.
 fn place(state: &ClusterState, node: NodeId, token: Token) -> Option<Place> {
     let member = state.topology.by_node(node)?;
     let shard = ShardRange::owner(token, member.shard_count).0;

@@ -1,4 +1,4 @@
-//! The actions that replication asks of its driver.
+//! The actions that replication requests from its driver.
 
 use std::net::SocketAddr;
 
@@ -15,35 +15,38 @@ use crate::reply_to::LinkId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 /// A shard of a peer.
 pub struct Place {
-    /// The peer's number.
+    /// The peer's node ID.
     pub node: NodeId,
-    /// The peer's present address.
+    /// The peer's current address.
     pub address: SocketAddr,
-    /// The shard's number in the peer.
+    /// The index of the shard in the peer.
     pub shard: u16,
 }
 
 /// An action for the driver.
-#[expect(missing_docs, reason = "each variant's text explains its fields")]
+#[expect(missing_docs, reason = "the fields are documented on the variants")]
 pub enum ReplicationOutput {
-    /// Send a message to a peer's replica. If it cannot be sent, call [`on_lost`](super::Replication::on_lost) after
-    /// all outputs.
+    /// Send a request to a peer's replica. If it cannot be sent, call
+    /// [`on_lost`](super::Replication::on_lost) after handling all outputs.
     Ask { to: Place, ask: Ask, mutation: Archive },
-    /// Send an answer to a peer's coordinator.
+    /// Send a reply to a peer's coordinator.
     Answer { link: LinkId, reply: Reply, record: Option<AlignedVec> },
-    /// Send a command to a peer, which runs it. If it cannot be sent, call [`on_unsent`](super::Replication::on_unsent).
+    /// Forward a client request to a peer. If it cannot be sent, call
+    /// [`on_unsent`](super::Replication::on_unsent).
     Command { to: Place, id: u64, entry: Vec<u8> },
-    /// Send the reply to a peer's command.
+    /// Send the reply to a request that a peer forwarded.
     CommandReply { link: LinkId, entry: Vec<u8> },
-    /// Tell the node's membership that this core has caught up with its peers. `unsure_count`
-    /// is the number of parts of which all replicas may have lacked something.
+    /// Notify the membership protocol that this core has caught up with its peers. `unsure_count`
+    /// is the number of ranges for which every replica may have been missing writes.
     CaughtUp { unsure_count: usize },
-    /// Tell the membership that this core has filled slots that are moving here.
+    /// Notify the membership protocol that this core has fetched slots that are migrating to this
+    /// node.
     Filled(Vec<Filled>),
-    /// Tell the membership that this core has compared all its copies in a round of the collection.
+    /// Notify the membership protocol that this core has compared all its replicas in a round of
+    /// tombstone garbage collection.
     Settled(Settled),
-    /// Tell the membership that the store of that number has lost acknowledged writes.
+    /// Notify the membership protocol that the store with this ID has lost acknowledged writes.
     DataLossSuspected(u64),
-    /// Log a part of a traced operation.
+    /// Log a span of a traced operation.
     Traced(Span),
 }

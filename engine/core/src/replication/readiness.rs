@@ -1,4 +1,4 @@
-//! Checks whether requests at `quorum` would be served, as a node that is ready promises.
+//! Checks whether requests at `quorum` would be served, which is what a ready node promises.
 
 use std::collections::BTreeSet;
 
@@ -12,26 +12,27 @@ use crate::shards::Shards;
 /// A reason why a core does not serve all keys at `quorum`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unready {
-    /// It has no state of a cluster yet, or is no member.
+    /// The core has no cluster state yet, or the node is not a member.
     NoMember,
-    /// It does not serve its own copies: the topology is being changed.
+    /// The local replicas are frozen during a topology change.
     Frozen,
-    /// Other nodes are being asked whether it has all writes that it had acknowledged.
+    /// The core is checking with its peers that it still has all writes that it acknowledged.
     Doubtful,
-    /// It has lost its copies.
+    /// The core has lost its data.
     Empty,
-    /// Its copies may lack acknowledged writes: the number of such parts, and of all parts.
+    /// The local replicas may be missing acknowledged writes. Holds the number of affected ranges
+    /// and the total number.
     Behind(usize, usize),
-    /// Keys that were removed on all nodes still have to be removed here.
+    /// A cluster-wide flush has not been applied to this core yet.
     Clearing,
-    /// It gives out no versions, because of the clocks of other nodes.
+    /// The core issues no versions because of clock skew against other nodes.
     Clocks(Why),
-    /// The number of slots for which fewer replicas can be reached than `quorum` asks.
+    /// The number of slots with fewer reachable replicas than `quorum` requires.
     NoQuorum(u16),
 }
 
 impl Replication {
-    /// The reasons why the core is not ready; empty if it is.
+    /// Returns the reasons why the core is not ready, which are empty if it is ready.
     pub fn unready(&self, now: Now, shards: &Shards) -> Vec<Unready> {
         let Some(state) = self.state.as_ref().filter(|state| state.own.is_some()) else {
             return vec![Unready::NoMember];
@@ -63,13 +64,14 @@ impl Replication {
         reasons
     }
 
-    /// Whether there are other nodes that may not know yet that this one has started. If the next node is stopped now,
-    /// some changes end with an unknown outcome.
+    /// Returns true if other nodes may not know yet that this node has started. If another node
+    /// were stopped now, some read-modify-writes would complete with an unknown outcome.
     pub fn is_unheard_of(&self, now: Now) -> bool {
         self.is_new(now) && self.state.as_ref().is_some_and(|state| state.alive.len() > 1)
     }
 
-    /// The members that answer and can be asked for their copies, and this node, unless it has lost its.
+    /// Returns the reachable members whose replicas can be queried, including this node unless it
+    /// has lost its data.
     pub fn heard(&self) -> BTreeSet<NodeId> {
         let Some(state) = &self.state else { return BTreeSet::new() };
         let is_open = |node: &&NodeId| Some(**node) != state.own && !self.unopened.contains(node);
@@ -79,15 +81,16 @@ impl Replication {
     }
 }
 
-/// Reads at level `one` in other threads.
+/// Support for reads at level `one` from other threads.
 impl Replication {
-    /// Whether this node would answer such a read from its own copy.
+    /// Returns true if this node would serve such a read from its local replica.
     pub fn serves_alone(&self, token: Token) -> bool {
         self.is_sharing
             && self.coordinator.view().is_some_and(|view| view.own_copy(token).is_some())
     }
 
-    /// Withdraws all records when the copies stop counting, or the clock cannot judge expiries.
+    /// Withdraws all records from the read index when the replicas stop serving or the clock is too
+    /// skewed to evaluate expiries.
     pub(super) fn judge_sharing(&mut self, now: Now, shards: &Shards) {
         let may_share = shards.iter().next().is_some_and(|shard| shard.views().is_some())
             && self.replica_state() == ReplicaState::Serving

@@ -1,17 +1,18 @@
-//! The way of a coordinator's request to this core's replicas, and of their answer back.
+//! Passes a coordinator's requests to this core's replicas, and their replies back.
 
 use gridkv_cluster::replication::{Context, ReplicaState, View};
 use gridkv_cluster::wire::message::{Ask, AskKind, Reply, ReplyKind};
 use gridkv_cluster::{Mutation, NodeId, Now, Token, WallTime};
 use gridkv_storage::replicated::Answer;
 
-use super::traces::Part as Traced;
+use super::traces::SpanPart;
 use super::{Replication, ReplicationOutput};
 use crate::reply_to::{LinkId, Source};
 use crate::shards::Shards;
 
 impl Replication {
-    /// Grants the lease that a peer asks for. Returns false when leases stand against its request, which is refused.
+    /// Grants the lease that a peer requests. Returns false, and sends a rejection, if the request
+    /// conflicts with existing leases.
     #[inline]
     pub(super) fn admit(
         &mut self,
@@ -30,7 +31,7 @@ impl Replication {
         false
     }
 
-    /// The surroundings of this core's replicas.
+    /// Returns the context in which this core's replicas handle a request.
     #[inline]
     pub(super) fn context<'a>(
         &self,
@@ -57,11 +58,11 @@ impl Replication {
         token: Token,
         mutation: &Mutation<'_>,
     ) {
-        // A message without a key can be answered by any shard.
+        // Any shard can serve a message without a key.
         let any = shards.ends().map(|(first, _)| first).filter(|_| ask.kind == AskKind::Clock);
         let token = any.unwrap_or(token);
         if !shards.owns(token) {
-            // The peer assumes another number of shards, until it gets the new topology.
+            // The peer assumes a different shard count until it receives the new topology.
             return;
         }
         let Some(view) = self.coordinator.view().cloned() else { return };
@@ -76,13 +77,13 @@ impl Replication {
         }
     }
 
-    /// Passes a replica's answer to its coordinator.
+    /// Passes a replica's reply to its coordinator.
     pub(super) fn deliver(&mut self, now: Now, answer: Answer<Source>) {
         let Answer { source, token, mut reply, record } = answer;
         reply.lease = self.grants.lease_for(now.at, token, reply.kind);
         match source {
             Source::Link(link) => {
-                self.traces.end(now.at, Traced::Served(reply.request, link), "answered");
+                self.traces.end(now.at, SpanPart::Served(reply.request, link), "answered");
                 self.outputs.push_back(ReplicationOutput::Answer { link, reply, record });
             }
             Source::Own => self.own_replies.push_back((reply, record)),

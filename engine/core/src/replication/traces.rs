@@ -1,18 +1,19 @@
-//! Times of single operations, on all nodes that take part in them.
+//! Times sampled operations on all nodes that take part in them.
 //!
-//! One in so many keys is traced. Each node chooses by the same hash of the key, so all of them trace the same
-//! operations without a word about it on the wire. The number of an operation is in the messages about it.
+//! One in N keys is traced. Every node samples by the same hash of the key, so all nodes trace the
+//! same operations without any flag on the wire. The messages of an operation already carry its ID.
 //!
-//! | span | seen by | begins | ends |
+//! | span | recorded by | starts | ends |
 //! |---|---|---|---|
-//! | [`Part::Whole`] | the node that coordinates it | with the operation | with its outcome |
-//! | [`Part::Asked`] | the same node, for each replica | with the message to it | with its answer |
-//! | [`Part::Served`] | a replica | with the message | when the answer leaves: its log is durable |
-//! | [`Part::Handed`] | a node that hands a command over | with the command | with the reply |
+//! | [`SpanPart::Operation`] | the coordinator | with the operation | with its outcome |
+//! | [`SpanPart::ReplicaRequest`] | the coordinator, per replica | with the request | with the reply |
+//! | [`SpanPart::Served`] | a replica | with the request | when the reply is durable and sent |
+//! | [`SpanPart::Forwarded`] | a node that forwards a request | with the request | with the reply |
 //!
-//! An answer that comes after the outcome still counts: the slowest replica is often what is looked for. Agreed
-//! changes of a key share a round, whose number then stands for each of them. Times have the resolution of a
-//! core's turns. What is never answered is not reported.
+//! A reply that arrives after the outcome is still recorded, because the slowest replica is often
+//! the one of interest. Read-modify-writes of a key share a consensus round, whose ID then
+//! identifies each of them. Times have the resolution of an event loop iteration. A request that
+//! never gets a reply is not reported.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -24,42 +25,42 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::reply_to::LinkId;
 
-/// Largest number of spans that have not ended, and of bytes of a key.
+/// Maximum number of open spans. Keys are truncated to `KEY_BYTES_MAX` bytes.
 const OPEN_COUNT_MAX: usize = 1_024;
 const KEY_BYTES_MAX: usize = 128;
 
-/// Time after which an answer is no longer waited for.
+/// Time after which an open span may be discarded.
 const GIVEN_UP_AFTER: Duration = Duration::from_secs(10);
 
 /// The part of an operation that a span covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Part {
+pub enum SpanPart {
     /// An operation of this core's coordinator.
-    Whole(OpId),
+    Operation(OpId),
     /// A request to one replica.
-    Asked(RequestId, NodeId),
-    /// A peer's request to a replica here.
+    ReplicaRequest(RequestId, NodeId),
+    /// A peer's request to a local replica.
     Served(RequestId, LinkId),
-    /// The number is that of the command.
-    Handed(u64, NodeId),
+    /// A request forwarded to another node, with its forwarding ID.
+    Forwarded(u64, NodeId),
 }
 
-/// A part of an operation, with its time.
+/// A timed part of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Span {
     /// The part of the operation that was timed.
-    pub part: Part,
-    /// The number that all nodes know the operation by; of a command that was handed over, its own number.
+    pub part: SpanPart,
+    /// The ID by which all nodes know the operation, or the forwarding ID of a forwarded request.
     pub operation: OpId,
-    /// The command, or the kind of message.
+    /// The command name or message kind.
     pub name: &'static str,
     /// The key of the operation.
     pub key: Vec<u8>,
-    /// The start of the part.
+    /// The start time.
     pub began: Instant,
-    /// Its length.
+    /// The duration.
     pub took: Duration,
-    /// One word for its outcome.
+    /// The outcome, as one word.
     pub end: &'static str,
 }
 
@@ -74,9 +75,9 @@ struct Open {
 /// The traced operations of one core.
 #[derive(Default)]
 pub(super) struct Traces {
-    /// One in so many keys is traced; 0 for none.
+    /// One in this many keys is traced. 0 disables tracing.
     one_in: u64,
-    open: BTreeMap<Part, Open>,
+    open: BTreeMap<SpanPart, Open>,
     ended: VecDeque<Span>,
 }
 
@@ -91,16 +92,16 @@ impl Traces {
         self.one_in > 0 && xxh3_64(key).is_multiple_of(self.one_in)
     }
 
-    /// Begins a span, if its key is traced.
+    /// Starts a span if its key is sampled.
     #[inline]
-    pub(super) fn begin(&mut self, now: Instant, part: Part, name: &'static str, key: &[u8]) {
+    pub(super) fn begin(&mut self, now: Instant, part: SpanPart, name: &'static str, key: &[u8]) {
         if self.is_traced(key) {
             self.open(now, part, name, key);
         }
     }
 
     #[cold]
-    fn open(&mut self, now: Instant, part: Part, name: &'static str, key: &[u8]) {
+    fn open(&mut self, now: Instant, part: SpanPart, name: &'static str, key: &[u8]) {
         if self.open.len() >= OPEN_COUNT_MAX {
             self.open.retain(|_, open| open.began + GIVEN_UP_AFTER > now);
         }
@@ -109,41 +110,45 @@ impl Traces {
         }
         let key = key[..key.len().min(KEY_BYTES_MAX)].to_vec();
         let operation = match part {
-            Part::Whole(op) => op,
-            Part::Asked(request, _) | Part::Served(request, _) => op_of(request).0,
-            Part::Handed(command, _) => OpId(command),
+            SpanPart::Operation(op) => op,
+            SpanPart::ReplicaRequest(request, _) | SpanPart::Served(request, _) => op_of(request).0,
+            SpanPart::Forwarded(command, _) => OpId(command),
         };
         self.open.insert(part, Open { operation, name, key, began: now });
     }
 
-    /// Begins the spans of a message to replicas.
+    /// Starts one span per recipient of a replica request.
     pub(super) fn ask(&mut self, now: Instant, to: &[NodeId], ask: Ask, key: &[u8]) {
         let Some(name) = name_of(ask.kind).filter(|_| self.is_traced(key)) else { return };
         if matches!(ask.kind, AskKind::Prepare | AskKind::Accept) {
             self.join_round(op_of(ask.request).0, key);
         }
-        to.iter().for_each(|node| self.open(now, Part::Asked(ask.request, *node), name, key));
+        to.iter().for_each(|node| {
+            self.open(now, SpanPart::ReplicaRequest(ask.request, *node), name, key)
+        });
     }
 
-    /// Gives the changes of a key the number of their round.
+    /// Assigns the ID of a consensus round to the open operations on its key.
     fn join_round(&mut self, round: OpId, key: &[u8]) {
         for (part, open) in &mut self.open {
-            if matches!(part, Part::Whole(_)) && open.key == key[..key.len().min(KEY_BYTES_MAX)] {
+            if matches!(part, SpanPart::Operation(_))
+                && open.key == key[..key.len().min(KEY_BYTES_MAX)]
+            {
                 open.operation = round;
             }
         }
     }
 
-    /// Begins the span of a peer's message to a replica.
+    /// Starts the span of a peer's request to a local replica.
     pub(super) fn serve(&mut self, now: Instant, link: LinkId, ask: Ask, key: &[u8]) {
         if let Some(name) = name_of(ask.kind) {
-            self.begin(now, Part::Served(ask.request, link), name, key);
+            self.begin(now, SpanPart::Served(ask.request, link), name, key);
         }
     }
 
-    /// Ends a span, if there is one.
+    /// Ends a span if it is open.
     #[inline]
-    pub(super) fn end(&mut self, now: Instant, part: Part, end: &'static str) {
+    pub(super) fn end(&mut self, now: Instant, part: SpanPart, end: &'static str) {
         if !self.open.is_empty()
             && let Some(Open { operation, name, key, began }) = self.open.remove(&part)
         {
@@ -152,13 +157,13 @@ impl Traces {
         }
     }
 
-    /// The next span that has ended.
+    /// Returns the next completed span.
     pub(super) fn poll(&mut self) -> Option<Span> {
         self.ended.pop_front()
     }
 }
 
-/// The name of a message about a key; `None` for one that belongs to no operation of a client.
+/// Returns the name of a message kind, or `None` if it is not part of a client operation.
 const fn name_of(kind: AskKind) -> Option<&'static str> {
     match kind.in_full() {
         AskKind::Write => Some("write"),
@@ -185,12 +190,12 @@ mod tests {
     fn answer_after_the_outcome_is_still_timed() {
         let mut traces = Traces::default();
         traces.set_sample(1);
-        traces.begin(at(0), Part::Whole(OpId(7)), "set", b"k");
+        traces.begin(at(0), SpanPart::Operation(OpId(7)), "set", b"k");
         traces.ask(at(0), &[NodeId(1), NodeId(2)], ask(7 << 8, AskKind::Write), b"k");
-        traces.end(at(1), Part::Asked(7 << 8, NodeId(1)), "answered");
-        traces.end(at(1), Part::Whole(OpId(7)), "done");
-        traces.end(at(90), Part::Asked(7 << 8, NodeId(2)), "answered");
-        traces.end(at(91), Part::Asked(7 << 8, NodeId(2)), "answered");
+        traces.end(at(1), SpanPart::ReplicaRequest(7 << 8, NodeId(1)), "answered");
+        traces.end(at(1), SpanPart::Operation(OpId(7)), "done");
+        traces.end(at(90), SpanPart::ReplicaRequest(7 << 8, NodeId(2)), "answered");
+        traces.end(at(91), SpanPart::ReplicaRequest(7 << 8, NodeId(2)), "answered");
         let spans: Vec<Span> = std::iter::from_fn(|| traces.poll()).collect();
         let times: Vec<u128> = spans.iter().map(|span| span.took.as_millis()).collect();
         assert_eq!(times, [1, 1, 90]);
@@ -202,10 +207,10 @@ mod tests {
         let mut traces = Traces::default();
         traces.set_sample(1);
         for (op, key) in [(1, b"a"), (2, b"a"), (3, b"b")] {
-            traces.begin(at(0), Part::Whole(OpId(op)), "incr", key);
+            traces.begin(at(0), SpanPart::Operation(OpId(op)), "incr", key);
         }
         traces.ask(at(0), &[], ask(9 << 8, AskKind::Prepare), b"a");
-        (1..4).for_each(|op| traces.end(at(1), Part::Whole(OpId(op)), "done"));
+        (1..4).for_each(|op| traces.end(at(1), SpanPart::Operation(OpId(op)), "done"));
         let numbers: Vec<u64> = std::iter::from_fn(|| Some(traces.poll()?.operation.0)).collect();
         assert_eq!(numbers, [9, 9, 3]);
     }
@@ -217,7 +222,7 @@ mod tests {
             traces.set_sample(one_in);
             for number in 0..10_000_u64 {
                 let key = number.to_le_bytes();
-                traces.begin(at(0), Part::Whole(OpId(number)), "set", &key);
+                traces.begin(at(0), SpanPart::Operation(OpId(number)), "set", &key);
             }
             traces.open.into_keys().collect::<Vec<_>>()
         };

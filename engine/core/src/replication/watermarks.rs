@@ -1,18 +1,19 @@
-//! Checks whether this node's data directory is the one with which it has acknowledged writes, or an older copy
-//! of it: a machine set back to a snapshot, or a restored backup. Nothing in the directory itself can tell.
+//! Detects that this node's data directory is older than the one with which it acknowledged writes,
+//! as after a VM snapshot rollback or a restored backup. The directory itself cannot reveal this.
 //!
 //! ```text
-//!   while it runs        shard --- mark: durable up to this version ---> a core of each peer
-//!   when it is started   shard --- what was my mark? ------------------> the same
-//!                              <-- the latest that it remembers -------
+//!   while running   shard --- watermark: durable up to this version ---> a core of each peer
+//!   at startup      shard --- request for its last watermark ----------> the same core
+//!                         <-- the latest watermark that the peer has ---
 //! ```
 //!
-//! A mark is sent [`TELL_EVERY`] after a write, and covers only what was durable by then. So a store that is opened
-//! with less than its mark has lost data. From then on it counts as a new store, and fetches what it lacks: see
-//! [`gridkv_cluster::anti_entropy`]. Until the peers that answer have sent their marks, but no longer than the
-//! `patience` given to [`Watermarks::begin`], the core's copies accept writes, and count for no read and no vote.
+//! A watermark is sent [`TELL_EVERY`] after a write and covers only what was durable by then. A
+//! store that opens below its watermark has therefore lost data. It then counts as a new store and
+//! fetches the missing records: see [`gridkv_cluster::anti_entropy`]. Until all reachable peers
+//! have replied, but for no longer than the `patience` given to [`Watermarks::begin`], the core's
+//! replicas accept writes but count for no read and no vote.
 //!
-//! Two losses are not detected: that of the last second before a stop, and one that no running peer
+//! Two losses go undetected: that of the last second before a stop, and one that no running peer
 //! remembers.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,9 +31,9 @@ use crate::reply_to::LinkId;
 use crate::shard::Shard;
 use crate::shards::Shards;
 
-/// Delay after a write until the peers get the mark.
+/// Delay between a write and sending the watermark to the peers.
 const TELL_EVERY: Duration = Duration::from_millis(500);
-/// Interval at which peers that have not answered are asked again.
+/// Interval at which peers that have not replied are queried again.
 const ASK_EVERY: Duration = Duration::from_millis(100);
 
 /// The watermark of one shard's store.
@@ -43,53 +44,54 @@ struct StoreWatermark {
     version: Version,
 }
 
-/// The marks of one of this core's shards.
+/// The watermarks of one of this core's shards.
 #[derive(Clone, Copy, Debug)]
 struct OwnWatermarks {
     shard: u16,
-    /// The durable version when the peers were first asked.
+    /// The durable version when the peers were first queried.
     opened: Version,
-    /// The durable version now: at first the same.
+    /// The current durable version, initially equal to `opened`.
     durable: Version,
-    /// The version that becomes durable together with this position of the log, up to which the log
-    /// was looked at.
+    /// The last observed log position, and the version that becomes durable with it.
     settling: (LogPosition, Version),
     /// The last version sent to the peers.
     told: Version,
 }
 
-/// Whether the stores are those with which writes were acknowledged.
+/// The state of the check that the stores contain all acknowledged writes.
 #[derive(Debug, Default)]
 enum Check {
-    /// Still to be checked: this core does not know yet which peers to ask.
+    /// Not started, because this core does not know its peers yet.
     #[default]
     Due,
-    /// In progress. `open` holds the peers, by shard, that have not sent their marks.
+    /// In progress. `open` holds the (peer, shard) pairs that have not replied.
     Asking { open: BTreeSet<(NodeId, u16)>, ask_at: Instant, until: Instant },
-    /// They are not. The node's membership is told until it knows.
+    /// The stores have lost data. The membership protocol is notified repeatedly until the cluster
+    /// state reflects it.
     Failed { tell_at: Instant },
-    /// No peer has contradicted so far.
+    /// No peer has reported a higher watermark so far.
     Passed,
-    /// The cluster already knows that they may not be.
+    /// The check is unnecessary, because the cluster already knows that the stores may be
+    /// incomplete.
     Moot,
 }
 
-/// The marks of this core's shards, and those that peers have told it.
+/// The watermarks of this core's shards, and those received from peers.
 #[derive(Debug, Default)]
 pub(super) struct Watermarks {
     own: Vec<OwnWatermarks>,
-    /// The number of this node's store in the topology, which is part of all marks.
+    /// The ID of this node's store in the topology. Every watermark includes it.
     store: Option<u64>,
     check: Check,
-    /// By node and shard: the number of the store, and its latest durable version.
+    /// By node and shard: the store ID and its latest durable version.
     peers: BTreeMap<(NodeId, u16), (u64, Version)>,
-    /// Peers that have been sent the marks.
+    /// The peers to which the watermarks are sent.
     hearers: BTreeSet<NodeId>,
     tell_at: Option<Instant>,
 }
 
 impl Watermarks {
-    /// The time of the next work.
+    /// Returns when the next work is due.
     pub(super) fn due_at(&self) -> Option<Instant> {
         let check = match &self.check {
             Check::Asking { ask_at, until, .. } => Some(*ask_at.min(until)),
@@ -100,12 +102,13 @@ impl Watermarks {
         [check, tell_at].into_iter().flatten().min()
     }
 
-    /// Whether the check is in progress. The copies accept writes meanwhile, and count for no read and no vote.
+    /// Returns true while the check is in progress. Meanwhile the replicas accept writes but count
+    /// for no read and no vote.
     const fn are_asked(&self) -> bool {
         matches!(self.check, Check::Asking { .. })
     }
 
-    /// The standing of the copies, in a node with this standing.
+    /// Returns the state of the local replicas, given the node's state and the result of the check.
     pub(super) const fn judge(&self, replica_state: ReplicaState) -> ReplicaState {
         match (&self.check, replica_state) {
             (Check::Failed { .. }, ReplicaState::Serving) => ReplicaState::Empty,
@@ -114,8 +117,8 @@ impl Watermarks {
         }
     }
 
-    /// Sets the store's number in the topology. If it changes, another core has found that the stores have lost data,
-    /// and the marks that peers still have of the old store do not apply to the new one.
+    /// Sets the store's ID in the topology. A change means that another core has detected data
+    /// loss, so the watermarks that peers hold for the old store no longer apply.
     fn on_store(&mut self, store: Option<u64>) {
         let before = std::mem::replace(&mut self.store, store);
         if before.is_some() && before != store {
@@ -123,7 +126,7 @@ impl Watermarks {
         }
     }
 
-    /// Called when the state of the cluster has changed. Peers are asked for `patience` at most.
+    /// Handles a change of the cluster state. Peers are queried for at most `patience`.
     pub(super) fn begin(
         &mut self,
         now: Now,
@@ -149,7 +152,7 @@ impl Watermarks {
         let others = state.alive.iter().copied().filter(|node| state.own != Some(*node));
         let others: BTreeSet<NodeId> = others.collect();
         if !others.is_subset(&self.hearers) {
-            // Peers that were restarted since need the marks again.
+            // Peers that have restarted need the watermarks again.
             self.own.iter_mut().for_each(|own| own.told = Version::ZERO);
             self.tell_at = self.tell_at.or(Some(now.at + TELL_EVERY));
         }
@@ -162,9 +165,10 @@ impl Watermarks {
                 self.check = Check::Failed { tell_at: now.at };
             }
             Check::Due if state.replica_state == ReplicaState::Serving => {
-                // Marks for writes since the store was opened may have been sent.
+                // Watermarks may already have been sent for writes since the store was opened.
                 self.own.iter_mut().for_each(|own| own.opened = own.durable);
-                // An empty store may have been set back to a time when it was empty.
+                // Check empty stores as well, because one may have been rolled back to a time when
+                // it was empty.
                 let open = self.own.iter().map(|own| own.shard);
                 let open = open.flat_map(|shard| others.iter().map(move |node| (*node, shard)));
                 let open = open.collect();
@@ -190,7 +194,7 @@ impl Watermarks {
                 open.remove(&(from, own.shard));
                 mark > own.opened
             }
-            // A late answer, perhaps with a mark that was sent since.
+            // A late reply may carry a watermark that was sent after the check.
             Check::Passed => mark > own.durable,
             _ => false,
         };
@@ -201,12 +205,12 @@ impl Watermarks {
 }
 
 impl Replication {
-    /// Asks peers for their marks, and sends them this core's, when that is due.
+    /// Queries peers for this core's old watermarks and sends them the new ones, when due.
     pub(super) fn go_on_marking(&mut self, now: Now, shards: &Shards) {
         let Some(state) = &self.state else { return };
         let Some(store) = state.own.and_then(|own| state.topology.by_node(own)).map(|it| it.store)
         else {
-            // A node that is no member has acknowledged nothing.
+            // A node that is not a member has acknowledged nothing.
             (self.watermarks.tell_at, self.watermarks.check) = (None, Check::Moot);
             return;
         };
@@ -233,7 +237,7 @@ impl Replication {
         if watermarks.tell_at.is_none() && watermarks.own.iter().zip(logs()).any(is_written) {
             watermarks.tell_at = Some(now.at + TELL_EVERY);
         }
-        // Peers that are still asked for an old mark are sent no new one.
+        // Send no new watermark while peers are still being queried for the old one.
         if watermarks.are_asked() || watermarks.tell_at.is_none_or(|at| at > now.at) {
             return;
         }
@@ -252,7 +256,7 @@ impl Replication {
             }
             if own.durable > own.told {
                 own.told = own.durable;
-                tracing::debug!(own.shard, "peers are told what is on disk");
+                tracing::debug!(own.shard, "sending the durable watermark to peers");
                 for node in &watermarks.hearers {
                     let header = StoreWatermark { shard: own.shard, store, version: own.durable };
                     self.outputs.extend(ask(state, *node, AskKind::Mark, header));
@@ -261,13 +265,13 @@ impl Replication {
         }
     }
 
-    /// The marks that a peer has sent.
+    /// Returns the watermarks that a peer has sent.
     pub fn marks_of(&self, peer: NodeId) -> impl Iterator<Item = (u16, Version)> {
         let its = self.watermarks.peers.iter().filter(move |((node, _), _)| *node == peer);
         its.map(|((_, shard), (_, version))| (*shard, *version))
     }
 
-    /// Handles a peer's mark, or its request for one.
+    /// Stores a peer's watermark, or replies to its query for one.
     pub(super) fn on_mark(
         &mut self,
         from: NodeId,
@@ -288,13 +292,13 @@ impl Replication {
         self.outputs.push_back(ReplicationOutput::Answer { link, reply, record: None });
     }
 
-    /// Handles a peer's answer with the mark that it has for a shard of this core's.
+    /// Handles a peer's reply with the watermark that it holds for one of this core's shards.
     pub(super) fn on_recalled(&mut self, from: NodeId, request: u64, mark: Version) {
         self.watermarks.on_recalled(from, request, mark);
     }
 }
 
-/// Sends a peer's core a mark of a shard of this node's, or asks for it.
+/// Builds the message that sends a shard's watermark to a peer or queries it.
 fn ask(
     state: &ClusterState,
     node: NodeId,
@@ -314,7 +318,7 @@ fn request_of(shard: u16) -> u64 {
     u64::from(shard) + 1
 }
 
-/// The shard and the store of a mark.
+/// Decodes the shard and store ID of a watermark message.
 fn read(mutation: &Mutation<'_>) -> Option<(u16, u64)> {
     let shard = mutation.key.try_into().ok().map(u16::from_le_bytes)?;
     Some((shard, mutation.value?.try_into().ok().map(u64::from_le_bytes)?))
@@ -332,7 +336,7 @@ mod tests {
         Version { timestamp: Timestamp(timestamp), node: NodeId(1) }
     }
 
-    /// A core of one shard that has asked a peer for its mark.
+    /// Returns the state of a one-shard core that has queried a peer for its watermark.
     fn asking() -> Watermarks {
         let (durable, told) = (version(5), Version::ZERO);
         let settling = (LogPosition(0), durable);
@@ -344,7 +348,7 @@ mod tests {
         watermarks
     }
 
-    /// A store with less than a peer remembers is not what it was.
+    /// A store below the watermark that a peer remembers has lost data.
     #[test]
     fn store_below_its_watermark_is_suspect() {
         for (mark, is_failed) in [(5, false), (6, true)] {
@@ -355,7 +359,7 @@ mod tests {
         }
     }
 
-    /// Seed 0x484837: the node filled its stores, and then all over again.
+    /// Seed 0x484837: the node refilled its stores twice.
     #[test]
     fn predecessors_watermark_spares_a_new_store() {
         let mut watermarks = asking();

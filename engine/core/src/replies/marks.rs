@@ -1,8 +1,8 @@
-//! Marks for the held replies in an output, each with its hold.
+//! Marks the held replies in an output buffer, each with its hold.
 //!
 //! # Invariants
 //!
-//! - Marks are in the order of the output and do not overlap; none is empty.
+//! - Marks are non-empty, do not overlap, and are in output order.
 
 use std::collections::VecDeque;
 
@@ -11,7 +11,7 @@ use crate::wait::{DurablePoint, HoldState};
 /// Consecutive replies that wait for the same hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Mark<H> {
-    /// The start of the first and the end of the last reply.
+    /// The offset of the first reply. `end` is the offset after the last.
     start: usize,
     end: usize,
     reply_count: usize,
@@ -39,7 +39,7 @@ impl<H: Copy + PartialEq> HoldMarks<H> {
         self.marks.front().map(|mark| mark.hold)
     }
 
-    /// Marks a reply that follows all others.
+    /// Marks a reply that follows all marked replies.
     #[inline]
     pub(super) fn add(&mut self, start: usize, end: usize, hold: DurablePoint, held: H) {
         assert!(start < end);
@@ -55,7 +55,7 @@ impl<H: Copy + PartialEq> HoldMarks<H> {
         }
     }
 
-    /// Adds the marks of an output that begins at `offset` of this one.
+    /// Appends the marks of another output that starts at `offset` in this one.
     pub(super) fn append(&mut self, later: Self, offset: usize) {
         self.marks.extend(later.marks.into_iter().map(|mark| Mark {
             start: mark.start + offset,
@@ -64,8 +64,9 @@ impl<H: Copy + PartialEq> HoldMarks<H> {
         }));
     }
 
-    /// Removes marks that are decided, and replaces the replies under those that are lost. Returns
-    /// the number of bytes of the output that may then leave; the remaining marks count from there.
+    /// Removes the leading marks whose logs are durable or have failed, and replaces the lost
+    /// replies with errors. Returns the number of bytes that may be sent, and rebases the remaining
+    /// marks to that offset.
     pub(super) fn settle(
         &mut self,
         output: &mut Vec<u8>,

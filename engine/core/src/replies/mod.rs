@@ -1,26 +1,26 @@
-//! The replies of one connection, in the order of its requests, whichever core serves them.
+//! Keeps the replies of one connection in request order, regardless of which core serves them.
 //!
 //! ```text
 //!   output  | slot base | base + 1 | base + 2 | ...
 //!   ready   | waiting   | ready    | waiting  |
 //! ```
 //!
-//! While no reply is outstanding, replies are written directly into the output. From the first
-//! request that waits for another core or a disk on, each later reply is kept in a slot until all
-//! earlier ones are complete.
+//! While no reply is outstanding, replies are written directly to the output. Once a request waits
+//! for another core or the disk, each later reply is kept in a slot until all earlier ones are
+//! complete.
 //!
-//! A large reply is not copied behind another: it stays in its slot until the output has left. A
-//! reply that was made in pieces leaves piece by piece. While a client does not read, later replies go
-//! to further slots, so that a long output is never moved as a whole.
+//! A large reply is not appended to another. It stays in its slot until the output has been sent. A
+//! reply that was built in pieces is sent piece by piece. While a client does not read, later
+//! replies go into additional slots, so that a long output is never reallocated.
 //!
 //! A message for several subscribers is queued as a reference to a [`shared`] frame.
 //!
 //! # Held replies
 //!
-//! A reply that must not leave before a log is durable is written like any other, and marked. The
-//! output is handed out up to the first mark whose log is not durable; the reply under a mark whose
-//! log has failed is replaced by an error. Consecutive replies that wait for the same position
-//! share a mark, so that a long pipeline of writes has few.
+//! A reply that must wait for a write-ahead log is written like any other, and marked. The output
+//! is released up to the first mark whose log is not durable yet. A reply whose log has failed is
+//! replaced by an error. Consecutive replies that wait for the same position share a mark, so a
+//! long pipeline of writes needs few marks.
 
 mod marks;
 pub mod shared;
@@ -35,12 +35,12 @@ use crate::reply_to::Part;
 use crate::resp::{Protocol, Reply};
 use crate::wait::{DurablePoint, HoldState};
 
-/// How the answers to the parts of a request become its reply.
+/// How the results of a request's parts are combined into its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gather {
-    /// The only answer is the reply.
+    /// The single result is the reply.
     One,
-    /// The same, and the reply may be as long as a value.
+    /// Like `One`, but the reply may be as large as a value.
     Value,
     /// The reply is the number of parts that were counted.
     Count,
@@ -48,28 +48,29 @@ pub enum Gather {
     Done,
 }
 
-/// Replies up to this size in bytes are copied behind the output; a longer one takes its place.
+/// Replies up to this size in bytes are appended to the output. A larger one becomes the output
+/// buffer itself.
 const COPIED_BYTES_MAX: usize = 4_096;
 
-/// An output of at least this many bytes is not moved to make room for more.
+/// An output of at least this many bytes is not reallocated to append more.
 const OUTPUT_BYTES_MOVED_MAX: usize = 64 << 10;
 
-/// Behind this many bytes of replies, the next one begins a slot of its own.
+/// After this many bytes of replies, the next reply starts a new slot.
 const SLOT_BYTES: usize = 256 << 10;
 
 enum QueuedReply<B, H> {
     Ready(Vec<u8>, HoldMarks<H>),
-    /// The remaining pieces of a reply, and their length.
+    /// The remaining pieces of a complete reply, and their total length.
     Pieces(VecDeque<Vec<u8>>, usize),
-    /// The same, of a reply that goes on.
+    /// Like `Pieces`, for a reply that is still being produced.
     Streamed(VecDeque<Vec<u8>>, usize, Gathering<B>),
     Waiting(Gathering<B>),
-    /// A frame, and how many of its bytes were copied to the output.
+    /// A shared frame, and the number of its bytes already copied to the output.
     Shared(SharedFrame, usize),
 }
 
 impl<B, H> QueuedReply<B, H> {
-    /// Bytes that are ready to be sent.
+    /// Returns the number of bytes that are ready to be sent.
     fn len(&self) -> usize {
         match self {
             Self::Ready(bytes, _) => bytes.len(),
@@ -89,26 +90,28 @@ struct Gathering<B> {
     /// The first error, or the reply of [`Gather::One`].
     bytes: Vec<u8>,
     is_failed: bool,
-    /// Whether the client does not want the reply (`CLIENT REPLY OFF`).
+    /// True if the client has disabled replies (`CLIENT REPLY OFF`).
     is_mute: bool,
     begun: B,
 }
 
-/// A request with a complete reply, and the length of the reply in bytes.
+/// The driver's note for a completed request, and the length of its reply in bytes.
 pub type Complete<B> = (B, usize);
 
-/// The queue of replies. The driver may attach a note `B` to a reply that comes later, and `H` to one that is held.
+/// The reply queue of a connection. The driver may attach a note `B` to a deferred reply and a note
+/// `H` to a held reply.
 pub struct Replies<B, H> {
     output: Vec<u8>,
     marks: HoldMarks<H>,
     slots: VecDeque<QueuedReply<B, H>>,
     base: u64,
-    /// The numbers of slots that wait, and of those among them whose reply may be as long as a value.
+    /// The number of waiting slots. `waiting_value_count` counts those whose reply may be as large
+    /// as a value.
     waiting_count: usize,
     waiting_value_count: usize,
-    /// Bytes that are ready in all slots but the last, to which more may be written.
+    /// The ready bytes in all slots except the last, which may still grow.
     held_bytes: usize,
-    /// The number of slots with shared frames, and their remaining bytes.
+    /// The number of slots with shared frames. `shared_bytes` counts their remaining bytes.
     shared_count: usize,
     shared_bytes: usize,
 }
@@ -130,7 +133,7 @@ impl<B, H> Default for Replies<B, H> {
 }
 
 impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
-    /// Called before a reply is written to the [`Replies::buffer`].
+    /// Prepares for a new reply. Call this before writing to the [`Replies::buffer`].
     #[inline]
     pub fn begin(&mut self) {
         let before = match self.slots.back() {
@@ -147,7 +150,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         self.slots.push_back(slot);
     }
 
-    /// The buffer for the reply to the present request.
+    /// Returns the buffer for the reply to the current request.
     #[inline]
     pub fn buffer(&mut self) -> &mut Vec<u8> {
         if self.slots.is_empty() {
@@ -158,11 +161,11 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         }
         match self.slots.back_mut() {
             Some(QueuedReply::Ready(bytes, _)) => bytes,
-            _ => unreachable!("a ready slot was just put there"),
+            _ => unreachable!("a ready slot was just pushed"),
         }
     }
 
-    /// Holds the reply that was just written to the [`Replies::buffer`], from `start` on.
+    /// Holds the reply that was just written to the [`Replies::buffer`] at offset `start`.
     pub fn hold(&mut self, start: usize, hold: DurablePoint, held: H) {
         let (bytes, marks) = match self.slots.back_mut() {
             None => (&self.output, &mut self.marks),
@@ -174,19 +177,21 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         }
     }
 
-    /// The number that the next call of [`Replies::wait`] returns, unless a reply is written before.
+    /// Returns the sequence number that the next [`Replies::wait`] will return, unless a reply is
+    /// written first.
     #[inline]
     pub fn next_sequence(&self) -> u64 {
         self.base + self.slots.len() as u64 - u64::from(self.ends_unused())
     }
 
-    /// Whether a buffer was handed out for a reply that comes later after all.
+    /// Returns true if the last slot is an empty buffer for a reply that turned out to be deferred.
     #[inline]
     fn ends_unused(&self) -> bool {
         matches!(self.slots.back(), Some(QueuedReply::Ready(bytes, _)) if bytes.is_empty())
     }
 
-    /// Reserves the place of a later reply, which comes in `part_count` parts.
+    /// Reserves a slot for a deferred reply that arrives in `part_count` parts. Returns its
+    /// sequence number.
     pub fn wait(
         &mut self,
         gather: Gather,
@@ -215,16 +220,16 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         self.base + self.slots.len() as u64 - 1
     }
 
-    /// Adds one part. With the last one the reply is complete.
+    /// Adds one part of a reply. The last part completes the reply.
     pub fn deliver(&mut self, sequence: u64, part: Part, bytes: &[u8]) -> Option<Complete<B>> {
-        let index = usize::try_from(sequence - self.base).expect("slots are counted with usize");
+        let index = usize::try_from(sequence - self.base).expect("the slot index fits into usize");
         let QueuedReply::Waiting(waiting) = &mut self.slots[index] else {
             panic!("a reply is completed once");
         };
         match part {
             Part::Count(counted) => waiting.counted += i64::from(counted),
             Part::Reply => waiting.bytes.extend_from_slice(bytes),
-            Part::Wait => unreachable!("a waiting part is not an answer"),
+            Part::Wait => unreachable!("a part that must wait is never sent as a reply"),
             Part::Failed => {
                 if !waiting.is_failed {
                     waiting.bytes.clear();
@@ -243,9 +248,9 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         Some(complete)
     }
 
-    /// Sets a complete reply, in pieces.
+    /// Completes a reply with a list of pieces.
     pub fn deliver_pieces(&mut self, sequence: u64, pieces: Vec<Vec<u8>>) -> Complete<B> {
-        let index = usize::try_from(sequence - self.base).expect("slots are counted with usize");
+        let index = usize::try_from(sequence - self.base).expect("the slot index fits into usize");
         let (mut all, waiting) = match &mut self.slots[index] {
             QueuedReply::Waiting(waiting) => (VecDeque::new(), waiting),
             QueuedReply::Streamed(pieces, _, waiting) => (std::mem::take(pieces), waiting),
@@ -259,9 +264,9 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         complete
     }
 
-    /// Adds a piece to a reply that goes on.
+    /// Adds a piece to a reply that is still being produced.
     pub fn stream(&mut self, sequence: u64, piece: Vec<u8>) {
-        let index = usize::try_from(sequence - self.base).expect("slots are counted with usize");
+        let index = usize::try_from(sequence - self.base).expect("the slot index fits into usize");
         if let QueuedReply::Waiting(waiting) = &self.slots[index] {
             self.slots[index] = QueuedReply::Streamed(VecDeque::new(), 0, waiting.clone());
         }
@@ -280,12 +285,12 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         self.flush();
     }
 
-    /// Puts a complete reply into the slot that has waited for it.
+    /// Stores a complete reply in its reserved slot.
     fn fill(&mut self, index: usize, slot: QueuedReply<B, H>) {
         let (QueuedReply::Waiting(waiting) | QueuedReply::Streamed(_, _, waiting)) =
             &self.slots[index]
         else {
-            unreachable!("the reply is streamed");
+            unreachable!("the slot is waiting for its reply");
         };
         self.waiting_count -= 1;
         self.waiting_value_count -= usize::from(waiting.gather == Gather::Value);
@@ -296,8 +301,8 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         self.flush();
     }
 
-    /// Moves finished replies, from the front on, to the output. It stops at a large reply, unless
-    /// that is the first.
+    /// Moves the leading complete replies to the output. Stops at a large reply unless the output
+    /// is empty.
     fn flush(&mut self) {
         loop {
             let (len, room) = (self.output.len(), self.output.capacity() - self.output.len());
@@ -343,33 +348,33 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         }
     }
 
-    /// The number of outstanding replies.
+    /// Returns the number of outstanding replies.
     pub const fn waiting_count(&self) -> usize {
         self.waiting_count
     }
 
-    /// The number of outstanding replies that may be as long as a value.
+    /// Returns the number of outstanding replies that may be as large as a value.
     pub const fn waiting_value_count(&self) -> usize {
         self.waiting_value_count
     }
 
-    /// The number of bytes that are ready to be sent, or wait for their turn.
+    /// Returns the number of bytes that are ready to be sent or are queued behind earlier replies.
     #[expect(clippy::len_without_is_empty, reason = "callers compare it with bounds")]
     pub fn len(&self) -> usize {
         self.output.len() + self.held_bytes + self.slots.back().map_or(0, QueuedReply::len)
     }
 
-    /// Whether there are bytes to send, at once or once they are not held any more.
+    /// Returns true if there are bytes to send, either now or once their hold is released.
     pub fn has_output(&self) -> bool {
         !self.output.is_empty() || matches!(self.slots.front(), Some(QueuedReply::Shared(..)))
     }
 
-    /// Whether no reply is outstanding or unsent.
+    /// Returns true if no reply is outstanding or unsent.
     pub fn are_over(&self) -> bool {
         self.slots.is_empty() && self.output.is_empty()
     }
 
-    /// Takes a buffer from `pool`, if the queue has none.
+    /// Takes an output buffer from `pool` if the queue has none.
     pub fn lend(&mut self, pool: &mut Vec<Vec<u8>>) {
         if self.output.capacity() == 0
             && let Some(buffer) = pool.pop()
@@ -378,8 +383,8 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         }
     }
 
-    /// Takes the output before the first reply that is still held. `leave` is called for each run of replies that
-    /// were held before.
+    /// Takes the output up to the first reply that is still held. Calls `leave` for each run of
+    /// replies whose hold was released.
     #[inline]
     pub fn take_output(
         &mut self,
@@ -415,12 +420,12 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         std::mem::replace(&mut self.output, held)
     }
 
-    /// The hold at the start of the output, if there is one.
+    /// Returns the first hold in the output, if any.
     pub fn first_hold(&self) -> Option<DurablePoint> {
         self.marks.first()
     }
 
-    /// Memory held, in bytes, without shared frames.
+    /// Returns the memory used in bytes, excluding shared frames.
     pub fn memory_bytes(&self) -> usize {
         self.output.capacity() + self.len() - self.output.len() - self.shared_bytes
             + self.slots.capacity() * size_of::<QueuedReply<B, H>>()
@@ -521,7 +526,7 @@ mod tests {
         replies.hold(start, DurablePoint { shard: 0, position: LogPosition(position) }, held);
     }
 
-    /// The output that leaves when the log is durable up to `position`.
+    /// Returns the output that is released when the log is durable up to `position`.
     fn durable(replies: &mut Replies, position: u64) -> String {
         let hold_state = |hold: DurablePoint| match hold.position.0 <= position {
             true => HoldState::Durable,
@@ -575,11 +580,12 @@ mod tests {
             _ => HoldState::Lost,
         };
         let output = String::from_utf8(replies.take_output(hold_state, |_, _| {})).unwrap();
-        let error = "-UNKNOWN the log could not be made durable: the write may be lost\r\n";
+        let error =
+            "-UNKNOWN the write-ahead log could not be made durable: the write may be lost\r\n";
         assert_eq!(output, format!("+OK\r\n+PONG\r\n{error}{error}$1\r\nx\r\n"));
     }
 
-    /// A reply in pieces leaves in its place and is not copied.
+    /// A reply in pieces keeps its position and is not copied.
     #[test]
     fn reply_pieces_leave_in_order_uncopied() {
         let mut replies = Replies::default();
@@ -605,7 +611,8 @@ mod tests {
         assert_eq!((output(&mut replies), replies.len()), (String::new(), 0));
     }
 
-    /// A client that reads nothing gets replies in slots of bounded size, which leave in order.
+    /// For a client that does not read, replies accumulate in slots of bounded size and are sent in
+    /// order.
     #[test]
     fn unread_replies_are_counted_and_never_moved() {
         let mut replies = Replies::default();

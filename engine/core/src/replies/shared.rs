@@ -21,7 +21,7 @@ struct Frame {
 }
 
 impl SharedFrame {
-    /// The encoded bytes.
+    /// Returns the encoded bytes.
     #[inline]
     #[must_use]
     pub fn bytes(&self) -> &[u8] {
@@ -48,13 +48,13 @@ impl Frames {
         SharedFrame(Rc::new(Frame { bytes, position, _weight: weight }))
     }
 
-    /// Bytes of the frames that are still referenced.
+    /// Returns the bytes of the frames that are still referenced.
     pub(crate) fn live_bytes(&self) -> usize {
         self.live.bytes()
     }
 
-    /// The cost of a backlog: its size times its age. Size alone would single out a fast reader of one long message;
-    /// age alone, a slow reader of a short one.
+    /// Returns the cost of a backlog: its size times its age. Size alone would penalize a fast
+    /// reader of one long message, and age alone a slow reader of a short one.
     pub(crate) fn cost(&self, backlog: SharedBacklog) -> u128 {
         backlog.bytes as u128 * u128::from(self.position - backlog.oldest)
     }
@@ -72,13 +72,13 @@ pub struct SharedBacklog {
 #[derive(Debug, Default)]
 pub struct Deferred {
     bytes: Vec<u8>,
-    /// Each frame follows this many of `bytes`.
+    /// Each frame, with the offset in `bytes` at which it belongs.
     frames: Vec<(usize, SharedFrame)>,
     shared_bytes: usize,
 }
 
 impl Deferred {
-    /// The buffer to which a message is appended.
+    /// Returns the buffer to which messages are appended.
     pub const fn buffer(&mut self) -> &mut Vec<u8> {
         &mut self.bytes
     }
@@ -89,28 +89,29 @@ impl Deferred {
         self.frames.push((self.bytes.len(), frame.clone()));
     }
 
-    /// Bytes to send, including those of shared frames.
+    /// Returns the number of bytes to send, including those of shared frames.
     #[inline]
     #[must_use]
     pub const fn len(&self) -> usize {
         self.bytes.len() + self.shared_bytes
     }
 
-    /// Whether there is nothing to send.
+    /// Returns true if there is nothing to send.
     #[inline]
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Memory that belongs to this connection alone, in bytes.
+    /// Returns the memory used by this connection alone, in bytes.
     #[inline]
     #[must_use]
     pub const fn private_bytes(&self) -> usize {
         self.bytes.len() + self.frames.len() * REFERENCE_BYTES
     }
 
-    /// The shared frames here and in `replies`, which precede these; `None` if there are none.
+    /// Returns the backlog of shared frames in `replies` and in these deferred messages, or `None`
+    /// if there are none.
     #[must_use]
     pub fn shared_backlog<B: Clone, H: Copy + PartialEq>(
         &self,
@@ -144,8 +145,9 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         self.push(QueuedReply::Shared(frame.clone(), 0));
     }
 
-    /// Copies from the shared frames that are next, until the output has `bytes_max` bytes. A driver calls it just before
-    /// [`Replies::take_output`], so a connection holds private copies only of what it is sending.
+    /// Copies from the leading shared frames until the output has `bytes_max` bytes. The driver
+    /// calls this just before [`Replies::take_output`], so a connection holds private copies only
+    /// of what it is sending.
     #[inline]
     pub fn fill_output(&mut self, bytes_max: impl FnOnce() -> usize) {
         if self.shared_count > 0 {
@@ -174,13 +176,13 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         }
     }
 
-    /// The part of [`Replies::len`] that takes memory of this connection alone.
+    /// Returns the part of [`Replies::len`] that uses memory of this connection alone.
     #[inline]
     pub fn private_bytes(&self) -> usize {
         self.len() - self.shared_bytes + self.shared_count * REFERENCE_BYTES
     }
 
-    /// The shared frames in the queue; `None` if there are none.
+    /// Returns the backlog of shared frames in the queue, or `None` if there are none.
     pub fn shared_backlog(&self) -> Option<SharedBacklog> {
         self.slots.iter().find_map(|slot| match slot {
             QueuedReply::Shared(frame, _) => {

@@ -1,10 +1,10 @@
 //! The positions of a request's arguments.
 //!
 //! Arguments are ranges of the request's bytes. Only quoted words of inline commands, whose text
-//! differs from their bytes, are copied to a side buffer. One [`Arguments`] serves one request
-//! after another and keeps its memory, up to a bound.
+//! differs from their bytes, are copied to a side buffer. One [`Arguments`] is reused for
+//! successive requests and retains a bounded amount of memory.
 
-/// Set in the offset of an argument in the side buffer.
+/// Set in the offset of an argument that is in the side buffer.
 const UNQUOTED: u32 = 1 << 31;
 
 /// The largest offset that a request can reach.
@@ -34,42 +34,42 @@ pub struct Arguments {
 }
 
 impl Arguments {
-    /// An empty list, without any memory.
+    /// Creates an empty list without allocating.
     #[must_use]
     pub const fn new() -> Self {
         Self { spans: Vec::new(), unquoted: Vec::new() }
     }
 
-    /// The number of arguments.
+    /// Returns the number of arguments.
     #[inline]
     #[must_use]
     pub fn len(&self) -> usize {
         self.spans.len()
     }
 
-    /// Whether there are no arguments.
+    /// Returns true if there are no arguments.
     #[inline]
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.spans.is_empty()
     }
 
-    /// Argument `index` of the request at the start of `input`.
+    /// Returns argument `index` of the request at the start of `input`.
     ///
     /// # Panics
     ///
-    /// When there is no such argument, or `input` is shorter than the request.
+    /// Panics if `index` is out of range or `input` is shorter than the request.
     #[inline]
     #[must_use]
     pub fn get<'a>(&'a self, index: usize, input: &'a [u8]) -> &'a [u8] {
         self.resolve(self.spans[index], input)
     }
 
-    /// All arguments of the request at the start of `input`, in order.
+    /// Returns all arguments of the request at the start of `input`, in order.
     ///
     /// # Panics
     ///
-    /// The iterator, when `input` is shorter than the request.
+    /// The iterator panics if `input` is shorter than the request.
     pub fn iter<'a>(
         &'a self,
         input: &'a [u8],
@@ -101,15 +101,15 @@ impl Arguments {
     }
 
     /// Adds the argument at `offset` of the input. The parser keeps a request within
-    /// [`OFFSET_MAX`], so neither cast loses anything.
+    /// [`OFFSET_MAX`], so neither cast truncates.
     #[inline]
     pub(super) fn push_range(&mut self, offset: usize, len: usize) {
         debug_assert!(offset + len <= OFFSET_MAX);
         self.spans.push(Span { offset: offset as u32, len: len as u32 });
     }
 
-    /// Adds an argument with the text that `write` appends to the side buffer, or nothing if it
-    /// finds no text. The text is never longer than the line it comes from.
+    /// Adds an argument with the text that `write` appends to the side buffer. Adds nothing if
+    /// `write` returns `None`. The text is never longer than its source line.
     pub(super) fn push_unquoted<T>(
         &mut self,
         write: impl FnOnce(&mut Vec<u8>) -> Option<T>,
@@ -122,7 +122,7 @@ impl Arguments {
         Some(found)
     }
 
-    /// Bytes of memory held.
+    /// Returns the allocated memory in bytes.
     #[cfg(test)]
     pub(super) fn memory_bytes(&self) -> usize {
         self.spans.capacity() * size_of::<Span>() + self.unquoted.capacity()

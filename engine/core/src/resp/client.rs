@@ -1,14 +1,14 @@
-//! The client's side of RESP: writes commands, reads replies.
+//! The client side of RESP: encodes commands and reads replies.
 //!
-//! A load generator seldom needs the content of a reply, only its end and whether it is an error.
-//! So replies are *scanned*: whole values are skipped, and a nested reply needs no stack, only the
-//! number of outstanding values. [`parse_reply`](super::parse_reply) reads one into a
-//! [`Value`](super::Value).
+//! A load generator rarely needs the content of a reply, only where it ends and whether it is an
+//! error. Replies are therefore *scanned*: values are skipped, and a nested reply needs only a
+//! count of outstanding values instead of a stack. [`parse_reply`](super::parse_reply) parses a
+//! reply into a [`Value`](super::Value).
 //!
 //! # Invariants
 //!
-//! - A reply that arrives in pieces is scanned once.
-//! - A scanner owns no memory, however deep a reply nests and whatever length it announces.
+//! - A reply that arrives in fragments is scanned only once.
+//! - A scanner allocates no memory, regardless of a reply's nesting depth or announced length.
 
 use std::ops::Range;
 
@@ -16,10 +16,10 @@ use memchr::memchr;
 
 use super::header::{parse_integer, parse_short_bulk_header, write_bulk, write_header};
 
-/// Longest line of a reply, in bytes.
+/// Maximum length of a line in a reply, in bytes.
 const LINE_BYTES_MAX: usize = 64 * 1024;
 
-/// The bytes that elements begin with.
+/// The type bytes with which an element can start.
 const TAGS: &[u8] = b"+-:$*_,#!=(~%>|";
 
 /// Appends a command as a request.
@@ -30,23 +30,24 @@ pub fn encode_command(out: &mut Vec<u8>, arguments: &[&[u8]]) {
     }
 }
 
-/// The bytes are not valid replies. The bytes after them have no meaning: close the connection.
+/// The input is not valid RESP. The rest of the stream cannot be interpreted, so the connection
+/// must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplyError {
-    /// No type of RESP2 or RESP3 begins like this.
-    #[error("reply of unknown type, beginning with byte {0:#04x}")]
+    /// The first byte is not a RESP2 or RESP3 type.
+    #[error("reply has unknown type byte {0:#04x}")]
     UnknownType(
         /// The byte found.
         u8,
     ),
     /// A length is not a number, negative, or too large.
-    #[error("reply with an invalid length")]
+    #[error("reply has an invalid length")]
     InvalidLength,
-    /// A line or a bulk does not end where it should.
-    #[error("reply with a part that does not end where it should")]
+    /// A line or bulk string is not properly terminated.
+    #[error("reply has an unterminated line or bulk string")]
     Unterminated,
-    /// A value does not have the form of its type.
-    #[error("reply with a malformed value")]
+    /// A value is malformed for its type.
+    #[error("reply has a malformed value")]
     InvalidValue,
     /// A reply is nested too deeply for this parser.
     #[error("reply nested too deeply")]
@@ -60,23 +61,23 @@ pub enum ReplyKind {
     Value,
     /// A null value or null array.
     Null,
-    /// The server refused the command.
+    /// The server rejected the command.
     Error,
-    /// A message that answers no request.
+    /// An out-of-band push message.
     Push,
 }
 
 /// A reply at the start of the scanned input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScannedReply {
-    /// Its length in bytes, including attributes before it.
+    /// The length in bytes, including any preceding attributes.
     pub len: usize,
-    /// Its kind.
+    /// The kind of the reply.
     pub kind: ReplyKind,
 }
 
 impl ScannedReply {
-    /// Whether the server refused the command.
+    /// Returns true if the server rejected the command.
     #[inline]
     #[must_use]
     pub fn is_error(&self) -> bool {
@@ -84,12 +85,12 @@ impl ScannedReply {
     }
 }
 
-/// Finds the end of the reply at the start of `input`; `None` if it has not arrived yet. Each call
-/// begins from the start: a [`ReplyScanner`] goes on where it stopped.
+/// Finds the end of the reply at the start of `input`. Returns `None` if the reply is incomplete.
+/// Each call scans from the start, whereas a [`ReplyScanner`] resumes where it stopped.
 ///
 /// # Errors
 ///
-/// [`ReplyError`] when the bytes are not valid replies.
+/// [`ReplyError`] if the input is not valid RESP.
 pub fn scan_reply(input: &[u8]) -> Result<Option<ScannedReply>, ReplyError> {
     ReplyScanner::new().scan(input)
 }
@@ -101,9 +102,9 @@ pub struct ReplyScanner {
     position: usize,
     /// The number of outstanding values, including the current one.
     values_left: u64,
-    /// Known once the attributes before the reply are read.
+    /// Known once the attributes that precede the reply have been read.
     kind: Option<ReplyKind>,
-    /// Input shorter than this cannot change the answer.
+    /// Input shorter than this cannot change the result.
     input_len_min: usize,
     /// The current line does not end before this position.
     line_end_min: usize,
@@ -116,19 +117,19 @@ impl Default for ReplyScanner {
 }
 
 impl ReplyScanner {
-    /// A scanner at the start of a reply.
+    /// Creates a scanner at the start of a reply.
     #[must_use]
     pub const fn new() -> Self {
         Self { position: 0, values_left: 1, kind: None, input_len_min: 1, line_end_min: 0 }
     }
 
-    /// Finds the end of the reply at the start of `input`. If the result is `None`, because it has
-    /// not arrived yet, call again with the same bytes and more behind them; otherwise with the
-    /// bytes after the reply.
+    /// Finds the end of the reply at the start of `input`. If the reply is incomplete, returns
+    /// `None`: call again with the same bytes plus more. Otherwise call next with the bytes that
+    /// follow the reply.
     ///
     /// # Errors
     ///
-    /// [`ReplyError`] when the bytes are not valid replies.
+    /// [`ReplyError`] if the input is not valid RESP.
     #[inline]
     pub fn scan(&mut self, input: &[u8]) -> Result<Option<ScannedReply>, ReplyError> {
         if input.len() < self.input_len_min {
@@ -145,7 +146,7 @@ impl ReplyScanner {
             };
             self.pass(&element)?;
         }
-        let kind = self.kind.expect("the last value is no attribute");
+        let kind = self.kind.expect("the last value is not an attribute");
         let scanned = ScannedReply { len: self.position, kind };
         *self = Self::new();
         Ok(Some(scanned))
@@ -153,7 +154,7 @@ impl ReplyScanner {
 
     #[inline]
     fn pass(&mut self, element: &Element) -> Result<(), ReplyError> {
-        // One value is left outside of attributes: this is the reply itself.
+        // If one value remains and it is not an attribute, it is the reply itself.
         if self.values_left == 1 && self.kind.is_none() && element.tag != b'|' {
             self.kind = Some(element.kind());
         }
@@ -169,19 +170,19 @@ impl ReplyScanner {
 /// A value without children, or the header of a value with children.
 #[derive(Clone, Debug)]
 pub(super) struct Element {
-    /// The byte that gives the type.
+    /// The type byte.
     pub(super) tag: u8,
-    /// The range of its text; the number in a header does not count as text.
+    /// The range of the element's text, excluding the number in a header.
     pub(super) text: Range<usize>,
-    /// Whether it is a null bulk or null array.
+    /// True for a null bulk string or null array.
     pub(super) is_null: bool,
-    /// The number of values in it.
+    /// The number of nested values.
     pub(super) children: u64,
     /// The start of the next element.
     pub(super) end: usize,
 }
 
-/// The state of an element that may have arrived in part.
+/// The result of reading an element that may be incomplete.
 pub(super) enum Parsed {
     Whole(Element),
     Cut {
@@ -252,7 +253,7 @@ impl Element {
         Ok(Parsed::Whole(element))
     }
 
-    /// The element whose text of `bulk_len` bytes begins at `start`.
+    /// Reads a bulk element whose text of `bulk_len` bytes starts at `start`.
     #[inline]
     fn bulk(
         input: &[u8],

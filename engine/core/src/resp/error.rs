@@ -1,11 +1,11 @@
-//! Errors in the stream of requests, with Redis' texts, which clients and people know.
+//! Protocol errors in the request stream, with the familiar messages of Redis.
 
 use std::fmt;
 
 use super::inline::UnbalancedQuotes;
 
-/// The bytes are not RESP, or exceed a limit. The bytes after them have no meaning: send `ERR ` and
-/// this text, and close the connection.
+/// The input is not valid RESP or exceeds a limit. The rest of the stream cannot be interpreted:
+/// send `ERR ` followed by this message, and close the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProtocolError {
     /// The number of arguments is not a number, or exceeds the limit.
@@ -14,13 +14,13 @@ pub enum ProtocolError {
     /// The length of an argument is not a number, negative, or exceeds the limit.
     #[error("Protocol error: invalid bulk length")]
     InvalidBulkLength,
-    /// There is another byte in place of the header of an argument.
+    /// An argument header does not start with `$`.
     #[error("Protocol error: expected '$', got '{}'", Printable(*.0))]
     ExpectedBulk(
         /// The byte found.
         u8,
     ),
-    /// An argument is not followed by a line end.
+    /// An argument is not followed by CRLF.
     #[error("Protocol error: expected a line end after a bulk of the announced length")]
     UnterminatedBulk,
     /// The line with the number of arguments is too long.
@@ -32,7 +32,7 @@ pub enum ProtocolError {
     /// An inline command is too long.
     #[error("Protocol error: too big inline request")]
     TooBigInline,
-    /// All arguments together exceed the limit.
+    /// The total size of the arguments exceeds the limit.
     #[error("Protocol error: too big request")]
     TooBigRequest,
     /// The quotes of an inline command do not match.

@@ -1,8 +1,8 @@
-//! Arbitrary bytes for both sides of the protocol, guided by coverage: see `tests/fuzz.sh`.
+//! Coverage-guided fuzzing of both sides of the protocol. See `tests/fuzz.sh`.
 
 use super::{Arguments, Limits, Parser, ReplyScanner, Step, parse_reply, scan_reply};
 
-/// Requests as owned arguments, and the error they end with.
+/// The parsed requests as owned arguments, and the terminating error, if any.
 type Outcome = (Vec<Vec<Vec<u8>>>, Option<String>);
 
 /// Parses bytes that arrive in pieces of `piece` bytes.

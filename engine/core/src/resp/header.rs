@@ -1,7 +1,7 @@
-//! The numbers in RESP's headers: read strictly, written fast.
+//! Strict parsing and fast formatting of the numbers in RESP headers.
 
-/// Parses a decimal number like Redis: an optional minus sign and digits, without plus sign, blanks
-/// or leading zeros (`-0` is not valid either).
+/// Parses a decimal number as Redis does: an optional minus sign and digits, with no plus sign,
+/// whitespace or leading zeros. `-0` is invalid.
 pub(super) fn parse_integer(text: &[u8]) -> Option<i64> {
     let (digits, negative) = match text {
         [b'-', digits @ ..] => (digits, true),
@@ -12,7 +12,7 @@ pub(super) fn parse_integer(text: &[u8]) -> Option<i64> {
         [b'1'..=b'9', ..] => {}
         _ => return None,
     }
-    // Sums up negative digits, so that the smallest number fits, too.
+    // Accumulate as a negative number, so that `i64::MIN` fits.
     let mut value = 0i64;
     for &digit in digits {
         if !digit.is_ascii_digit() {
@@ -23,8 +23,8 @@ pub(super) fn parse_integer(text: &[u8]) -> Option<i64> {
     if negative { Some(value) } else { value.checked_neg() }
 }
 
-/// The length of the header and of the bulk, when `rest` begins with a whole bulk header of one
-/// to three digits.
+/// Returns the header length and the bulk length if `rest` starts with a complete bulk header of
+/// one to three digits.
 #[inline]
 pub(super) fn parse_short_bulk_header(rest: &[u8]) -> Option<(usize, usize)> {
     let digit = |byte: u8| usize::from(byte - b'0');
@@ -40,8 +40,9 @@ pub(super) fn parse_short_bulk_header(rest: &[u8]) -> Option<(usize, usize)> {
     }
 }
 
-/// The second word of the request with which `input` seems to begin, if that has a few short words. A guess, for
-/// prefetching: it is the key of most commands.
+/// Returns the second argument of the request that `input` appears to start with, if the request
+/// has a few short arguments. This is only a guess for prefetching: the second argument is the key
+/// of most commands.
 #[inline]
 #[must_use]
 pub fn peek_key(input: &[u8]) -> Option<&[u8]> {
@@ -52,10 +53,10 @@ pub fn peek_key(input: &[u8]) -> Option<&[u8]> {
     key.get(header_len..header_len + len)
 }
 
-/// Appends `kind`, `number` and a line end.
+/// Appends `kind`, `number` and CRLF.
 #[inline]
 pub(super) fn write_header(out: &mut Vec<u8>, kind: u8, number: usize) {
-    // Below one hundred, the remainders fit in a byte.
+    // The remainder is a single digit, so the cast is lossless.
     let digit = |value: usize| b'0' + (value % 10) as u8;
     if number < 10 {
         out.extend_from_slice(&[kind, digit(number), b'\r', b'\n']);
@@ -68,7 +69,7 @@ pub(super) fn write_header(out: &mut Vec<u8>, kind: u8, number: usize) {
     }
 }
 
-/// Appends a bulk string, or another kind with the same form.
+/// Appends a bulk string.
 #[inline]
 pub(super) fn write_bulk(out: &mut Vec<u8>, bytes: &[u8]) {
     out.reserve(bytes.len() + 24);
@@ -109,7 +110,7 @@ mod tests {
         }
     }
 
-    /// Short bulk headers with anything unusual are left to the long way.
+    /// Any unusual bulk header falls back to the slow path.
     #[test]
     fn unusual_bulk_headers_take_the_slow_path() {
         for (text, found) in [

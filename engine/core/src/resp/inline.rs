@@ -1,27 +1,29 @@
 //! Inline commands: a line of words, as typed into a terminal.
 //!
-//! Words are separated by blanks. A word may contain quoted parts, in which blanks are text:
+//! Words are separated by whitespace. A word may contain quoted parts, in which whitespace is
+//! literal:
 //!
-//! - `"..."` knows `\n \r \t \b \a`, `\xHH`, and takes any other character after a backslash as it
-//!   is;
-//! - `'...'` knows only `\'`.
+//! - `"..."` supports the escapes `\n \r \t \b \a` and `\xHH`. A backslash before any other
+//!   character yields that character.
+//! - `'...'` supports only `\'`.
 //!
-//! A closing quote ends the word, so a blank or the end of the line must follow it.
+//! A closing quote ends the word, so whitespace or the end of the line must follow it.
 
 use super::Arguments;
 
-/// A quote was not closed, or a closing quote is not followed by a blank.
+/// A quote is not closed, or a closing quote is not followed by whitespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct UnbalancedQuotes;
 
-/// The words of a line, or `None` if its quotes are unbalanced. The line must be shorter than 2 GiB.
+/// Returns the words of a line, or `None` if its quotes are unbalanced. The line must be shorter
+/// than 2 GiB.
 pub(crate) fn words_of_line(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     let mut arguments = Arguments::new();
     split_words(line, &mut arguments).ok()?;
     Some(arguments.iter(line).map(<[u8]>::to_vec).collect())
 }
 
-/// Adds the words of `line`, which begins the input, to `arguments`.
+/// Adds the words of `line` to `arguments`. The line must be at the start of the input.
 pub(super) fn split_words(line: &[u8], arguments: &mut Arguments) -> Result<(), UnbalancedQuotes> {
     let mut position = 0;
     loop {
@@ -122,7 +124,8 @@ fn is_blank(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | b'\r' | 0x0b | 0x0c)
 }
 
-/// Vertical tabs and form feeds are blanks only between words, not at the end of one.
+/// Returns true if `byte` ends unquoted text. Vertical tabs and form feeds are skipped between
+/// words, but do not end a word.
 fn ends_plain_text(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t' | b'\n' | b'\r' | b'"' | b'\'')
 }

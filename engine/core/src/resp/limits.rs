@@ -1,42 +1,43 @@
-//! Limits for the size of requests.
+//! Size limits for requests.
 //!
-//! Each call of the parser gets the limits, so that a client's next request after it has
-//! authenticated is read with wider ones. If authentication is required, requests behind an `AUTH`
-//! are therefore parsed after it was executed.
+//! The limits are passed to every call of the parser, so the request that follows a successful
+//! authentication is read with the wider limits. If authentication is required, requests after an
+//! `AUTH` must therefore be parsed only once it has been executed.
 
-/// Largest number of arguments of a request before authentication.
+/// Maximum number of arguments of a request before authentication.
 pub(super) const UNAUTHENTICATED_COUNT_MAX: usize = 10;
 
-/// Longest argument before authentication, in bytes.
+/// Maximum argument length before authentication, in bytes.
 pub(super) const UNAUTHENTICATED_BULK_BYTES_MAX: usize = 16_384;
 
-/// Whether the client has authenticated, if that is required.
+/// The authentication state of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Authentication {
-    /// Only small requests are accepted: large enough to authenticate.
+    /// Only small requests are accepted, just large enough to authenticate.
     Pending,
     /// The client has authenticated, or does not have to.
     Done,
 }
 
-/// Limits for one request. Those of commands (for keys and values) are separate.
+/// Limits for one request. The limits on keys and values are enforced separately, by the commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Longest inline command, and longest header line.
+    /// Maximum length of an inline command or header line, in bytes.
     pub inline_bytes_max: usize,
-    /// Largest number of arguments of a request.
+    /// Maximum number of arguments of a request.
     pub multibulk_count_max: usize,
-    /// Longest argument.
+    /// Maximum argument length, in bytes.
     pub bulk_bytes_max: usize,
-    /// Longest request, including its headers. A limit above 2 GiB has no effect, because offsets
-    /// end there.
+    /// Maximum request length in bytes, including headers. A limit above 2 GiB has no effect,
+    /// because offsets cannot address more.
     pub request_bytes_max: usize,
-    /// Whether the stricter limits before authentication apply, too.
+    /// Selects whether the stricter pre-authentication limits also apply.
     pub authentication: Authentication,
 }
 
 impl Limits {
-    /// Redis' limits of lines and counts, with the given sizes of an argument and of a request.
+    /// Creates limits with the Redis defaults for lines and counts, and the given argument and
+    /// request sizes.
     #[must_use]
     pub const fn new(bulk_bytes_max: usize, request_bytes_max: usize) -> Self {
         Self {
@@ -48,8 +49,8 @@ impl Limits {
         }
     }
 
-    /// The same limits for a client that has not authenticated yet: as in Redis at most 10
-    /// arguments of at most 16,384 bytes.
+    /// Returns the same limits for an unauthenticated client, which as in Redis may send at most 10
+    /// arguments of at most 16,384 bytes each.
     #[must_use]
     pub const fn unauthenticated(self) -> Self {
         Self { authentication: Authentication::Pending, ..self }

@@ -1,9 +1,9 @@
-//! RESP, the protocol of Redis clients, as a pure codec: no socket, no clock, and no allocation
-//! whose size a peer only announces.
+//! RESP, the Redis client protocol, as a pure codec. It uses no socket or clock, and never
+//! allocates based on a length that a peer merely announces.
 //!
 //! | side | reads | writes |
 //! |---|---|---|
-//! | server | [`Parser`]: requests, found in place | [`Reply`]: replies in RESP2 or RESP3 |
+//! | server | [`Parser`]: requests, parsed in place | [`Reply`]: replies in RESP2 or RESP3 |
 //! | client | [`ReplyScanner`], [`parse_reply`] | [`encode_command`] |
 //!
 //! Requests are arrays of bulk strings, or inline commands as typed into a terminal.
@@ -11,9 +11,9 @@
 //! # Invariants
 //!
 //! - Memory grows with the bytes that have arrived, never with an announced length.
-//! - The result does not depend on how a stream of bytes was cut into pieces: the same requests,
-//!   and the same error.
-//! - A connection with no half-received request holds no memory here.
+//! - The result does not depend on how the byte stream is fragmented: the requests and the error
+//!   are the same.
+//! - A connection without a partially received request holds no memory in this module.
 
 #[cfg(test)]
 mod fuzz;

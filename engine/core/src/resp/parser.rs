@@ -1,4 +1,4 @@
-//! Parses requests in received bytes, in place.
+//! Parses requests in place in the received bytes.
 //!
 //! A request is an array of bulk strings, `*2\r\n$3\r\nGET\r\n$3\r\nkey\r\n`, or an inline command,
 //! `GET key\r\n`. [`Parser::parse`] reads one request at the start of its input and returns the
@@ -6,14 +6,15 @@
 //!
 //! # Invariants
 //!
-//! - A request that arrives in pieces is read once: the parser remembers how far it has read.
-//! - It remembers nothing between requests, so an idle connection costs one empty pointer.
-//! - A length that exceeds its limit is refused when it is announced, before the data arrives.
+//! - A request that arrives in fragments is read only once, because the parser saves its position.
+//! - The parser keeps no state between requests, so an idle connection costs one null pointer.
+//! - A length that exceeds its limit is rejected as soon as it is announced, before the data
+//!   arrives.
 //!
-//! # Why the line end after a bulk is checked
+//! # Why the CRLF after a bulk string is checked
 //!
-//! Redis skips those two bytes unread. A length that does not match its bulk means that the peers
-//! disagree about where requests begin, and then a value can be mistaken for a command.
+//! Redis skips those two bytes unread. A length that does not match its bulk string means that the
+//! peers disagree about where requests start, so a value could be mistaken for a command.
 
 use memchr::memchr;
 
@@ -28,12 +29,12 @@ use super::{Arguments, Authentication, Limits, ProtocolError};
 pub enum Step {
     /// A request, in the first `consumed` bytes of the input.
     Request {
-        /// Number of bytes to drop once its arguments are not needed any more.
+        /// The number of bytes to drop once the arguments are no longer needed.
         consumed: usize,
     },
-    /// The input ends within a request. Call again with all of it and more.
+    /// The input ends within a request. Call again with the same input plus more.
     Incomplete {
-        /// Fewer additional bytes than this cannot change the answer; always at least one.
+        /// The minimum number of additional bytes that can change the result. At least 1.
         bytes_needed_min: usize,
     },
     /// A request without arguments, which gets no reply.
@@ -51,37 +52,38 @@ pub struct Parser {
 
 const _: () = assert!(size_of::<Parser>() == size_of::<usize>());
 
-/// A request that has arrived in part.
+/// A partially received request.
 #[derive(Debug)]
 struct Partial {
     cursor: Cursor,
     arguments: Arguments,
-    /// Input shorter than this cannot change the answer.
+    /// Input shorter than this cannot change the result.
     input_len_min: usize,
 }
 
 impl Parser {
-    /// A parser at the start of a request.
+    /// Creates a parser at the start of a request.
     #[must_use]
     pub const fn new() -> Self {
         Self { partial: None }
     }
 
-    /// Whether a request has arrived in part.
+    /// Returns true if a request has been partially received.
     #[must_use]
     pub fn is_within_request(&self) -> bool {
         self.partial.is_some()
     }
 
-    /// The length that the unfinished request has at least, by what it has announced; 0 between requests.
+    /// Returns the minimum length of the incomplete request, based on the lengths announced so far.
+    /// Returns 0 between requests.
     #[must_use]
     pub fn announced_len(&self) -> usize {
         self.partial.as_ref().map_or(0, |partial| partial.input_len_min)
     }
 
-    /// The argument that is arriving: its index, its announced length, and the command's name,
-    /// which is the first argument. `None` while the name or the length has not arrived. `input`
-    /// must be that of the last call of [`Parser::parse`].
+    /// Returns the index and announced length of the argument that is being received, and the
+    /// command name. Returns `None` until both the name and the length have arrived. `input` must
+    /// be the input of the last call of [`Parser::parse`].
     #[must_use]
     pub fn pending<'a>(&'a self, input: &'a [u8]) -> Option<(usize, usize, &'a [u8])> {
         let partial = self.partial.as_ref()?;
@@ -91,13 +93,12 @@ impl Parser {
     }
 
     /// Parses the request at the start of `input`. After [`Step::Incomplete`], call again with the
-    /// same bytes and more behind them; `arguments` may have served other connections meanwhile.
-    /// They hold the request's arguments when a [`Step::Request`] is returned, and nothing useful
-    /// otherwise.
+    /// same bytes plus more. `arguments` may be used for other connections in between. It holds the
+    /// request's arguments if [`Step::Request`] is returned, and is unspecified otherwise.
     ///
     /// # Errors
     ///
-    /// [`ProtocolError`]; the parser is then reset, and the connection must be closed.
+    /// [`ProtocolError`]. The parser is then reset, and the connection must be closed.
     #[inline]
     pub fn parse(
         &mut self,
@@ -146,7 +147,7 @@ impl Parser {
         limits: &Limits,
         arguments: &mut Arguments,
     ) -> Result<Step, ProtocolError> {
-        let mut partial = self.partial.take().expect("called within a request only");
+        let mut partial = self.partial.take().expect("a partial request exists");
         if input.len() < partial.input_len_min {
             let bytes_needed_min = partial.input_len_min - input.len();
             self.partial = Some(partial);
@@ -163,8 +164,8 @@ impl Parser {
     }
 }
 
-/// The common case: up to nine short arguments that have all arrived. It reads as far as that
-/// holds, and leaves everything else, including errors, to [`Cursor::advance`].
+/// The fast path for up to nine short arguments that have all arrived. Reads as far as it can and
+/// leaves everything else, including errors, to [`Cursor::advance`].
 #[inline]
 fn skim(input: &[u8], limits: &Limits, arguments: &mut Arguments) -> Cursor {
     let [b'*', count @ b'1'..=b'9', b'\r', b'\n', ..] = *input else {
@@ -251,7 +252,7 @@ impl Cursor {
         Ok(Step::Request { consumed: self.position })
     }
 
-    /// The number of arguments, once its line has arrived. A negative number counts as zero.
+    /// Reads the argument count once its line has arrived. A negative count is treated as zero.
     fn read_count(
         &mut self,
         input: &[u8],
@@ -273,7 +274,7 @@ impl Cursor {
         }
     }
 
-    /// The length of the current argument, once its header has arrived.
+    /// Reads the length of the current argument once its header has arrived.
     fn read_bulk_len(
         &mut self,
         input: &[u8],
@@ -312,8 +313,8 @@ impl Cursor {
         Ok(Some(len))
     }
 
-    /// The current line without its first byte and its end, once it has arrived. The cursor then
-    /// moves to the next line.
+    /// Returns the current line without its type byte and CRLF once it has arrived, and advances
+    /// the cursor to the next line.
     fn read_header<'a>(
         &mut self,
         input: &'a [u8],
@@ -351,8 +352,8 @@ impl Cursor {
         Ok(if arguments.is_empty() { Step::Empty { consumed } } else { Step::Request { consumed } })
     }
 
-    /// The position of the current line's end: `Some(None)` if it has not arrived yet, `None` if
-    /// the line is too long.
+    /// Finds the end of the current line. Returns `Some(None)` if it has not arrived yet, and
+    /// `None` if the line is too long.
     fn find_line_end(&mut self, end: u8, input: &[u8], limits: &Limits) -> Option<Option<usize>> {
         let line_end_max = self.position + limits.inline_bytes_max.min(OFFSET_MAX);
         let window = &input[..input.len().min(line_end_max + 1)];

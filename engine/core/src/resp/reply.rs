@@ -1,27 +1,28 @@
-//! Writes replies in RESP2 or RESP3, appended to a connection's output.
+//! Appends RESP2 or RESP3 replies to a connection's output.
 //!
-//! Types that RESP2 lacks are written as Redis does for old clients: a map as a flat array, a set
-//! or a push as an array, a double or a verbatim string as a bulk string, a boolean as 0 or 1.
+//! Types that RESP2 does not have are downgraded as in Redis: a map becomes a flat array, a set or
+//! push an array, a double or verbatim string a bulk string, and a boolean 0 or 1.
 //!
 //! # Invariants
 //!
-//! - One call appends one header or one whole value. The caller ensures that a header is followed
-//!   by as many values as it announces.
-//! - The text of an error or of a simple string cannot end its line early: line ends in it become
-//!   spaces.
+//! - One call appends one header or one complete value. The caller must follow a header with as
+//!   many values as it announces.
+//! - The text of an error or simple string cannot end its line early, because line breaks in it are
+//!   replaced by spaces.
 
 use std::fmt;
 use std::io::Write;
 
 use super::header::{write_bulk, write_header};
 
-/// The version a connection speaks: RESP2 until the client asks for RESP3 with `HELLO 3`.
+/// The protocol version of a connection. It is RESP2 until the client requests RESP3 with
+/// `HELLO 3`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Protocol {
     /// RESP2, the older version.
     #[default]
     Resp2,
-    /// With maps, sets, doubles, booleans and pushed messages.
+    /// RESP3, which adds maps, sets, doubles, booleans and push messages.
     Resp3,
 }
 
@@ -33,19 +34,19 @@ pub struct Reply<'a> {
 }
 
 impl<'a> Reply<'a> {
-    /// A writer that appends to `out`.
+    /// Creates a writer that appends to `out`.
     #[inline]
     pub fn new(out: &'a mut Vec<u8>, protocol: Protocol) -> Self {
         Self { out, protocol }
     }
 
-    /// The protocol version.
+    /// Returns the protocol version.
     #[must_use]
     pub fn protocol(&self) -> Protocol {
         self.protocol
     }
 
-    /// The output buffer, to which complete replies can be appended.
+    /// Returns the output buffer, to which complete replies can be appended.
     pub fn buffer(&mut self) -> &mut Vec<u8> {
         self.out
     }
@@ -55,23 +56,23 @@ impl<'a> Reply<'a> {
         self.protocol = protocol;
     }
 
-    /// `OK`.
+    /// Writes `OK`.
     #[inline]
     pub fn ok(&mut self) {
         self.out.extend_from_slice(b"+OK\r\n");
     }
 
-    /// A short status.
+    /// Writes a simple string.
     pub fn simple(&mut self, text: &str) {
         self.line(b'+', format_args!("{text}"));
     }
 
-    /// An error: a code in capitals and a text, `ERR unknown command`.
+    /// Writes an error, which is an uppercase code followed by a message: `ERR unknown command`.
     pub fn error(&mut self, text: impl fmt::Display) {
         self.line(b'-', format_args!("{text}"));
     }
 
-    /// A number.
+    /// Writes an integer.
     #[inline]
     pub fn integer(&mut self, value: i64) {
         match usize::try_from(value) {
@@ -84,13 +85,13 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// A string of any bytes.
+    /// Writes a binary-safe bulk string.
     #[inline]
     pub fn bulk(&mut self, bytes: &[u8]) {
         write_bulk(self.out, bytes);
     }
 
-    /// A null value.
+    /// Writes a null value.
     #[inline]
     pub fn null(&mut self) {
         self.out.extend_from_slice(match self.protocol {
@@ -99,7 +100,7 @@ impl<'a> Reply<'a> {
         });
     }
 
-    /// A null value in place of an array.
+    /// Writes a null array.
     pub fn null_array(&mut self) {
         self.out.extend_from_slice(match self.protocol {
             Protocol::Resp2 => b"*-1\r\n",
@@ -107,38 +108,38 @@ impl<'a> Reply<'a> {
         });
     }
 
-    /// The header of an array: `len` values follow.
+    /// Writes an array header. `len` values must follow.
     #[inline]
     pub fn array(&mut self, len: usize) {
         write_header(self.out, b'*', len);
     }
 
-    /// The header of a map: a key and a value follow, `len` times.
+    /// Writes a map header. `len` key-value pairs must follow.
     ///
     /// # Panics
     ///
-    /// When twice `len` exceeds a `usize`.
+    /// Panics if `2 * len` overflows a `usize`.
     pub fn map(&mut self, len: usize) {
         match self.protocol {
             Protocol::Resp2 => {
-                let values = len.checked_mul(2).expect("a map has fewer entries than memory bytes");
+                let values = len.checked_mul(2).expect("twice the map length fits into usize");
                 write_header(self.out, b'*', values);
             }
             Protocol::Resp3 => write_header(self.out, b'%', len),
         }
     }
 
-    /// The header of a set: `len` values follow.
+    /// Writes a set header. `len` values must follow.
     pub fn set(&mut self, len: usize) {
         self.aggregate(b'~', len);
     }
 
-    /// The header of a message that answers no request: `len` values follow.
+    /// Writes the header of an out-of-band push message. `len` values must follow.
     pub fn push(&mut self, len: usize) {
         self.aggregate(b'>', len);
     }
 
-    /// A floating-point number, in the shortest form that reads back as the same number.
+    /// Writes a double in the shortest form that round-trips.
     pub fn double(&mut self, value: f64) {
         let mut text = Vec::with_capacity(32);
         write_double(&mut text, value);
@@ -152,7 +153,7 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// True or false.
+    /// Writes a boolean.
     pub fn boolean(&mut self, value: bool) {
         self.out.extend_from_slice(match (self.protocol, value) {
             (Protocol::Resp2, false) => b":0\r\n",
@@ -162,7 +163,7 @@ impl<'a> Reply<'a> {
         });
     }
 
-    /// Readable text in a format such as `txt` or `mkd`.
+    /// Writes a verbatim string in a format such as `txt` or `mkd`.
     pub fn verbatim(&mut self, format: [u8; 3], text: &[u8]) {
         match self.protocol {
             Protocol::Resp2 => self.bulk(text),
@@ -187,8 +188,8 @@ impl<'a> Reply<'a> {
     fn line(&mut self, kind: u8, text: fmt::Arguments<'_>) {
         self.out.push(kind);
         let start = self.out.len();
-        // Writing to a vector cannot fail; if a text's own formatting fails, the part before that
-        // is sent.
+        // Writing to a vector cannot fail. If the text's own formatting fails, the part written so
+        // far is sent.
         let _ = self.out.write_fmt(text);
         for byte in &mut self.out[start..] {
             if matches!(byte, b'\r' | b'\n') {
@@ -199,8 +200,8 @@ impl<'a> Reply<'a> {
     }
 }
 
-/// Appends `value` like Redis 7.2: a whole number up to 2^62 exactly; others with the fewest digits that read back as
-/// the same number, and an exponent only for numbers that are long without it.
+/// Appends `value` as Redis 7.2 does. Integers up to 2^62 are written exactly. Other values use the
+/// fewest digits that round-trip, with an exponent only if they would be long without one.
 pub(crate) fn write_double(out: &mut Vec<u8>, value: f64) {
     if value.is_nan() {
         return out.extend_from_slice(b"nan");
@@ -212,7 +213,7 @@ pub(crate) fn write_double(out: &mut Vec<u8>, value: f64) {
         return out.extend_from_slice(b"inf");
     }
     if value.fract() == 0.0 && value.abs() <= (1_u64 << 62) as f64 {
-        #[expect(clippy::cast_possible_truncation, reason = "it is whole and in range")]
+        #[expect(clippy::cast_possible_truncation, reason = "the value is an integer in range")]
         return out.extend(itoa::Buffer::new().format(value.abs() as u64).bytes());
     }
     let scientific = format!("{:e}", value.abs());
@@ -223,7 +224,7 @@ pub(crate) fn write_double(out: &mut Vec<u8>, value: f64) {
     write_digits(out, &digits, exponent);
 }
 
-/// Appends `digits`, the first of which has the weight ten to the power of `exponent`.
+/// Appends the number with these decimal `digits`, the first of which has the weight `10^exponent`.
 fn write_digits(out: &mut Vec<u8>, digits: &[u8], exponent: isize) {
     let len = digits.len() as isize; // At most 17.
     let last_exponent = exponent - (len - 1);
@@ -260,7 +261,7 @@ mod tests {
 
     use super::*;
 
-    /// The output of `write` in RESP2 and in RESP3.
+    /// Returns the output of `write` in RESP2 and in RESP3.
     fn both(write: impl Fn(&mut Reply<'_>)) -> [String; 2] {
         [Protocol::Resp2, Protocol::Resp3].map(|protocol| {
             let mut out = Vec::new();

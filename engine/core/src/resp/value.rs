@@ -3,7 +3,7 @@
 use super::client::{Element, Parsed, ReplyError, scan_reply};
 use super::header::parse_integer;
 
-/// Largest depth of nested values in a reply.
+/// Maximum nesting depth of a reply.
 const DEPTH_MAX: usize = 64;
 
 /// The content of a reply.
@@ -11,38 +11,38 @@ const DEPTH_MAX: usize = 64;
 pub enum Value {
     /// A null value or null array.
     Null,
-    /// A short status.
+    /// A simple string.
     Simple(Vec<u8>),
-    /// An error of the server.
+    /// An error from the server.
     Error(Vec<u8>),
-    /// A number.
+    /// An integer.
     Integer(i64),
-    /// A string of any bytes.
+    /// A binary-safe bulk string.
     Bulk(Vec<u8>),
-    /// Values in order.
+    /// An ordered list of values.
     Array(Vec<Self>),
     /// Keys and values, in the order in which they arrived.
     Map(Vec<(Self, Self)>),
-    /// Values whose order does not matter.
+    /// An unordered set of values.
     Set(Vec<Self>),
-    /// A message that answers no request.
+    /// An out-of-band push message.
     Push(Vec<Self>),
     /// A floating-point number.
     Double(f64),
-    /// True or false.
+    /// A boolean.
     Boolean(bool),
-    /// Readable text, after its format.
+    /// A verbatim string: its format and its text.
     Verbatim([u8; 3], Vec<u8>),
     /// A number of any size, in decimal digits.
     BigNumber(Vec<u8>),
 }
 
-/// Parses the reply at the start of `input`. Returns it with its length, or `None` if it has not
-/// arrived completely. Attributes are skipped.
+/// Parses the reply at the start of `input`. Returns it with its length, or `None` if it is
+/// incomplete. Attributes are skipped.
 ///
 /// # Errors
 ///
-/// [`ReplyError`] when it is malformed, or nested deeper than 64 values.
+/// [`ReplyError`] if the reply is malformed or nested more than 64 levels deep.
 pub fn parse_reply(input: &[u8]) -> Result<Option<(Value, usize)>, ReplyError> {
     let Some(scanned) = scan_reply(input)? else {
         return Ok(None);

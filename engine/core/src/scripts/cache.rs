@@ -1,5 +1,5 @@
-//! The texts of scripts by their digests. A node has one registry, and each core remembers what it has found there, so
-//! that a known script costs no lock and no SHA-1.
+//! Maps script digests to their sources. A node has one registry, and each core caches its lookups,
+//! so a known script costs neither a lock nor a SHA-1 computation.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,20 +9,20 @@ use sha1::{Digest as _, Sha1};
 
 use crate::commands::failure::Failure;
 
-/// Largest total size in bytes of the scripts that are known by their digest; the oldest are dropped.
+/// Maximum total size of the registered scripts, in bytes. The oldest are evicted first.
 const SCRIPT_BYTES_MAX: usize = 16 << 20;
 
-/// The SHA-1 of a script, in hexadecimal.
+/// Returns the SHA-1 of a script in hexadecimal.
 #[must_use]
 pub fn digest(script: &[u8]) -> String {
     format!("{:x}", Sha1::digest(script))
 }
 
-/// The scripts that a node knows.
+/// The scripts known to a node.
 #[derive(Debug, Default)]
 pub struct ScriptRegistry {
     texts: Mutex<Texts>,
-    /// Grows whenever scripts are dropped.
+    /// Incremented whenever scripts are removed.
     generation: AtomicU64,
 }
 
@@ -54,14 +54,14 @@ impl ScriptRegistry {
         }
     }
 
-    /// Forgets all scripts, on all cores.
+    /// Removes all scripts, on all cores.
     pub fn clear(&self) {
         *self.texts() = Texts::default();
         self.generation.fetch_add(1, Ordering::Release);
     }
 }
 
-/// The scripts of the registry that one core has used.
+/// One core's cache of the registry.
 #[derive(Debug, Default)]
 pub struct ScriptCache {
     generation: u64,
@@ -70,7 +70,7 @@ pub struct ScriptCache {
 }
 
 impl ScriptCache {
-    /// Makes a script known to all cores.
+    /// Registers a script for all cores.
     pub fn add(&mut self, registry: &ScriptRegistry, text: &[u8]) {
         self.follow(registry);
         if !self.added.contains(text) {
@@ -80,11 +80,11 @@ impl ScriptCache {
         }
     }
 
-    /// The script with this digest, in any case of its letters.
+    /// Returns the script with this digest, ignoring case.
     ///
     /// # Errors
     ///
-    /// `NOSCRIPT`.
+    /// `NOSCRIPT` if the digest is unknown.
     pub fn find(&mut self, registry: &ScriptRegistry, digest: &[u8]) -> Result<Arc<[u8]>, Failure> {
         let unknown = || Failure::text("NOSCRIPT No matching script. Please use EVAL.");
         let mut digest = <[u8; 40]>::try_from(digest).map_err(|_| unknown())?;
@@ -93,7 +93,7 @@ impl ScriptCache {
         if let Some(text) = self.by_digest.get(&digest[..]) {
             return Ok(Arc::clone(text));
         }
-        // A copy, since cores that shared the text would also share its count of references.
+        // Copy the text, because cores that shared it would contend on its reference count.
         let text: Arc<[u8]> =
             registry.texts().by_digest.get(&digest[..]).ok_or_else(unknown)?[..].into();
         self.by_digest.insert(digest.to_vec(), Arc::clone(&text));

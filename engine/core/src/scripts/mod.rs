@@ -1,11 +1,12 @@
-//! Scripts: EVAL and EVALSHA.
+//! Scripting: EVAL and EVALSHA.
 //!
-//! A script runs as one with all of its keys, like the requests between MULTI and EXEC ([`crate::transaction`]): its
-//! writes are only applied after it has ended successfully. So a script that takes too long, or has to wait for the
-//! disk, is aborted without a trace.
+//! A script runs atomically on all its keys, like the requests between MULTI and EXEC
+//! ([`crate::transaction`]). Its writes are applied only after it has completed successfully. A
+//! script that exceeds its time limit or has to wait for the disk is therefore aborted without side
+//! effects.
 //!
-//! The language is Lua 5.1, as in Redis. A script is limited in its time, its memory, and the keys, which its
-//! caller has to name. It has no functions that reach anything outside.
+//! The language is Lua 5.1, as in Redis. A script is limited in CPU time and memory, and may access
+//! only the keys that its caller declares. It has no functions that reach outside the store.
 
 pub mod cache;
 #[cfg(feature = "scripts")]
@@ -45,5 +46,5 @@ fn run(
     _: &[&[u8]],
     _: &mut Reply<'_>,
 ) -> Result {
-    Err(Failure::text("ERR this program was built without scripts: see DELIFEQ and DELEX"))
+    Err(Failure::text("ERR this server was built without scripting support: see DELIFEQ and DELEX"))
 }

@@ -1,10 +1,10 @@
-//! Dry runs: a command is run to find out what it would do, on a record from the cluster, and its
-//! write is kept for the replicas.
+//! Dry runs: a command executes against a record from the cluster to determine its effect, and its
+//! write is captured for the replicas.
 //!
-//! In a cluster a command runs on its shard as it does on a single node, but the shard has an overlay:
-//! it reads the known record, and its write is kept. A command that reads before the record is
-//! known fails with [`Error::Busy`], like one whose value is on disk; it is run again when the
-//! cluster has sent the record. Its write is archived here, once.
+//! In a cluster, a command runs on its shard as on a single node, but the shard has an overlay that
+//! supplies the known record and captures the write. A command that reads before the record is
+//! known fails with [`Error::Busy`], as if its value were on disk, and is retried once the cluster
+//! has returned the record. The write is serialized here, exactly once.
 
 use gridkv_cluster::mutation::{self, Archive};
 use gridkv_cluster::{Draft, Mutation, Token, Version};
@@ -17,43 +17,44 @@ use crate::error::Error;
 /// The effect of a dry run.
 #[derive(Clone, Debug)]
 pub(crate) enum Effect {
-    /// None, except perhaps a read of the known record.
+    /// No effect, except possibly a read of the known record.
     Nothing,
-    /// None, since what it would delete does not exist.
+    /// No effect, because the deletion target does not exist.
     DeletedNothing,
-    /// It needs the record, and has to be run again.
+    /// The command needs the record and must be retried.
     WantsRecord,
-    /// It has written this.
+    /// The command wrote this mutation.
     Wrote(Draft),
 }
 
-/// The writes that were kept aside at some time.
+/// A savepoint of the writes in a shard's overlay.
 pub(crate) enum Saved {
     Nothing,
-    /// A copy.
+    /// A copy of the dry run's effect.
     DryRun(Effect),
-    /// A mark in the transaction.
+    /// A mark in the write set.
     WriteSet(usize),
 }
 
 /// The dry run of one command.
 #[derive(Debug)]
 pub(crate) struct DryRun {
-    /// The record from the cluster; `None` if it was not requested yet.
+    /// The record from the cluster, or `None` if it has not been fetched yet.
     known: Option<Option<Archive>>,
-    /// The version that a write will have, as far as is known.
+    /// The expected version of a write.
     version: Version,
     effect: Effect,
 }
 
 impl DryRun {
-    /// For a command that may or may not read the record.
+    /// Creates a dry run without the record, for a command that may not need it.
     pub(crate) fn unknown(version: Version) -> Self {
         Self { known: None, version, effect: Effect::Nothing }
     }
 
-    /// With the record from the cluster, `None` for a deleted key. A record with a value counts as
-    /// alive, as the coordinator has judged, whatever this core's clock says by now.
+    /// Creates a dry run with the record from the cluster, or `None` for a deleted key. A record
+    /// with a value counts as live, as the coordinator decided, regardless of this core's current
+    /// clock.
     pub(crate) fn known(record: Option<Archive>, version: Version) -> Self {
         Self { known: Some(record), version, effect: Effect::Nothing }
     }
@@ -66,7 +67,7 @@ impl DryRun {
         Ok(self.record())
     }
 
-    /// The record, if it is known and has a value.
+    /// Returns the record if it is known and has a value.
     pub(super) fn record(&self) -> Option<Record<'_>> {
         let mutation = match (&self.effect, &self.known) {
             (Effect::Wrote(draft), _) => Mutation { version: self.version, ..draft.mutation() },
@@ -80,12 +81,12 @@ impl DryRun {
         matches!(self.effect, Effect::Wrote(_))
     }
 
-    /// Whether the key's record is known.
+    /// Returns true if the key's record is known.
     const fn is_known(&self) -> bool {
         self.known.is_some() || self.has_written()
     }
 
-    /// Keeps a write. Returns whether it replaces a value, where that is known.
+    /// Captures a write. Returns true if it is known to replace a value.
     fn write(&mut self, mutation: &Mutation<'_>) -> bool {
         let replaced = self.is_known() && self.read().is_ok_and(|record| record.is_some());
         self.effect = Effect::Wrote(Draft::from(Archive::new(mutation::encode(mutation))));
@@ -96,21 +97,21 @@ impl DryRun {
 impl Shard {
     /// Makes the next command a dry run.
     pub(crate) fn begin_dry_run(&mut self, dry_run: DryRun) {
-        assert!(self.overlay.is_none(), "one command at a time");
+        assert!(self.overlay.is_none(), "a shard has one overlay at a time");
         self.overlay = Some(Overlay::DryRun(Box::new(dry_run)));
     }
 
-    /// Ends the dry run, and returns the effect of the command.
+    /// Ends the dry run and returns the effect of the command.
     pub(crate) fn end_dry_run(&mut self) -> Effect {
         let Some(Overlay::DryRun(dry_run)) = self.overlay.take() else {
-            unreachable!("a dry run was begun")
+            unreachable!("a dry run is in progress")
         };
-        // The command has waited for nothing in the store.
+        // A dry run never waits for the store.
         self.forget_wait();
         dry_run.effect
     }
 
-    /// Saves the writes that were kept aside so far, until [`Shard::end_saved`].
+    /// Creates a savepoint of the overlay, which must be ended with [`Shard::end_saved`].
     pub(crate) fn save_overlay(&mut self) -> Saved {
         match &mut self.overlay {
             None => Saved::Nothing,
@@ -119,7 +120,7 @@ impl Shard {
         }
     }
 
-    /// Keeps the writes that were kept aside after `saved`, or drops them.
+    /// Ends a savepoint, either keeping or rolling back the writes made since.
     pub(crate) fn end_saved(&mut self, saved: Saved, keeps: bool) {
         match (&mut self.overlay, saved) {
             (Some(Overlay::WriteSet(writes)), Saved::WriteSet(_)) if keeps => writes.keep(),
@@ -134,7 +135,7 @@ impl Shard {
         }
     }
 
-    /// Whether the record of a key is kept aside, rather than in the store.
+    /// Returns true if the record of `key` is in the overlay instead of the store.
     #[inline]
     pub(super) fn is_in_overlay(&self, key: &[u8]) -> bool {
         match &self.overlay {
@@ -144,7 +145,7 @@ impl Shard {
         }
     }
 
-    /// Reads the record of a key that [`Shard::is_in_overlay`].
+    /// Reads the record of a key for which [`Shard::is_in_overlay`] is true.
     pub(super) fn read_overlay(&mut self, key: &[u8]) -> Result<Option<Record<'_>>, Error> {
         let record = match &mut self.overlay {
             Some(Overlay::DryRun(dry_run)) => dry_run.read()?,
@@ -160,8 +161,8 @@ impl Shard {
         Ok(record.map(|record| showing.show(key, record)))
     }
 
-    /// Notes that a deletion has found nothing, unless the command has written. In a cluster, it must still win
-    /// over writes that it did not see.
+    /// Records that a deletion found nothing, unless the command has already written. In a cluster,
+    /// the deletion must still supersede writes that it did not see.
     #[cold]
     pub(crate) fn note_nothing_deleted(&mut self) {
         if let Some(Overlay::DryRun(dry_run)) = &mut self.overlay
@@ -171,7 +172,7 @@ impl Shard {
         }
     }
 
-    /// The bytes of the values in the open write set; 0 without one.
+    /// Returns the bytes of the values in the open write set, or 0 if there is none.
     #[cfg(feature = "scripts")]
     pub(crate) const fn write_set_bytes(&self) -> usize {
         if let Some(Overlay::WriteSet(writes)) = &self.overlay { writes.bytes() } else { 0 }
@@ -181,7 +182,7 @@ impl Shard {
         matches!(self.overlay, Some(Overlay::DryRun(_)))
     }
 
-    /// Keeps a write aside. Returns whether it replaces a value, where that is known.
+    /// Buffers a write in the overlay. Returns true if it is known to replace a value.
     #[cold]
     pub(super) fn write_overlay(
         &mut self,

@@ -1,12 +1,13 @@
-//! How close a shard is to its memory limit.
+//! Reports how close a shard is to its memory limit.
 
 use gridkv_storage::Eviction;
 
 use super::Shard;
 
 impl Shard {
-    /// True while the shard refuses writes for lack of memory: it is above its limit, or the last write that it
-    /// refused would still not fit. One write of more than an eighth of the limit counts as one of that size.
+    /// Returns true while the shard rejects writes for lack of memory: it is above its limit, or
+    /// the last rejected write would still not fit. A write larger than an eighth of the limit
+    /// counts as an eighth.
     pub fn is_out_of_memory(&self) -> bool {
         let Some((max_bytes, eviction)) = self.memory_limit else { return false };
         let needed_bytes = match self.replicated.refused_bytes() {
@@ -17,13 +18,14 @@ impl Shard {
         self.resident_bytes() + needed_bytes > max_bytes
     }
 
-    /// True when the disk is full, or three quarters of the memory limit are in use.
+    /// Returns true if the disk is full or three quarters of the memory limit are in use.
     pub(crate) fn is_short_of_space(&self) -> bool {
         let is_short = |(max_bytes, _): (u64, _)| self.resident_bytes() >= max_bytes / 4 * 3;
         self.is_full() || self.memory_limit.is_some_and(is_short)
     }
 
-    /// Memory in bytes, without the caches of a store on disk, which shrink when a write needs room.
+    /// Returns the memory use in bytes, excluding the caches of a disk store, which shrink when a
+    /// write needs space.
     fn resident_bytes(&self) -> u64 {
         let store = self.replicated.store();
         store.log_stats().map_or_else(|| store.stats().memory_bytes, |log| log.index_bytes)

@@ -1,4 +1,4 @@
-//! Hashes on a shard. Their bytes are those of [`gridkv_cluster::hash`].
+//! Hash operations on a shard. The encoding is that of [`gridkv_cluster::hash`].
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -12,16 +12,16 @@ use smallvec::{SmallVec, smallvec};
 use super::{Key, SMALL_VALUE_BYTES, Shard, parse_integer};
 use crate::error::Error;
 
-/// Edits of one hash, in any order; of several for one field the last one counts.
+/// Edits of one hash, in any order. If several apply to one field, the last one wins.
 pub(crate) type Edits<'a> = SmallVec<[Edit<'a>; 4]>;
 
 /// The names and values of all fields of a hash.
 pub type FieldMap = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// The hash under one key: see [`Shard::hash`].
+/// The hash stored under one key. See [`Shard::hash`].
 ///
-/// All calls fail with [`Error::WrongType`] if the key has a string, and as [`Shard::get`] or [`Shard::set`]. A key
-/// without a value is a hash without fields.
+/// All methods fail with [`Error::WrongType`] if the key holds a string, and otherwise with the
+/// errors of [`Shard::get`] or [`Shard::set`]. An absent key is treated as an empty hash.
 #[derive(Debug)]
 pub struct ShardHash<'a> {
     shard: &'a mut Shard,
@@ -35,24 +35,24 @@ impl std::fmt::Debug for Shard {
 }
 
 impl<'a> ShardHash<'a> {
-    /// The value of a field, borrowed from the store.
+    /// Returns the value of a field, borrowed from the store.
     pub fn get(self, field: &[u8]) -> Result<Option<&'a [u8]>, Error> {
         let (key, now) = (self.shard.own(self.key)?, self.shard.now);
         Ok(self.shard.read_hash(key)?.get(field, now).map(|field| field.value))
     }
 
-    /// The names and values of all fields, in the order of the names, borrowed from the store.
+    /// Returns the names and values of all fields in name order, borrowed from the store.
     pub fn all(self) -> Result<impl Iterator<Item = (&'a [u8], &'a [u8])>, Error> {
         let (key, now) = (self.shard.own(self.key)?, self.shard.now);
         Ok(self.shard.read_hash(key)?.live(now).map(|field| (field.name, field.value)))
     }
 
-    /// Sets a field, which does not expire. Returns true when it is new.
+    /// Sets a field without an expiry. Returns true if the field is new.
     pub fn set(self, field: &[u8], value: &[u8]) -> Result<bool, Error> {
         self.set_all([(field, value)]).map(|new_count| new_count > 0)
     }
 
-    /// Sets several fields at once. Returns the number of new ones.
+    /// Sets several fields atomically. Returns the number of new fields.
     pub fn set_all<'f>(
         self,
         fields: impl IntoIterator<Item = (&'f [u8], &'f [u8])>,
@@ -62,14 +62,15 @@ impl<'a> ShardHash<'a> {
         self.shard.edit_hash(key, &mut fields.into_iter().map(set).collect())
     }
 
-    /// Removes a field, and with the last one the key. Returns whether it was there.
+    /// Removes a field, and the key if that was its last field. Returns true if the field existed.
     pub fn delete(self, field: &[u8]) -> Result<bool, Error> {
         let key = self.shard.own(self.key)?;
         self.shard.edit_hash(key, &mut smallvec![Edit::Remove(field)]).map(|count| count > 0)
     }
 
-    /// Adds `delta` to the decimal integer in a field, keeping its expiry; an absent one counts as 0. Returns the sum.
-    /// Also fails with [`Error::NotAnInteger`] and [`Error::Overflow`].
+    /// Adds `delta` to the decimal integer in a field and returns the sum. The field keeps its
+    /// expiry, and an absent field counts as 0. Can also fail with [`Error::NotAnInteger`] or
+    /// [`Error::Overflow`].
     pub fn increment(self, field: &[u8], delta: i64) -> Result<i64, Error> {
         let key = self.shard.own(self.key)?;
         self.shard.add_to_field(key, field, delta)
@@ -85,21 +86,22 @@ fn fields_of(record: Option<Record<'_>>) -> Result<Fields<'_>, Error> {
 }
 
 impl Shard {
-    /// The hash under `key`, for one call.
+    /// Returns an accessor for one operation on the hash under `key`.
     #[inline]
     pub const fn hash<'a>(&'a mut self, key: &'a [u8]) -> ShardHash<'a> {
         ShardHash { shard: self, key }
     }
 
-    /// The fields of a key; none without a value. Counts as a use of the key.
+    /// Returns the fields of a key, which are empty if it is absent. Counts as an access to the
+    /// key.
     #[inline]
     pub(crate) fn read_hash(&mut self, key: Key<'_>) -> Result<Fields<'_>, Error> {
         self.check_protocol(VERSION_HASHES)?;
         fields_of(self.read_any(key)?)
     }
 
-    /// Applies edits as one write, or writes nothing if they find nothing to remove. A hash without fields is deleted.
-    /// Returns by how many the live fields have become more or fewer.
+    /// Applies `edits` as one write, or writes nothing if they have no effect. A hash without
+    /// fields is deleted. Returns the absolute change in the number of live fields.
     pub(crate) fn edit_hash(
         &mut self,
         key: Key<'_>,
@@ -126,7 +128,7 @@ impl Shard {
         result
     }
 
-    /// Edits the value where it lies. Returns false if the store needs a new one.
+    /// Edits the value in place. Returns false if the store needs a newly written value instead.
     fn splice(&mut self, key: Key<'_>, splice: &Splice<'_>) -> bool {
         let value_len = splice.value_len();
         if value_len > self.value_bytes_max || self.with_receipts(key).is_some() {
@@ -191,7 +193,7 @@ impl Shard {
         Ok(sum)
     }
 
-    /// Writes the bytes of a hash, with the expiry of its key.
+    /// Writes an encoded hash with the expiry of its key.
     pub(super) fn write_hash(
         &mut self,
         key: Key<'_>,
@@ -201,7 +203,7 @@ impl Shard {
         self.check_protocol(VERSION_HASHES)?;
         let fields = Fields::of(value);
         let of_record = fields.record_expiry(expires_at);
-        // In a cluster the coordinator judges the expiry.
+        // In a cluster, the coordinator evaluates the expiry.
         if of_record.is_some_and(|at| at <= self.now) && !self.is_dry_run() {
             return self.remove(key);
         }

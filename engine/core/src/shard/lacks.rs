@@ -1,19 +1,20 @@
-//! The records and tickets that a call has to wait for.
+//! The records and tickets that a call must wait for.
 
 use gridkv_cluster::Token;
 use gridkv_storage::Ticket;
 
 use crate::error::Error;
 
-/// Keys that a call may lack at the same time. It asks for further ones when it is run again.
+/// Maximum number of keys that a call may wait for at once. It requests the remaining ones when it
+/// is retried.
 const LACKED_COUNT_MAX: usize = 16 << 10;
 
-/// What a call needs before it can be run.
+/// The dependencies that a call needs before it can run.
 #[derive(Debug, Default)]
 pub(crate) struct Lacks {
-    /// Keys whose records must be in memory, perhaps with duplicates.
+    /// The keys whose records must be loaded into memory. May contain duplicates.
     pub(super) records: Vec<(Token, Vec<u8>)>,
-    /// Operations that the store waits for already.
+    /// Store operations that are already in flight.
     pub(super) tickets: Vec<Ticket>,
 }
 
@@ -22,7 +23,7 @@ impl Lacks {
         self.records.is_empty() && self.tickets.is_empty()
     }
 
-    /// Notes that a call needs the record of `key`. Returns the error of the call.
+    /// Records that the call needs the record of `key`. Returns the error for the call.
     #[cold]
     pub(super) fn record(&mut self, token: Token, key: &[u8]) -> Error {
         if self.records.len() < LACKED_COUNT_MAX {
@@ -31,7 +32,7 @@ impl Lacks {
         Error::Busy
     }
 
-    /// Notes that a call waits for a ticket. Returns the error of the call.
+    /// Records that the call waits for a ticket. Returns the error for the call.
     pub(super) fn ticket(&mut self, ticket: Ticket) -> Error {
         self.tickets.push(ticket);
         Error::Busy

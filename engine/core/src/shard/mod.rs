@@ -1,20 +1,19 @@
-//! A shard: a range of tokens, its store, and the clock that gives its writes their versions.
+//! A shard: a range of tokens, its store, and the clock that assigns versions to its writes.
 //!
-//! A shard belongs to one core and is only ever touched there. `Handle::run_on` lends it to a
-//! closure on that core; every client command and every call of the API ends in the methods here.
+//! A shard belongs to one core and is accessed only there. `Handle::run_on` lends it to a closure
+//! on that core. Every client command and API call ends up in the methods of this module.
 //!
 //! # Values on disk
 //!
-//! Where a value has to be read from disk first, or the log has no room for a write, a call fails
-//! with [`Error::Busy`] and nothing has changed; the shard remembers what the call needs. The core
-//! runs the command again when that is there. A closure cannot be run again, so for a closure the
-//! shard reads at once, and the core blocks meanwhile.
+//! If a value must first be read from disk, or the write-ahead log has no space for a write, a call
+//! fails with [`Error::Busy`] without changing anything, and the shard records what the call needs.
+//! The core retries the command once that is available. A closure cannot be retried, so for a
+//! closure the shard reads synchronously and blocks the core.
 //!
 //! # Durability
 //!
-//! A call leaves behind the position up to which the log must be durable before its answer may
-//! leave: that of its own write, and that of a write whose value it has read. The core holds the
-//! answer until then.
+//! A call records the log position that must be durable before its reply may be sent. That position
+//! covers its own write and any write whose value it has read. The core holds the reply until then.
 
 pub(crate) mod dry_run;
 mod fullness;
@@ -54,27 +53,28 @@ use crate::pubsub::changed::ChangedKeys;
 use crate::reply_to::Source;
 use crate::views::{SAMPLED_ONE_IN, Views};
 
-/// Longest key, in bytes.
+/// Maximum key length, in bytes.
 pub const KEY_BYTES_MAX: usize = 64 << 10;
 
-/// Values up to this size are small: a command may wait for many of them without special care.
+/// Values up to this size in bytes count as small: a command may have many of them pending without
+/// special handling.
 pub const SMALL_VALUE_BYTES: usize = 64 << 10;
 
-/// The longest time that a timestamp of another node may be ahead of this node's clock.
+/// The maximum time by which a timestamp of another node may be ahead of this node's clock.
 const DRIFT_MAX: Duration = Duration::from_millis(500);
 
 /// When a value expires.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Expiry {
-    /// Never.
+    /// The value never expires.
     #[default]
     Never,
-    /// At the same time as the value that it replaces.
+    /// The value keeps the expiry of the value that it replaces.
     Keep,
-    /// This long after the write, in whole milliseconds.
+    /// The value expires this long after the write, in whole milliseconds.
     After(Duration),
-    /// At this time.
+    /// The value expires at this time.
     At(WallTime),
 }
 
@@ -82,7 +82,7 @@ pub enum Expiry {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Condition {
-    /// None: the value is always written.
+    /// The value is written unconditionally.
     #[default]
     Always,
     /// The key has no value.
@@ -91,7 +91,7 @@ pub enum Condition {
     Present,
     /// The key has this value.
     Equals(Vec<u8>),
-    /// The key's value was written by this version ([`Versioned::version`]): compare-and-set.
+    /// The key's value has this version ([`Versioned::version`]). Use this for compare-and-set.
     Version(Version),
 }
 
@@ -117,25 +117,25 @@ pub struct SetOptions {
     pub expiry: Expiry,
     /// The condition for the write.
     pub condition: Condition,
-    /// When this write counts as done; `None` for the node's own setting (`durability`). Without
-    /// effect in a store that has no log.
+    /// The durability of this write, or `None` for the node's `durability` setting. Has no effect
+    /// in a store without a write-ahead log.
     pub durability: Option<Durability>,
 }
 
 impl SetOptions {
-    /// Sets when the value expires; by default never.
+    /// Sets the expiry. By default the value never expires.
     #[must_use]
     pub fn with_expiry(self, expiry: Expiry) -> Self {
         Self { expiry, ..self }
     }
 
-    /// Sets the condition for the write; by default there is none.
+    /// Sets the condition for the write. By default the write is unconditional.
     #[must_use]
     pub fn with_condition(self, condition: Condition) -> Self {
         Self { condition, ..self }
     }
 
-    /// Sets when this write counts as done.
+    /// Sets the durability of this write.
     #[must_use]
     pub fn with_durability(self, durability: Durability) -> Self {
         Self { durability: Some(durability), ..self }
@@ -145,14 +145,14 @@ impl SetOptions {
 /// The outcome of a conditional write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SetOutcome {
-    /// Written, with this version.
+    /// The value was written with this version.
     Written(Version),
-    /// The condition does not hold; the key is unchanged.
+    /// The condition did not hold, and the key is unchanged.
     ConditionFailed,
 }
 
 impl SetOutcome {
-    /// The write was given this version.
+    /// Sets the version if the value was written.
     pub fn stamp(&mut self, version: Version) {
         if let Self::Written(written) = self {
             *written = version;
@@ -166,17 +166,17 @@ impl SetOutcome {
 pub struct Versioned {
     /// The value.
     pub value: Vec<u8>,
-    /// The version that wrote it.
+    /// The version of the write that produced the value.
     pub version: Version,
     /// When the value expires.
     pub expires_at: Option<WallTime>,
-    /// For drivers, which also move hashes.
+    /// The type of the value. For drivers, which also transfer hashes.
     #[doc(hidden)]
     pub value_type: ValueType,
 }
 
 impl Versioned {
-    /// A value as this version wrote it.
+    /// Creates a string value with its version and expiry.
     #[must_use]
     pub const fn new(value: Vec<u8>, version: Version, expires_at: Option<WallTime>) -> Self {
         Self { value, version, expires_at, value_type: ValueType::String }
@@ -189,84 +189,89 @@ impl From<Record<'_>> for Versioned {
     }
 }
 
-/// Where the writes of commands are kept, if not in the store.
+/// A buffer that receives the writes of commands instead of the store.
 enum Overlay {
-    /// A command is run to find out what it would do.
+    /// Captures the effect of one command.
     DryRun(Box<dry_run::DryRun>),
-    /// Several commands are applied as one.
+    /// Buffers the writes of a transaction.
     WriteSet(overlay::WriteSet),
 }
 
 /// A range of tokens and its store. Not `Send`: it stays on its core.
 pub struct Shard {
-    /// The key that tokens are computed with.
+    /// The hash key for computing tokens.
     token_key: TokenKey,
-    /// The shard's number in the node.
+    /// The index of the shard in the node.
     index: u16,
     range: ShardRange,
     count: u16,
     /// The shard's store, with its state as a replica.
     replicated: Replicated<Source>,
-    /// Shared with the store, which tells them of its changes.
+    /// Shared with the store, which notifies the views of its changes.
     views: Option<Rc<RefCell<Views>>>,
     clock: HybridClock,
     now: WallTime,
     value_bytes_max: usize,
-    /// The bound of the store in bytes, if it has one.
+    /// The store's memory limit in bytes and its eviction policy, if it has a limit.
     memory_limit: Option<(u64, Eviction)>,
-    /// Length of the longest value that any shard of the node was ever given, unless all were
+    /// The length of the longest value ever written to any shard of the node, unless all were
     /// small.
     longest_value: Arc<AtomicUsize>,
-    /// The version of the protocol that all members of the cluster speak: it says which values they can keep.
+    /// The protocol version that all cluster members support, which determines the value types that
+    /// they can store.
     protocol: u16,
-    /// True once a read has found receipts. Until then no write has to look for those that it must carry along.
+    /// True once a read has found receipts. Until then, writes skip the lookup for receipts to
+    /// preserve.
     has_met_receipts: Cell<bool>,
     changed: Rc<ChangedKeys>,
     rng: fastrand::Rng,
     /// Counts the bytes of values that calls read and write.
     effort: Effort,
     scratch: Vec<u8>,
-    /// A copy of the latest value that was wanted aligned, and is not so in the store.
+    /// An aligned copy of the last value that was requested aligned but is not aligned in the
+    /// store.
     aligned: AlignedVec,
-    /// Whether the store has a log, and may have values on disk. The fields below are unused
-    /// without one.
+    /// True if the store has a write-ahead log and may keep values on disk. Otherwise the
+    /// log-related fields below are unused.
     has_log: bool,
-    /// Whether the changes may be followed.
+    /// True if the shard's changes can be followed.
     is_followed: bool,
-    /// When a write counts as done: the node's setting, the store's, and that of the current write.
+    /// The node's durability setting. The next two fields hold that of the store and that of the
+    /// current write.
     durability: Durability,
     store_durability: Durability,
     write_durability: Durability,
-    /// The store's state at its last report. Each read looks at it, so it is kept here.
+    /// The store's log state as of its last report, cached here because every read checks it.
     appended: LogPosition,
     durable: LogPosition,
     is_failed: bool,
-    /// Whether the disk has no room for what was appended. Nobody waits for that.
+    /// True if the disk has no space for the appended records. No reply waits for them in that
+    /// case.
     is_blocked: bool,
-    /// What the current call must wait for before it is run again.
+    /// The dependencies that the current call must wait for before it is retried.
     lacks: Lacks,
-    /// The position that must be durable before the answer to the current call may leave.
+    /// The log position that must be durable before the reply to the current call may be sent.
     hold: Option<LogPosition>,
-    /// Where the current command writes, if not to the store.
+    /// If set, receives the writes of the current command instead of the store.
     overlay: Option<Overlay>,
     /// The hash tag that all keys of the current call must have.
     tag: Option<SmallVec<[u8; 32]>>,
-    /// Whether values on disk are read at once, and the values read so far.
+    /// True if values on disk are read synchronously. `brought_in` pins the values read that way.
     reads_now: bool,
     brought_in: Vec<Ticket>,
 }
 
-/// A key with the token that the caller has computed.
+/// A key with its precomputed token.
 #[derive(Clone, Copy, Debug)]
 pub struct Key<'a> {
     /// The key.
     pub bytes: &'a [u8],
-    /// Computed with the token key of the shard.
+    /// The token, computed with the shard's token key.
     pub token: Token,
 }
 
 impl<'a> Key<'a> {
-    /// Computes the token.
+    /// Creates a key and computes its token.
     pub fn new(token_key: &TokenKey, bytes: &'a [u8]) -> Self {
         Self { bytes, token: token_key.token(bytes) }
     }
@@ -275,15 +280,16 @@ impl<'a> Key<'a> {
 /// The settings that all shards of a node share.
 #[derive(Clone, Debug)]
 pub struct ShardOptions {
-    /// The key that tokens are computed with.
+    /// The hash key for computing tokens.
     pub token_key: TokenKey,
-    /// When a write counts as done.
+    /// The default durability of writes.
     pub durability: Durability,
-    /// Longer values are refused.
+    /// Maximum value length, in bytes.
     pub value_bytes_max: usize,
-    /// Length of the longest value that any shard was ever given, and at least [`SMALL_VALUE_BYTES`].
+    /// The length of the longest value ever written to any shard, and at least
+    /// [`SMALL_VALUE_BYTES`].
     pub longest_value: Arc<AtomicUsize>,
-    /// Where near caches learn of expiries; one for each core.
+    /// The core's collector of invalidations for client-side caches.
     pub changed: Rc<ChangedKeys>,
 }
 
@@ -336,32 +342,32 @@ impl Shard {
         }
     }
 
-    /// The tokens that the shard owns.
+    /// Returns the range of tokens that the shard owns.
     #[must_use]
     pub fn range(&self) -> ShardRange {
         self.range
     }
 
-    /// Whether the shard owns `key`.
+    /// Returns true if the shard owns `key`.
     #[must_use]
     pub fn owns(&self, key: &[u8]) -> bool {
         self.range.contains(self.token_key.token(key))
     }
 
-    /// The time at which expiry is judged: the wall clock at the last turn of the core, or at the
-    /// last [`Shard::refresh_time`].
+    /// Returns the time against which expiry is evaluated: the wall clock at the core's last event
+    /// loop iteration or the last [`Shard::refresh_time`].
     #[must_use]
     pub fn now(&self) -> WallTime {
         self.now
     }
 
-    /// Reads the wall clock again. A closure that uses a shard for milliseconds calls it, so that
-    /// values expire on time.
+    /// Rereads the wall clock. A closure that uses a shard for milliseconds should call this so
+    /// that values expire on time.
     pub fn refresh_time(&mut self) {
         self.now = self.effort.clock().wall();
     }
 
-    /// The value of `key`, borrowed from the store.
+    /// Returns the value of `key`, borrowed from the store.
     ///
     /// # Errors
     ///
@@ -372,14 +378,14 @@ impl Shard {
         Ok(self.read(key)?.map(|record| record.value))
     }
 
-    /// The values of `keys`, in order, each handed to `visit` with its index. Faster than single
-    /// calls of [`Shard::get`]: all index buckets and records are fetched into the processor's
-    /// cache before the first is looked at. Best with 8 to 32 keys at a time. A hash counts as no value.
+    /// Calls `visit` with the index and value of each of `keys`, in order. This is faster than
+    /// separate calls of [`Shard::get`], because index buckets and records are prefetched into the
+    /// CPU cache. It works best with 8 to 32 keys. A hash is reported as absent.
     ///
     /// # Errors
     ///
-    /// [`Error::WrongShard`], before `visit` is called for the first time; [`Error::Read`] for the
-    /// first value that cannot be read.
+    /// [`Error::WrongShard`] before the first call of `visit`, or [`Error::Read`] for the first
+    /// value that cannot be read.
     pub fn get_many(
         &mut self,
         keys: &[&[u8]],
@@ -387,7 +393,7 @@ impl Shard {
     ) -> Result<(), Error> {
         const BATCH: usize = 32;
         keys.iter().try_for_each(|key| self.check_tag(key))?;
-        // The keys of the first batch are checked by the tokens that it needs anyway.
+        // The first batch is checked below, using the tokens that it needs anyway.
         if keys.iter().skip(BATCH).any(|key| !self.owns(key)) {
             return Err(Error::WrongShard);
         }
@@ -404,7 +410,7 @@ impl Shard {
             for (index, (token, bytes)) in tokens.iter().zip(keys).enumerate() {
                 match self.read_if_string(Key { bytes, token: *token }) {
                     Ok(found) => visit(batch * BATCH + index, found.map(|record| record.value)),
-                    // All missing values are read at the same time.
+                    // Continue, so that all missing values are read concurrently.
                     Err(Error::Busy) => must_wait = true,
                     Err(error) => return Err(error),
                 }
@@ -413,7 +419,7 @@ impl Shard {
         if must_wait { Err(Error::Busy) } else { Ok(()) }
     }
 
-    /// The value of `key` with its version.
+    /// Returns the value of `key` with its version.
     ///
     /// # Errors
     ///
@@ -436,7 +442,8 @@ impl Shard {
         self.write(key, value, None).map(|_| ())
     }
 
-    /// Sets `key` to a value if the options' condition holds. The check and the write are one step.
+    /// Sets `key` to a value if the condition in `options` holds. The check and the write are
+    /// atomic.
     ///
     /// # Errors
     ///
@@ -465,7 +472,7 @@ impl Shard {
             Expiry::After(duration) => Some(self.now + duration),
             Expiry::At(time) => Some(time),
         };
-        // Whether a key exists is known without its value.
+        // Checking existence does not require reading the value.
         let keeps_expiry = options.expiry == Expiry::Keep;
         let holds = match &options.condition {
             Condition::Always if !keeps_expiry => true,
@@ -497,7 +504,7 @@ impl Shard {
         self.remove(key)
     }
 
-    /// Deletes `key` if it still has the value of `version`. Returns whether it had.
+    /// Deletes `key` if its value still has `version`. Returns true if it was deleted.
     ///
     /// # Errors
     ///
@@ -530,7 +537,7 @@ impl Shard {
         self.extend(key, suffix)
     }
 
-    /// Whether `key` has a value.
+    /// Returns true if `key` has a value.
     ///
     /// # Errors
     ///
@@ -551,7 +558,8 @@ impl Shard {
         self.add(key, delta)
     }
 
-    /// When `key` expires: `None` without a value, `Some(None)` if it never expires.
+    /// Returns the expiry of `key`: `None` if the key is absent, and `Some(None)` if it never
+    /// expires.
     ///
     /// # Errors
     ///
@@ -577,7 +585,7 @@ impl Shard {
         self.set_expiry(key, expires_at)
     }
 
-    /// Counters and sizes of the store.
+    /// Returns the store's statistics.
     #[must_use]
     pub fn stats(&self) -> Stats {
         let mut stats = self.replicated.store().stats();
@@ -586,7 +594,7 @@ impl Shard {
         stats
     }
 
-    /// Counters and sizes of the store's log; `None` for a store without one.
+    /// Returns the statistics of the store's write-ahead log, or `None` if it has none.
     #[must_use]
     pub fn log_stats(&self) -> Option<LogStats> {
         self.replicated.store().log_stats()
@@ -597,7 +605,7 @@ impl Shard {
         Key::new(&self.token_key, bytes)
     }
 
-    /// Makes the shard compute tokens with another key. Returns `false` if its store is not empty.
+    /// Replaces the token key. Returns `false` if the store is not empty.
     pub(crate) fn rekey(&mut self, token_key: &TokenKey) -> bool {
         if !self.replicated.store_mut().rekey(token_key) {
             return false;
@@ -607,7 +615,8 @@ impl Shard {
         true
     }
 
-    /// Runs `work`, for which keys with another hash tag than that of `key` fail, whichever shard owns them.
+    /// Runs `work` restricted to the hash tag of `key`. Keys with a different hash tag fail,
+    /// regardless of which shard owns them.
     #[doc(hidden)]
     pub fn with_tag_of<T>(&mut self, key: &[u8], work: impl FnOnce(&mut Self) -> T) -> T {
         self.tag = Some(hash_tag(key).into());
@@ -632,7 +641,7 @@ impl Shard {
     }
 }
 
-/// A decimal integer of 64 bits in its one canonical form: no plus sign, no leading zero, no blank.
+/// Parses a 64-bit decimal integer in canonical form: no plus sign, leading zeros or whitespace.
 pub(crate) fn parse_integer(bytes: &[u8]) -> Option<i64> {
     let digits = bytes.strip_prefix(b"-").unwrap_or(bytes);
     let canonical = match digits {

@@ -1,10 +1,11 @@
-//! Requests that take effect once, however often they come: a write keeps its answer as one of the
-//! [`receipts`] of its record, and later writes carry them along.
+//! Exactly-once requests. A write stores its reply as one of the [`receipts`] of its record, later
+//! writes preserve the receipts, and a retry gets the stored reply.
 //!
 //! # Invariants
 //!
-//! - A receipt is dropped only with the value (by a deletion, an expiry, or a write that does not read), for a later one
-//!   of its sequence, or after [`KEPT_FOR`]. Where there is no room, the new request is refused.
+//! - A receipt is dropped only together with the value (by a deletion, an expiry or a blind write),
+//!   when a later receipt of its sequence replaces it, or after [`KEPT_FOR`]. If there is no space
+//!   for a new receipt, the new request is rejected.
 
 use std::time::Duration;
 
@@ -17,10 +18,11 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 use super::{Key, Overlay, Shard, Versioned};
 use crate::error::{Error, OnceRefusal};
 
-/// The least time for which an answer is kept: redis-py 8 gives up after eleven tries of five seconds and their pauses.
+/// Minimum retention of a reply. redis-py 8 times out after eleven attempts of five seconds, plus
+/// the pauses between them.
 const KEPT_FOR: Duration = Duration::from_secs(120);
 
-/// How a request is known when it comes again.
+/// Identifies a request across retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestId {
     id: u128,
@@ -29,7 +31,7 @@ pub struct RequestId {
 }
 
 impl RequestId {
-    /// For the request with these words, which is number `sequence` of those with this `id`.
+    /// Creates the ID of the request with these arguments, `id` and `sequence` number.
     #[must_use]
     pub fn new(id: &[u8], sequence: u64, words: &[&[u8]]) -> Self {
         let mut request = Xxh3::new();
@@ -45,14 +47,15 @@ fn receipts_of(record: Option<Record<'_>>) -> Receipts<'_> {
     record.map(|it| receipts::split(it.value_type, it.value).2).unwrap_or_default()
 }
 
-#[doc(hidden)] // For drivers: no part of the embedded API.
+#[doc(hidden)] // For drivers only; not part of the embedded API.
 impl Shard {
-    /// Runs `work`, which may write `key` and returns its answer, unless the key has the answer of an earlier run. Work
-    /// that writes nothing leaves no receipt.
+    /// Runs `work`, which may write `key` and returns its reply, unless the key already has the
+    /// reply of an earlier run. Work that writes nothing leaves no receipt.
     ///
     /// # Errors
     ///
-    /// Those of `work`, [`Error::Once`], [`Error::NotUpgraded`], and as [`Shard::set`]. Nothing was written.
+    /// The errors of `work`, [`Error::Once`], [`Error::NotUpgraded`], and those of [`Shard::set`].
+    /// Nothing is written on error.
     pub fn once<E: From<Error>>(
         &mut self,
         key: Key<'_>,
@@ -97,7 +100,7 @@ impl Shard {
         self.write_bytes(key, mutation.with_expiry(record.expires_at)).map(drop)
     }
 
-    /// Writes a value with those receipts of the present one that are still needed.
+    /// Writes a value together with the current record's unexpired receipts.
     #[cold]
     pub(super) fn write_with_receipts(
         &mut self,
@@ -110,24 +113,26 @@ impl Shard {
         }
         let (value_type, value) =
             receipts::join(mutation.value_type, mutation.value.unwrap_or_default(), needed)
-                .expect("a part of a record's receipts fits");
+                .expect("a subset of a record's receipts fits");
         self.write_bytes(key, Mutation { value: Some(&value), value_type, ..mutation })
     }
 
-    /// A copy of the record of `key` for a transaction, which has to write the receipts again. Counts as a use.
+    /// Returns a copy of the record of `key` including its receipts, which a transaction must write
+    /// back. Counts as an access.
     pub(crate) fn copy_record(&mut self, key: Key<'_>) -> Result<Option<Versioned>, Error> {
         let shown = self.read_any(key)?.map(Versioned::from);
         Ok(self.with_receipts(key).map(Versioned::from).or(shown))
     }
 
-    /// The record of a key that was just read, if it has receipts.
+    /// Returns the record of a key that was just read, if it has receipts.
     #[inline]
     pub(super) fn with_receipts(&self, key: Key<'_>) -> Option<Record<'_>> {
         let kept = self.has_met_receipts.get().then(|| self.kept(key))?;
         kept.filter(|record| record.value_type == ValueType::WithReceipts)
     }
 
-    /// The record as it is kept, if that is known without a disk or another node: as it is after a read.
+    /// Returns the raw stored record if it is available without the disk or another node, as it is
+    /// after a read.
     fn kept(&self, key: Key<'_>) -> Option<Record<'_>> {
         match &self.overlay {
             Some(Overlay::DryRun(dry_run)) => dry_run.record(),

@@ -1,14 +1,16 @@
-//! Several writes as one: commands run one after the other, each sees the writes of those before it, and
-//! all writes are applied at once, or none.
+//! Write sets for atomic transactions. Commands run in sequence and each sees the writes of its
+//! predecessors. Either all writes are applied or none.
 //!
-//! While a transaction is open its writes are kept aside; all other keys are read from the store. So a command that
-//! has to wait for the disk leaves nothing behind, and the whole transaction is run again.
+//! While a transaction is open, its writes are buffered and all other keys are read from the store.
+//! A command that has to wait for the disk therefore has no side effects, and the entire
+//! transaction is retried.
 //!
 //! # Memory
 //!
-//! A short request can create or copy a long value, so the size of a request does not bound its write set. Each write
-//! is therefore checked against [`Shard::transaction_bytes_max`] before its value is copied. A refusal is permanent for
-//! that write set: a transaction commits all of its writes or none.
+//! A short request can create or copy a long value, so the size of a request does not bound its
+//! write set. Each write is therefore checked against [`Shard::transaction_bytes_max`] before its
+//! value is copied. A rejection is permanent for that write set, because a transaction commits all
+//! its writes or none.
 
 use std::collections::BTreeMap;
 
@@ -18,12 +20,13 @@ use gridkv_storage::Record;
 use super::{Overlay, Shard, Versioned};
 use crate::error::Error;
 
-/// A transaction may always hold this many bytes of values, whatever other transactions hold.
+/// A transaction may always hold this many bytes of values, regardless of other transactions.
 pub(crate) const SMALL_TRANSACTION_BYTES: usize = 1 << 20;
-/// The most bytes of values that a transaction may hold, unless two values of the maximum size are larger.
+/// Maximum bytes of values that a transaction may hold, unless two values of the maximum size are
+/// larger.
 const TRANSACTION_BYTES_MAX: u64 = 1 << 30;
 
-/// A key with its record, whichever shard owns it.
+/// A key and its record, from any shard.
 #[derive(Clone)]
 pub struct KeyRecord {
     /// The key.
@@ -34,15 +37,15 @@ pub struct KeyRecord {
     pub record: Option<Versioned>,
 }
 
-/// A key with its new value; without one, the key is deleted.
+/// A key and its new value, or its deletion.
 pub struct Written {
     /// The key.
     pub key: Vec<u8>,
     pub(crate) token: Token,
-    /// `None` deletes.
+    /// The new value. `None` deletes the key.
     pub value: Option<Vec<u8>>,
     pub(crate) value_type: ValueType,
-    /// `None` for never.
+    /// The expiry, or `None` if the value never expires.
     pub expires_at: Option<WallTime>,
 }
 
@@ -50,9 +53,9 @@ pub struct Written {
 #[derive(Debug, Default)]
 pub(crate) struct WriteSet {
     writes: BTreeMap<Vec<u8>, Write>,
-    /// What was replaced since the first of the marks that are set: see [`WriteSet::mark`].
+    /// The undo log: the entries replaced since the outermost active mark. See [`WriteSet::mark`].
     replaced: Vec<(Vec<u8>, Option<Write>)>,
-    /// The length of `replaced` at each mark that is set.
+    /// The length of `replaced` at each active mark.
     marks: Vec<usize>,
     /// Bytes of the values in `writes` and `replaced`.
     bytes: usize,
@@ -64,10 +67,10 @@ pub(crate) struct WriteSet {
 
 #[derive(Debug)]
 struct Write {
-    /// Whether the transaction wrote it, rather than read it.
+    /// True if the transaction wrote this entry, false if it only read it.
     is_new: bool,
     token: Token,
-    /// `None` deletes.
+    /// The value. `None` deletes the key.
     value: Option<Vec<u8>>,
     value_type: ValueType,
     version: Version,
@@ -88,7 +91,7 @@ impl Write {
 }
 
 impl WriteSet {
-    /// A transaction that has read these records.
+    /// Creates the write set of a transaction that has read these records.
     pub(crate) fn of(found: impl IntoIterator<Item = KeyRecord>) -> Self {
         let read = |KeyRecord { key, token, record }| {
             let version = record.as_ref().map_or(Version::ZERO, |record| record.version);
@@ -104,7 +107,7 @@ impl WriteSet {
         Self { bytes: writes.values().map(Write::bytes).sum(), writes, ..Self::default() }
     }
 
-    /// Bytes of the values that it holds.
+    /// Returns the bytes of the values held.
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
@@ -114,7 +117,7 @@ impl WriteSet {
         self.refusal.clone().map_or(Ok(()), Err)
     }
 
-    /// Its writes, in the order in which they were made.
+    /// Returns the writes in the order in which they were made.
     pub(crate) fn into_written(self) -> Vec<Written> {
         let new = self.writes.into_iter().filter(|(_, write)| write.is_new);
         let mut new: Vec<_> = new.collect();
@@ -126,14 +129,15 @@ impl WriteSet {
         written.collect()
     }
 
-    /// Marks the writes so far: later ones can be taken back, at the cost of what they replace. Each mark ends with
-    /// [`WriteSet::keep`] or [`WriteSet::take_back`], the latest first.
+    /// Sets a savepoint to which later writes can be rolled back, at the cost of retaining the
+    /// entries that they replace. Marks must be ended in reverse order, with [`WriteSet::keep`] or
+    /// [`WriteSet::take_back`].
     pub(super) fn mark(&mut self) -> usize {
         self.marks.push(self.replaced.len());
         self.replaced.len()
     }
 
-    /// Keeps the writes since the latest mark.
+    /// Releases the latest mark and keeps its writes.
     pub(super) fn keep(&mut self) {
         self.marks.pop();
         if self.marks.is_empty() {
@@ -143,7 +147,7 @@ impl WriteSet {
         }
     }
 
-    /// Takes back the writes since the latest mark, which was set at `mark`.
+    /// Rolls back the writes since the latest mark, which is `mark`.
     pub(super) fn take_back(&mut self, mark: usize) {
         for (key, before) in self.replaced.drain(mark..).rev() {
             let dropped = match before {
@@ -155,7 +159,7 @@ impl WriteSet {
         self.keep();
     }
 
-    /// Whether the transaction has written the key.
+    /// Returns true if the write set has an entry for `key`.
     pub(super) fn has(&self, key: &[u8]) -> bool {
         self.writes.contains_key(key)
     }
@@ -165,7 +169,7 @@ impl WriteSet {
         Record::of(&write.mutation(key))
     }
 
-    /// Adds a write, unless `check` refuses the bytes that the set would then hold.
+    /// Adds a write, unless `check` rejects the resulting size in bytes.
     fn write(
         &mut self,
         token: Token,
@@ -205,7 +209,7 @@ impl WriteSet {
         Ok(())
     }
 
-    /// The writes as mutations, in the order in which they were written.
+    /// Returns the writes as mutations, in the order in which they were made.
     fn mutations(&self) -> Vec<(Token, Mutation<'_>)> {
         let mut mutations: Vec<_> =
             self.writes.iter().map(|(key, write)| (write.token, write.mutation(key))).collect();
@@ -215,11 +219,12 @@ impl WriteSet {
 }
 
 impl Shard {
-    /// The most bytes of values that one transaction may hold. The large transactions of a core may hold twice as much
-    /// together.
+    /// Returns the maximum bytes of values that one transaction may hold. All large transactions of
+    /// a core together may hold twice as much.
     ///
-    /// Under a memory limit this is the larger of an eighth of the limit and half of the free memory, because a commit
-    /// copies the values into the store. It always suffices to copy one value of the maximum size.
+    /// Under a memory limit, this is the larger of an eighth of the limit and half of the free
+    /// memory, because a commit copies the values into the store. It is always enough to copy one
+    /// value of the maximum size.
     fn transaction_bytes_max(&self) -> usize {
         let allowed = self.memory_limit.map_or(u64::MAX, |(limit, _)| {
             let free = limit.saturating_sub(self.replicated.store().stats().memory_bytes);
@@ -263,7 +268,7 @@ impl Shard {
         }
     }
 
-    /// Runs `work` on a transaction that was begun before, and leaves it unwritten.
+    /// Runs `work` on the write set of a suspended transaction, without committing it.
     pub(crate) fn with_write_set<T>(
         &mut self,
         writes: &mut WriteSet,
@@ -287,7 +292,7 @@ impl Shard {
         writes
     }
 
-    /// Gives new versions to those of `writes` that belong to this shard.
+    /// Assigns new versions to the `writes` that belong to this shard.
     pub(crate) fn stamp<'w>(&mut self, writes: &'w [Written]) -> Vec<(Token, Mutation<'w>)> {
         let mut mutations = Vec::with_capacity(writes.len());
         for write in writes.iter().filter(|write| self.range.contains(write.token)) {
@@ -321,8 +326,8 @@ impl Shard {
         })
     }
 
-    /// Like [`Shard::admit`], for mutations that were admitted before. If others have taken their memory since, the store
-    /// goes beyond its bound by that much.
+    /// Like [`Shard::admit`], for mutations that were already admitted once. If other writes have
+    /// used their memory since, the store exceeds its limit by that amount.
     pub(crate) fn admit_again(&mut self, mutations: &[(Token, Mutation<'_>)]) -> Result<(), Error> {
         let admitted = self.admit(mutations);
         let (Err(Error::OutOfMemory { .. }), Some((bytes, eviction))) =
@@ -340,7 +345,7 @@ impl Shard {
         self.memory_limit.is_some()
     }
 
-    /// Applies mutations that were admitted. After a crash all of them are there, or none.
+    /// Applies admitted mutations atomically: after a crash, either all or none are present.
     pub(crate) fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)]) {
         if !mutations.is_empty() {
             self.replicated.apply_all(mutations, self.now);
@@ -348,16 +353,17 @@ impl Shard {
         }
     }
 
-    /// Runs `work`, and writes all its changes at once, or none if it fails. After a crash either all of them are
-    /// there or none. `work` sees its own writes. A transaction inside another is a part of it.
+    /// Runs `work` and applies all its writes atomically, or none if it fails. After a crash,
+    /// either all or none are present. `work` sees its own writes. A nested transaction becomes
+    /// part of the outer one.
     ///
-    /// The changes are as durable as the node's writes are, whatever [`SetOptions::durability`](super::SetOptions)
-    /// says.
+    /// The writes have the node's durability, regardless of
+    /// [`SetOptions::durability`](super::SetOptions).
     ///
     /// # Errors
     ///
-    /// The errors of `work`, and for its writes those of [`Shard::set`], [`Error::TransactionOutOfMemory`] and
-    /// [`Error::TransactionTooLarge`].
+    /// The errors of `work`. Its writes can fail with the errors of [`Shard::set`],
+    /// [`Error::TransactionOutOfMemory`] and [`Error::TransactionTooLarge`].
     pub fn transaction<T, E: From<Error>>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, E>,
@@ -373,12 +379,12 @@ impl Shard {
             self.admit_write_set()?;
             Ok(result)
         });
-        // If a value was missing, `work` is run again from its start, whatever it has returned.
+        // If a value was missing, `work` is retried from the start regardless of its result.
         self.close_write_set(result.is_ok() && (self.reads_now || !self.lacks_something()));
         result
     }
 
-    /// Begins to keep writes aside.
+    /// Starts buffering writes in a new write set.
     pub(crate) fn open_write_set(&mut self) {
         self.resume_write_set(WriteSet::default());
     }

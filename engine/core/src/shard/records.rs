@@ -1,4 +1,5 @@
-//! The records of keys as commands see them: of one type or of any, without receipts, and with the expiry of the key itself.
+//! Records as commands see them: optionally filtered by type, without receipts, and with the expiry
+//! of the key itself.
 
 use std::cell::Cell;
 
@@ -11,7 +12,7 @@ use crate::account::Effort;
 use crate::error::Error;
 use crate::pubsub::changed::ChangedKeys;
 
-/// The record, unless it is of another type.
+/// Returns the record, or `WrongType` if it is not a string.
 #[inline]
 pub(crate) fn only_string(record: Option<Record<'_>>) -> Result<Option<Record<'_>>, Error> {
     if record.is_none_or(|it| it.value_type == ValueType::String) {
@@ -21,7 +22,7 @@ pub(crate) fn only_string(record: Option<Record<'_>>) -> Result<Option<Record<'_
     }
 }
 
-/// What a record passes on its way to a command.
+/// Converts a stored record into the form that commands see.
 pub(super) struct Showing<'a> {
     pub(super) effort: &'a Effort,
     pub(super) changed: &'a ChangedKeys,
@@ -44,14 +45,15 @@ impl Showing<'_> {
         record
     }
 
-    /// Also sets the timer for near caches. Apart, so that a read of a plain string does not pay for it.
+    /// Returns the expiry of the key and sets the timer for client-side caches. Kept out of line,
+    /// so that reads of plain strings do not pay for it.
     #[inline(never)]
     fn key_expiry(&self, key: &[u8], record: Record<'_>) -> Option<WallTime> {
         let is_hash = record.value_type == ValueType::Hash;
         if self.changed.directory().is_tracked() {
             self.changed.on_kept(key, is_hash.then_some(record.value), record.expires_at, self.now);
         }
-        // Without an expiry of its record, its key has none either.
+        // If the record has no expiry, neither has the key.
         if is_hash {
             Fields::of(record.value).key_expiry(Some(record.expires_at?))
         } else {
@@ -60,33 +62,34 @@ impl Showing<'_> {
     }
 }
 
-#[doc(hidden)] // For drivers: no part of the embedded API.
+#[doc(hidden)] // For drivers only; not part of the embedded API.
 impl Shard {
-    /// The string of `key`; [`Error::WrongType`] for another value. Counts as a use of the key.
+    /// Returns the string under `key`, or [`Error::WrongType`] for another type. Counts as an
+    /// access to the key.
     #[inline]
     pub fn read(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
         only_string(self.find::<true>(key)?)
     }
 
-    /// The same for reads of many keys, to which another type is no value.
+    /// Like `read`, but treats other types as absent, as multi-key reads do.
     #[inline]
     pub fn read_if_string(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
         Ok(self.read_any(key)?.filter(|record| record.value_type == ValueType::String))
     }
 
-    /// The record of `key`, of any type. Counts as a use of the key.
+    /// Returns the record of `key`, of any type. Counts as an access to the key.
     #[inline]
     pub fn read_any(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
         self.find::<true>(key)
     }
 
-    /// The record of `key`, of any type. Does not count as a use.
+    /// Returns the record of `key`, of any type. Does not count as an access.
     #[inline]
     pub fn look(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
         self.find::<false>(key)
     }
 
-    /// Whether [`Shard::look`] would have to wait for the disk.
+    /// Returns true if [`Shard::look`] would have to wait for the disk.
     pub fn is_on_disk(&self, key: Key<'_>) -> bool {
         let found = self.replicated.store().peek(key.token, key.bytes, self.now);
         matches!(found, Lookup::OnDisk | Lookup::Unknown)
@@ -120,7 +123,7 @@ impl Shard {
         }
     }
 
-    /// Writes a value of any type, with the expiry of its key. Returns whether it replaced one.
+    /// Writes a value of any type with the expiry of its key. Returns true if it replaced a value.
     pub fn write_as(
         &mut self,
         key: Key<'_>,
@@ -134,8 +137,9 @@ impl Shard {
         }
     }
 
-    /// Refuses what needs this version of the protocol, while a member speaks an earlier one. Asked before a record is
-    /// read, too: a change would else be handed to a node that does not know its command.
+    /// Fails unless all members support protocol version `needed`. Reads check this as well,
+    /// because a read-modify-write could otherwise be forwarded to a node that does not know its
+    /// command.
     #[inline]
     pub(super) const fn check_protocol(&self, needed: u16) -> Result<(), Error> {
         if self.protocol >= needed { Ok(()) } else { Err(Error::NotUpgraded) }
@@ -145,7 +149,7 @@ impl Shard {
         self.protocol = version;
     }
 
-    /// Random numbers for one command.
+    /// Returns a random number generator for one command.
     pub(crate) fn fork_rng(&mut self) -> fastrand::Rng {
         self.rng.fork()
     }

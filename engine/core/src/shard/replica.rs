@@ -1,4 +1,4 @@
-//! A shard as a replica: it answers coordinators, those of its own node and of others.
+//! A shard in its role as a replica, serving local and remote coordinators.
 
 use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::replication::Context;
@@ -12,9 +12,10 @@ use crate::error::Error;
 use crate::reply_to::Source;
 use crate::wait::Wait;
 
-#[doc(hidden)] // For drivers: no part of the embedded API.
+#[doc(hidden)] // For drivers only; not part of the embedded API.
 impl Shard {
-    /// Handles a coordinator's message; [`Shard::poll_answer`] returns the answers that may leave.
+    /// Handles a coordinator's request. [`Shard::poll_answer`] returns the replies that are ready
+    /// to be sent.
     pub(crate) fn ask(
         &mut self,
         clock: &mut HybridClock,
@@ -28,8 +29,8 @@ impl Shard {
         self.note_appended();
     }
 
-    /// Handles a ticket of the store that is ready. Returns whether a coordinator's message has
-    /// waited for it.
+    /// Handles a store ticket that has become ready. Returns true if a coordinator's request was
+    /// waiting for it.
     pub(crate) fn on_ready(
         &mut self,
         clock: &mut HybridClock,
@@ -42,7 +43,7 @@ impl Shard {
         is_its
     }
 
-    /// Lets answers leave that have become durable, after the store's turn.
+    /// Releases the replies that have become durable. Call it after the store has advanced.
     pub(crate) fn settle(&mut self) {
         self.replicated.settle();
     }
@@ -51,7 +52,7 @@ impl Shard {
         self.replicated.poll_answer()
     }
 
-    /// Visits tokens and versions of accepted mutations: see
+    /// Visits the tokens and versions of accepted mutations. See
     /// [`Replicable::walk_versions`](gridkv_storage::Replicable::walk_versions).
     pub(crate) fn walk_versions(
         &self,
@@ -62,14 +63,15 @@ impl Shard {
         self.replicated.store().walk_versions(span, budget, visit)
     }
 
-    /// Drops records that other nodes keep from now on: see
+    /// Drops records that have migrated to other nodes. See
     /// [`Replicable::forget`](gridkv_storage::Replicable::forget).
     pub(crate) fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
         let last = last.min(self.range().last());
         self.replicated.forget(first, last, budget)
     }
 
-    /// Forgets deletions: see [`Replicable::forget_dead`](gridkv_storage::Replicable::forget_dead).
+    /// Removes tombstones. See
+    /// [`Replicable::forget_dead`](gridkv_storage::Replicable::forget_dead).
     pub(crate) fn forget_dead(
         &mut self,
         from: Token,
@@ -79,39 +81,39 @@ impl Shard {
         self.replicated.store_mut().forget_dead(from, through, budget)
     }
 
-    /// Requests that the log is made durable up to its end, which is returned.
+    /// Requests a sync of the write-ahead log up to its current end, and returns that position.
     pub(crate) fn request_commit(&mut self) -> LogPosition {
         let store = self.replicated.store_mut();
         store.request_commit();
         store.appended()
     }
 
-    /// The end of the log.
+    /// Returns the end of the write-ahead log.
     pub(crate) const fn appended(&self) -> LogPosition {
         self.appended
     }
 
-    /// Whether the log is durable up to `position`.
+    /// Returns true if the write-ahead log is durable up to `position`.
     pub(crate) fn is_durable(&self, position: LogPosition) -> bool {
         self.replicated.store().durable() >= position
     }
 
-    /// Whether no message of a coordinator waits and no answer is held.
+    /// Returns true if no coordinator request is pending and no reply is held.
     pub(crate) fn is_settled(&self) -> bool {
         self.replicated.is_settled()
     }
 
-    /// The numbers of waiting messages and of held answers.
+    /// Returns the numbers of pending requests and held replies.
     pub fn held_counts(&self) -> (usize, usize) {
         (self.replicated.waiting_count(), self.replicated.held_count())
     }
 
-    /// The store, for checks of its contents.
+    /// Returns the store, for verifying its contents.
     pub fn store_mut(&mut self) -> &mut dyn gridkv_storage::Storage {
         self.replicated.store_mut()
     }
 
-    /// Memory of the waiting messages, in bytes.
+    /// Returns the memory of the pending requests, in bytes.
     pub(crate) fn waiting_bytes(&self) -> usize {
         self.replicated.waiting_bytes()
     }
@@ -122,7 +124,7 @@ impl Shard {
         }
     }
 
-    /// Removes all records up to `version`, for good.
+    /// Permanently removes all records up to `version`.
     ///
     /// # Errors
     ///
@@ -139,17 +141,17 @@ impl Shard {
         Ok(())
     }
 
-    /// The number of promises that are kept by key.
+    /// Returns the number of per-key promises that the replica holds.
     pub fn promise_count(&self) -> usize {
         self.replicated.promise_count()
     }
 
-    /// Whether the shard holds neither values nor tombstones.
+    /// Returns true if the shard holds neither values nor tombstones.
     pub(crate) fn is_empty(&self) -> bool {
         self.replicated.is_empty()
     }
 
-    /// The largest version that the store, or one of its promises, has ever used.
+    /// Returns the highest version that the store or any of its promises has ever used.
     pub fn resume_after(&self) -> Version {
         self.replicated.resume_after()
     }

@@ -1,14 +1,14 @@
-//! The part of a shard in a snapshot.
+//! A shard's part in taking a snapshot.
 
 use gridkv_cluster::Timestamp;
 
 use super::Shard;
 use crate::error::Error;
 
-#[doc(hidden)] // For drivers: no part of the embedded API.
+#[doc(hidden)] // For drivers only; not part of the embedded API.
 impl Shard {
-    /// Keeps all files of the log, until [`Shard::unpin`]. Returns the highest timestamp given out
-    /// here, or written here by any coordinator.
+    /// Retains all write-ahead log files until [`Shard::unpin`]. Returns the highest timestamp that
+    /// this shard has issued or that any coordinator has written to it.
     pub fn pin(&mut self) -> Timestamp {
         self.replicated.store_mut().pin();
         self.clock.latest().max(self.replicated.store().version_max().timestamp)
@@ -18,18 +18,19 @@ impl Shard {
         self.replicated.store_mut().unpin();
     }
 
-    /// Makes all later writes newer than `cut`.
+    /// Ensures that all later writes are newer than `cut`.
     pub fn pass(&mut self, cut: Timestamp) {
         self.clock.pass(cut);
     }
 
-    /// Rolls the log, so that all writes so far are in files that are not written to any more.
+    /// Rolls the write-ahead log, so that all writes so far are in immutable files.
     pub fn roll(&mut self) -> Result<(), Error> {
         let rolled = self.replicated.store_mut().roll();
         rolled.map_err(|refused| self.refused(refused))
     }
 
-    /// The names of those files; `None` when the store has none. The answer waits until all writes so far are durable.
+    /// Returns the names of the immutable files, or `None` if the store has no files. The reply is
+    /// held until all writes so far are durable.
     pub fn settled_files(&mut self) -> Option<Vec<String>> {
         self.hold_all();
         self.replicated.store().record_files()

@@ -1,4 +1,4 @@
-//! How a shard uses its store: the reads and writes of commands, and what they must wait for.
+//! A shard's access to its store: the reads and writes of commands, and their waits.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -17,17 +17,17 @@ use crate::account::Effort;
 use crate::error::Error;
 use crate::wait::{Done, DurablePoint, HoldState, Wait, Waits};
 
-/// The most that the values may have together which a transaction asks the disk for at a time.
+/// Maximum total size of the values that a transaction requests from disk at once.
 const LACKED_BYTES_MAX: usize = 256 << 20;
 
 /// The largest scratch buffer that a shard keeps. Allocating one for each rewrite of a growing value would leave resident
 /// pages behind in every size class of the allocator.
 const SCRATCH_BYTES_MAX: usize = 4 << 20;
 
-/// The operations of commands. Keys come with their tokens, which were needed to find the shard.
-#[doc(hidden)] // For drivers: no part of the embedded API.
+/// The operations of commands. Keys carry the tokens that were computed to find the shard.
+#[doc(hidden)] // For drivers only; not part of the embedded API.
 impl Shard {
-    /// Whether the key has a value, which may stay on disk. Counts as a use of the key.
+    /// Returns true if the key has a value, without loading it. Counts as an access to the key.
     pub(crate) fn uses(&mut self, key: Key<'_>) -> Result<bool, Error> {
         if self.is_in_overlay(key.bytes) {
             return self.read_any(key).map(|record| record.is_some());
@@ -44,7 +44,8 @@ impl Shard {
         is_there.map_err(|OnDisk| self.lacks.record(key.token, key.bytes))
     }
 
-    /// [`Shard::uses`] while a client-side cache may keep the result, which must be invalidated when the record expires.
+    /// [`Shard::uses`] for when a client may cache the result, which must then be invalidated when
+    /// the record expires.
     #[cold]
     fn uses_tracked(&mut self, key: Key<'_>) -> Result<bool, Error> {
         let store = self.replicated.store_mut();
@@ -61,7 +62,7 @@ impl Shard {
         Ok(true)
     }
 
-    /// Whether the key has a value, which may stay on disk. Does not count as a use.
+    /// Returns true if the key has a value, without loading it. Does not count as an access.
     #[inline]
     pub(crate) fn has(&mut self, key: Key<'_>) -> Result<bool, Error> {
         if self.is_in_overlay(key.bytes) {
@@ -75,8 +76,8 @@ impl Shard {
         is_there(found).map_err(|OnDisk| self.lacks.record(key.token, key.bytes))
     }
 
-    /// Writes a string. Returns whether it replaced a value. The caller checks for an expiry that has
-    /// passed.
+    /// Writes a string. Returns true if it replaced a value. The caller must handle an expiry in
+    /// the past.
     #[inline]
     pub fn write(
         &mut self,
@@ -104,7 +105,7 @@ impl Shard {
         self.write_bytes(key, mutation)
     }
 
-    /// Writes a value as it is to be kept.
+    /// Writes a value in its stored form.
     #[inline]
     pub(super) fn write_bytes(
         &mut self,
@@ -120,7 +121,7 @@ impl Shard {
         self.apply(key.token, mutation)
     }
 
-    /// Writes a value, or deletes the key if its expiry has passed already.
+    /// Writes a value, or deletes the key if the expiry is in the past.
     #[inline]
     pub(crate) fn write_or_remove(
         &mut self,
@@ -131,7 +132,8 @@ impl Shard {
         if expires_at.is_none_or(|time| time > self.now) {
             self.write(key, value, expires_at)
         } else if self.is_dry_run() {
-            // Looking for the old value would make it an agreed change, whatever level the client has asked for.
+            // Reading the old value would turn this into a read-modify-write, regardless of the
+            // client's consistency level.
             self.check_sizes(key, value)?;
             self.write_overlay(key.token, deletion(key))
         } else {
@@ -139,7 +141,7 @@ impl Shard {
         }
     }
 
-    /// Whether a key and a value are short enough.
+    /// Checks the size limits of a key and a value.
     pub(crate) fn check_sizes(&self, key: Key<'_>, value: &[u8]) -> Result<(), Error> {
         if key.bytes.len() > KEY_BYTES_MAX {
             return Err(Error::KeyTooLarge { bytes: key.bytes.len(), max_bytes: KEY_BYTES_MAX });
@@ -161,13 +163,13 @@ impl Shard {
         self.apply(key.token, deletion(key))
     }
 
-    /// Deletes a key if it still has the value of `version`. Returns whether it had.
+    /// Deletes a key if its value still has `version`. Returns true if it was deleted.
     pub(crate) fn remove_version(&mut self, key: Key<'_>, version: Version) -> Result<bool, Error> {
         let is_it = self.version_of(key)? == Some(version);
         if is_it { self.remove(key) } else { Ok(false) }
     }
 
-    /// The version of the key's value, which may stay on disk. Does not count as a use.
+    /// Returns the version of the key's value, without loading it. Does not count as an access.
     pub fn version_of(&mut self, key: Key<'_>) -> Result<Option<Version>, Error> {
         if self.is_in_overlay(key.bytes) {
             return self.read_overlay(key.bytes).map(|found| found.map(|record| record.version));
@@ -196,8 +198,8 @@ impl Shard {
         })
     }
 
-    /// Sets or removes the expiry, by writing the value again. Returns whether there was a value. A
-    /// time that has passed deletes the key.
+    /// Sets or removes the expiry by rewriting the value. Returns true if the key had a value. A
+    /// time in the past deletes the key.
     pub(crate) fn set_expiry(
         &mut self,
         key: Key<'_>,
@@ -221,8 +223,8 @@ impl Shard {
         result
     }
 
-    /// Rewrites a value in the shard's scratch buffer, keeping its expiry. `change` sees the value,
-    /// empty if there is none, and says whether to write it.
+    /// Rewrites a value in the scratch buffer, keeping its expiry. `change` receives the value,
+    /// which is empty if the key is absent, and returns whether to write it.
     pub(crate) fn rewrite<T, E: From<Error>>(
         &mut self,
         key: Key<'_>,
@@ -261,7 +263,7 @@ impl Shard {
         })
     }
 
-    /// Gives a mutation its version, and applies it.
+    /// Assigns a version to a mutation and applies it.
     fn apply(&mut self, token: Token, mut mutation: Mutation<'_>) -> Result<bool, Error> {
         if self.overlay.is_some() {
             return self.write_overlay(token, mutation);
@@ -281,12 +283,12 @@ impl Shard {
                 }
                 Ok(replaced)
             }
-            Ok(Applied::Superseded) => panic!("a new version wins over all that went before"),
+            Ok(Applied::Superseded) => panic!("a new version supersedes all earlier ones"),
             Err(refused) => Err(self.refused(refused)),
         }
     }
 
-    /// The error for callers when the store refuses a write.
+    /// Converts the store's rejection of a write into the caller's error.
     pub(super) fn refused(&mut self, refused: gridkv_storage::Error) -> Error {
         use gridkv_storage::Error as Refused;
         match refused {
@@ -310,8 +312,8 @@ impl Shard {
         Version { timestamp: self.clock.latest(), node: NodeId(0) }
     }
 
-    /// Keeps the buffer for the next use. One that has grown large is replaced by one of a fixed size, of which only the
-    /// pages that are used become resident.
+    /// Keeps the buffer for reuse. A buffer that has grown large is replaced by one of a fixed
+    /// size, whose pages become resident only when used.
     pub(super) fn keep_scratch(&mut self, scratch: Vec<u8>) {
         let is_kept = scratch.capacity() <= 128 << 10 || scratch.capacity() == SCRATCH_BYTES_MAX;
         self.scratch = if is_kept { scratch } else { Vec::with_capacity(SCRATCH_BYTES_MAX) };
@@ -321,7 +323,7 @@ impl Shard {
         &self.effort
     }
 
-    /// Whether the current call lacks as many records as may be read at a time.
+    /// Returns true if the current call has requested as many records as may be read at once.
     pub(crate) fn lacks_enough(&self) -> bool {
         let value_bytes = self.longest_value.load(Ordering::Relaxed).max(SMALL_VALUE_BYTES);
         self.lacks.records.len() * value_bytes >= LACKED_BYTES_MAX
@@ -354,8 +356,9 @@ impl Shard {
         }
     }
 
-    /// Visits keys in the order of their bytes: see [`Keyspace::walk_range`](gridkv_storage::Keyspace::walk_range). `None` when
-    /// the store does not keep it.
+    /// Visits keys in byte order: see
+    /// [`Keyspace::walk_range`](gridkv_storage::Keyspace::walk_range). Returns `None` if the shard
+    /// does not keep that order.
     pub fn walk_range(
         &mut self,
         range: &KeyRange,
@@ -379,7 +382,7 @@ impl Shard {
     }
 
     pub(crate) fn idle_time(&self, key: Key<'_>) -> Option<Duration> {
-        // A transaction may have brought in the record of another shard, without what the store knows beside it.
+        // A transaction may have copied another shard's record, without its access statistics.
         let is_own = self.range.contains(key.token);
         is_own.then(|| self.replicated.store().idle_time(key.token, key.bytes, self.now)).flatten()
     }
@@ -423,11 +426,11 @@ impl Shard {
     }
 }
 
-/// What calls have to wait for.
-#[doc(hidden)] // For drivers: no part of the embedded API.
+/// The waits and holds of calls.
+#[doc(hidden)] // For drivers only; not part of the embedded API.
 impl Shard {
-    /// Prepares to show a record: its mutation may have to become durable first, and for a call
-    /// that cannot be run again the value is read at once.
+    /// Prepares to read a record: holds the reply until the record is durable and, for a call that
+    /// cannot be retried, loads the value synchronously.
     pub(super) fn prepare(&mut self, key: Key<'_>) -> Result<(), Error> {
         self.hold_for(key);
         if self.reads_now {
@@ -439,7 +442,7 @@ impl Shard {
         Ok(())
     }
 
-    /// For a call that cannot be run again: reads at once whether the key has a value, if only the disk knows.
+    /// For a call that cannot be retried, loads the key synchronously if its existence is unknown.
     fn ask_disk(&mut self, key: Key<'_>) -> Result<(), Error> {
         if self.reads_now
             && self.replicated.store().peek(key.token, key.bytes, self.now) == Lookup::Unknown
@@ -455,7 +458,7 @@ impl Shard {
         Ok(())
     }
 
-    /// No client may see a value that a crash could take back.
+    /// Holds the reply until the key is durable. No client may see a value that a crash could undo.
     fn hold_for(&mut self, key: Key<'_>) {
         if self.durability == Durability::Commit
             && self.durable < self.appended
@@ -465,7 +468,7 @@ impl Shard {
         }
     }
 
-    /// Like [`Shard::hold_for`], for any keys.
+    /// Like [`Shard::hold_for`], for all keys.
     fn hold_for_all(&mut self) {
         if self.durability == Durability::Commit {
             self.hold_until(self.appended);
@@ -482,7 +485,8 @@ impl Shard {
         }
     }
 
-    /// Runs a call. Returns `None` when it lacks a record or room: then it has changed nothing, and must be run again.
+    /// Runs a call. Returns `None` if it must wait for a record or for space, in which case it has
+    /// changed nothing and must be retried.
     #[inline]
     pub fn attempt<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Option<Done<T>> {
         let result = work(self);
@@ -490,14 +494,14 @@ impl Shard {
         self.lacks.is_empty().then_some(Done { result, hold })
     }
 
-    /// Holds this call's answer until its writes are durable, whichever of its runs has made them.
+    /// Holds this call's reply until its writes are durable, whichever attempt made them.
     pub(crate) fn hold_written(&mut self) {
         if self.has_log {
             self.note_write();
         }
     }
 
-    /// Holds this call's answer until all earlier writes are durable.
+    /// Holds this call's reply until all earlier writes are durable.
     pub fn hold_all(&mut self) {
         self.replicated.store_mut().request_commit();
         self.appended = self.replicated.store().appended();
@@ -510,18 +514,19 @@ impl Shard {
         }
     }
 
-    /// The position that must be durable before the answer to the last call may leave.
+    /// Takes the position that must be durable before the last call's reply may be sent.
     #[inline]
     pub(crate) fn take_hold(&mut self) -> Option<DurablePoint> {
         self.hold.take().map(|position| DurablePoint { shard: self.index, position })
     }
 
-    /// What the last call waits for; empty if it has ended. Otherwise it has changed nothing, and must be run again.
+    /// Takes the waits of the last call. Unless they are empty, the call has changed nothing and
+    /// must be retried.
     pub(crate) fn take_waits(&mut self) -> Waits {
         if self.lacks.is_empty() {
             return Waits::new();
         }
-        // It has shown nothing either.
+        // The call has not returned any data either.
         self.hold = None;
         let Lacks { records, mut tickets } = std::mem::take(&mut self.lacks);
         let mut seen = BTreeSet::new();
@@ -534,12 +539,12 @@ impl Shard {
         tickets.into_iter().map(|ticket| Wait { shard: self.index, ticket }).collect()
     }
 
-    /// Whether the current call has to be run again.
+    /// Returns true if the current call must be retried.
     pub(crate) const fn lacks_something(&self) -> bool {
         !self.lacks.is_empty()
     }
 
-    /// Cleans up after a panic of a call: its writes are dropped, and it waits for nothing.
+    /// Cleans up after a call has panicked: drops its buffered writes and its waits.
     pub fn abandon(&mut self) {
         (self.overlay, self.tag) = (None, None);
         self.write_durability = self.durability;
@@ -547,15 +552,15 @@ impl Shard {
         self.reading_ends();
     }
 
-    /// Forgets what a call waited for that is not run again.
+    /// Discards the waits of a call that will not be retried.
     pub fn forget_wait(&mut self) {
         if !self.lacks.is_empty() {
             self.lacks = Lacks::default();
         }
     }
 
-    /// Runs `work` that cannot be run again: values on disk are read at once, while the core
-    /// blocks.
+    /// Runs `work` that cannot be retried. Values on disk are read synchronously, blocking the
+    /// core.
     pub fn reading_now<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
         assert!(!self.reads_now && self.brought_in.is_empty(), "one call at a time");
         self.reads_now = true;
@@ -572,13 +577,13 @@ impl Shard {
         }
     }
 
-    /// Lets the store handle finished disk operations, and start new ones.
+    /// Lets the store handle completed disk operations and start new ones.
     #[inline]
     pub(crate) fn turn(&mut self, now: Instant) {
         self.replicated.store_mut().turn(now);
         if self.has_log {
             let durable = self.replicated.store().durable();
-            assert!(durable >= self.durable, "the durable position never falls");
+            assert!(durable >= self.durable, "the durable position never decreases");
             self.appended = self.replicated.store().appended();
             self.durable = durable;
             self.is_failed = self.replicated.store().has_failed();
@@ -602,22 +607,22 @@ impl Shard {
         self.has_log
     }
 
-    /// Whether records were missing when the store was opened.
+    /// Returns true if records were missing when the store was opened.
     pub(crate) fn has_lost_records(&self) -> bool {
         self.replicated.store().log_stats().is_some_and(|log| log.lost_count > 0)
     }
 
-    /// Whether damage was found in the store's files.
+    /// Returns true if corruption was found in the store's files.
     pub(crate) fn is_damaged(&self) -> bool {
         self.replicated.store().log_stats().is_some_and(|log| log.damaged_count > 0)
     }
 
-    /// Whether the store refuses writes after an error.
+    /// Returns true if the store rejects writes after an error.
     pub fn has_failed(&self) -> bool {
         self.is_failed
     }
 
-    /// Whether the disk has no room for more values.
+    /// Returns true if the disk has no space for more values.
     pub fn is_full(&self) -> bool {
         self.replicated.store().log_stats().is_some_and(|log| log.full_count > 0)
     }
@@ -626,7 +631,7 @@ impl Shard {
         self.index
     }
 
-    /// The state of a hold, as of the last turn.
+    /// Returns the state of a hold as of the last event loop iteration.
     pub(crate) fn hold_state(&self, position: LogPosition) -> HoldState {
         if position <= self.durable {
             HoldState::Durable
@@ -637,12 +642,12 @@ impl Shard {
         }
     }
 
-    /// The position up to which holds are decided, whether they succeeded or failed.
+    /// Returns the position up to which holds are either durable or lost.
     pub(crate) fn decided(&self) -> LogPosition {
         if self.is_failed || self.is_blocked { LogPosition(u64::MAX) } else { self.durable }
     }
 
-    /// Changes when a write counts as done.
+    /// Sets the default durability of writes.
     pub fn set_durability(&mut self, durability: Durability) {
         self.withdraw_all();
         self.durability = durability;
@@ -650,24 +655,24 @@ impl Shard {
         self.replicated.set_durability(durability);
     }
 
-    /// Sends all later changes to `changes`, where they can be followed.
+    /// Sends all later changes to the change log `changes`.
     pub fn set_changes(&mut self, changes: ChangeLog) {
         self.replicated.set_changes(changes);
         self.is_followed = true;
     }
 
-    /// Shows changes to followers: see
+    /// Makes changes visible to followers. See
     /// [`Replicated::show_changes`](gridkv_storage::replicated::Replicated::show_changes).
     pub fn show_changes(&mut self) -> bool {
         self.replicated.show_changes()
     }
 
-    /// Whether the core's loop has work to do after a write.
+    /// Returns true if the event loop has work to do after a write.
     pub fn needs_turns(&self) -> bool {
         self.has_log || self.is_followed
     }
 
-    /// Makes all writes durable, while the core blocks. Nothing is written after it.
+    /// Blocks until all writes are durable. Nothing is written afterwards.
     pub(crate) fn close(&mut self) {
         self.replicated.store_mut().close();
         self.durable = self.replicated.store().durable();
@@ -679,7 +684,7 @@ const fn deletion(key: Key<'_>) -> Mutation<'_> {
     Mutation::new(key.bytes, None, Version::ZERO)
 }
 
-/// Whether a lookup has found a value, which may be on disk.
+/// Returns whether a lookup found a value, in memory or on disk.
 fn is_there(found: Lookup<'_>) -> Result<bool, OnDisk> {
     match found {
         Lookup::Found(_) | Lookup::OnDisk => Ok(true),

@@ -1,4 +1,4 @@
-//! Lends a value to the service's own code, aligned for zero-copy access, and writes what that code makes of it.
+//! Lends a value to application code, aligned for zero-copy access, and writes back the result.
 
 use gridkv_cluster::WallTime;
 use rkyv::util::AlignedVec;
@@ -6,25 +6,25 @@ use rkyv::util::AlignedVec;
 use super::{Expiry, Shard};
 use crate::error::Error;
 
-/// Lent values begin at multiples of this.
+/// The alignment of lent values, in bytes.
 const ALIGNMENT: usize = 8;
-/// A larger buffer for copies is not used again.
+/// A copy buffer larger than this is not reused.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 
-/// The state of a key, as the closure of an update sees it.
+/// The state of a key, as passed to the closure of an update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Current<'a> {
-    /// The value, aligned to 8 bytes; `None` if there is none.
+    /// The value, aligned to 8 bytes, or `None` if the key is absent.
     pub value: Option<&'a [u8]>,
     /// When the value expires.
     pub expires_at: Option<WallTime>,
-    /// The time of this node. It may be earlier than that of the last update, made by another node or before the clock
-    /// was set back.
+    /// This node's current time. It may be earlier than the time of the last update, if another
+    /// node made that update or the clock was set back.
     pub now: WallTime,
 }
 
-/// The decision of an update.
+/// The action that an update takes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Update {
@@ -37,15 +37,16 @@ pub enum Update {
 }
 
 impl From<Option<Vec<u8>>> for Update {
-    /// A value keeps the expiry; `None` deletes.
+    /// `Some` sets the value and keeps the expiry. `None` deletes the key.
     fn from(value: Option<Vec<u8>>) -> Self {
         value.map_or(Self::Delete, |value| Self::Set(value, Expiry::Keep))
     }
 }
 
 impl Shard {
-    /// Like [`Shard::get`], but the value begins at a multiple of 8, as `rkyv::access` and casts to slices of numbers
-    /// need it. Values in memory of 512 bytes or more are lent in place; smaller ones may be copied.
+    /// Like [`Shard::get`], but the value is aligned to 8 bytes, as `rkyv::access` and casts to
+    /// numeric slices require. In-memory values of 512 bytes or more are borrowed in place. Smaller
+    /// ones may be copied.
     ///
     /// # Errors
     ///
@@ -78,7 +79,8 @@ impl Shard {
         })
     }
 
-    /// Like [`Shard::update`], but `change` gets the time, and sets the expiry. A record that stays the same is not written.
+    /// Like [`Shard::update`], but `change` also receives the current time and chooses the expiry.
+    /// An unchanged record is not written.
     ///
     /// # Errors
     ///
@@ -118,13 +120,13 @@ impl Shard {
     }
 }
 
-/// The value itself if it is aligned, or else a copy in `buffer`.
+/// Returns `value` if it is aligned, and otherwise a copy in `buffer`.
 fn align<'a>(value: &'a [u8], buffer: &'a mut AlignedVec) -> &'a [u8] {
     if value.as_ptr().addr().is_multiple_of(ALIGNMENT) {
         return value;
     }
     buffer.clear();
-    // A buffer that has never held a byte has no aligned address.
+    // A buffer that has never allocated has no aligned address.
     buffer.reserve(value.len().max(1));
     buffer.extend_from_slice(value);
     buffer

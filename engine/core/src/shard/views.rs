@@ -1,4 +1,4 @@
-//! A shard with its [`views`](crate::views).
+//! A shard's access to its [`views`](crate::views).
 
 use std::cell::{RefCell, RefMut};
 use std::rc::Rc;
@@ -9,16 +9,16 @@ use gridkv_storage::{Durability, KeyRange, Lookup, ReadError, Reporting, Step};
 use super::{Key, Shard};
 use crate::views::{ViewOptions, Views};
 
-/// Slots of the store's index whose keys are loaded at a time.
+/// The number of index slots whose keys are loaded per step.
 const LOADED_SLOTS: usize = 4_096;
 
-#[doc(hidden)] // For drivers: no part of the embedded API.
+#[doc(hidden)] // For drivers only; not part of the embedded API.
 impl Shard {
-    /// Begins to keep views; [`Shard::load_keys`] must follow. If the store reports nothing, the read index stays empty
-    /// and the listener is never called.
+    /// Starts maintaining views. [`Shard::load_keys`] must be called next. If the store reports no
+    /// events, the read index stays empty and the listener is never called.
     pub fn open_views(&mut self, options: ViewOptions) -> Reporting {
         if options.read_index.is_none() && !options.is_ordered && options.listener.is_none() {
-            // Only near caches have to be told, and reads look at no views.
+            // Only client-side caches need the events, so reads can skip the views.
             let changed = Rc::clone(&self.changed);
             return self.replicated.observe(Rc::new(move |event| changed.on_event(&event)));
         }
@@ -36,7 +36,8 @@ impl Shard {
         reporting
     }
 
-    /// Gives the views the keys of a store that was just opened. `run_disk` carries out the store's disk operations.
+    /// Loads the keys of a freshly opened store into the views. `run_disk` executes the store's
+    /// disk operations.
     pub fn load_keys<E: From<ReadError>>(
         &mut self,
         mut run_disk: impl FnMut() -> Result<(), E>,
@@ -47,7 +48,8 @@ impl Shard {
         let (store, mut next, mut tickets) =
             (self.replicated.store_mut(), Some(Token::MIN), Vec::new());
         while let Some(from) = next {
-            // Keys that have expired meanwhile are news for the listener, too.
+            // Include keys that have already expired, because the listener must be notified of
+            // them.
             match store.walk(from, LOADED_SLOTS, WallTime::EPOCH, &mut |it| {
                 views.borrow_mut().insert(it.token, it.key, it.expires_at);
             }) {
@@ -73,7 +75,7 @@ impl Shard {
         self.views.as_ref().map(|views| views.borrow_mut())
     }
 
-    /// Offers other threads the record of a key, if it is in memory and as durable as a read needs it.
+    /// Publishes a key's record to other threads, if it is in memory and durable enough to be read.
     pub(crate) fn publish(&self, Key { bytes, token }: Key<'_>) {
         let Some(mut views) = self.views() else { return };
         let Some(index) = &mut views.read_index else { return };
@@ -91,7 +93,7 @@ impl Shard {
         }
     }
 
-    /// Counts the samples of other threads' reads as uses of their keys, and visits these.
+    /// Counts the sampled reads of other threads as accesses to their keys, and visits those keys.
     pub fn take_samples(&mut self, mut visit: impl FnMut(Key<'_>)) {
         let mut keys = Vec::new();
         if let Some(Views { read_index: Some(index), sampled_count, .. }) =
@@ -106,7 +108,8 @@ impl Shard {
         }
     }
 
-    /// A step of [`Shard::walk_range`]; `None` if the views do not keep the order.
+    /// Runs a step of [`Shard::walk_range`] on the ordered view. Returns `None` if there is no such
+    /// view.
     pub(super) fn walk_view(
         &self,
         range: &KeyRange,
@@ -129,7 +132,7 @@ impl Shard {
         }
     }
 
-    /// Whether the store has a value, even one that has expired.
+    /// Returns true if the store has a value for `key`, even an expired one.
     fn is_stored(&self, key: &[u8]) -> bool {
         self.is_live_at(key, WallTime::EPOCH)
     }

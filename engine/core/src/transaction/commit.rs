@@ -1,4 +1,4 @@
-//! The writes of a transaction on one core, whose keys it has locked.
+//! Applies a transaction's writes on one core, where it has locked their keys.
 
 use gridkv_cluster::{Mutation, Token};
 use smallvec::SmallVec;
@@ -15,15 +15,15 @@ type ByShard<'w> = SmallVec<[Vec<(Token, Mutation<'w>)>; 1]>;
 #[derive(Default)]
 pub(crate) struct Commit {
     pub(super) writes: Vec<Written>,
-    /// Whether it removes all keys.
+    /// True if the commit removes all keys.
     pub(super) is_flush: bool,
-    /// The writes that were applied, or the shards that were cleared.
+    /// The number of writes applied, or of shards cleared.
     done_count: usize,
     is_prepared: bool,
 }
 
 impl Commit {
-    /// True when there is only something to unlock.
+    /// Returns true if the commit only releases locks.
     pub(crate) const fn is_empty(&self) -> bool {
         self.writes.is_empty() && !self.is_flush
     }
@@ -32,11 +32,11 @@ impl Commit {
         self.done_count > 0
     }
 
-    /// Applies the writes from where it has stopped.
+    /// Applies the writes, resuming where the last call stopped.
     ///
     /// # Errors
     ///
-    /// As [`Shard::set`]. After [`Error::Busy`] it is called again.
+    /// As [`Shard::set`]. After [`Error::Busy`], call it again.
     pub(crate) fn resume(&mut self, shards: &mut Shards) -> Result<(), Error> {
         if self.is_flush {
             for shard in shards.iter_mut().skip(self.done_count) {
@@ -48,7 +48,8 @@ impl Commit {
         if self.done_count == 0 {
             self.done_count = self.begin(shards)?;
         }
-        // Where no crash could divide them, many writes take several turns.
+        // Without a log, a crash cannot expose a partial commit, so a large one is spread over
+        // several event loop iterations.
         if self.done_count < self.writes.len() {
             let rest = &self.writes[self.done_count..];
             let part = &rest[..turn_count(rest)];
@@ -65,7 +66,7 @@ impl Commit {
         Ok(())
     }
 
-    /// Checks that all shards would take their writes. Fails like [`Commit::resume`].
+    /// Checks that all shards would accept their writes. Fails like [`Commit::resume`].
     pub(crate) fn prepare(&mut self, shards: &mut Shards) -> Result<(), Error> {
         self.admit(shards)?;
         self.is_prepared = true;
@@ -74,7 +75,7 @@ impl Commit {
 
     fn admit(&self, shards: &mut Shards) -> Result<ByShard<'_>, Error> {
         if shards.have_logs() {
-            // Some stores have to read whether a key exists.
+            // Some stores must read from disk to know whether a key exists.
             for_all(&self.writes, |it| {
                 shards.of(it.token).has(Key { bytes: &it.key, token: it.token })
             })?;
@@ -86,7 +87,8 @@ impl Commit {
         Ok(by_shard)
     }
 
-    /// Admits the writes, and applies them if that has to be or can be done in this turn. Returns the number applied.
+    /// Admits the writes, and applies them if they must be applied together or fit into this
+    /// iteration. Returns the number applied.
     fn begin(&self, shards: &mut Shards) -> Result<usize, Error> {
         let by_shard = self.admit(shards)?;
         if shards.have_logs() || turn_count(&self.writes) == self.writes.len() {
@@ -102,7 +104,7 @@ fn cost(write: &Written) -> usize {
     Effort::REQUEST + write.value.as_ref().map_or(0, Vec::len)
 }
 
-/// The number of writes that one turn applies: at least one.
+/// Returns the number of writes to apply in one event loop iteration, which is at least one.
 fn turn_count(writes: &[Written]) -> usize {
     let mut spent = 0;
     let is_last = |write| {

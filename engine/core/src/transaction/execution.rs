@@ -1,4 +1,5 @@
-//! A transaction on its way over the cores of its keys, with the records that it has copied, and its messages.
+//! The state and messages of a transaction that travels across the cores of its keys, copying their
+//! records.
 //!
 //! ```text
 //!   client's core            second core              last core
@@ -8,9 +9,10 @@
 //!   reply <--Report----------+------------------------+
 //! ```
 //!
-//! It begins at its client's core, which costs no message, and then visits the others in the order of their numbers.
-//! So over two cores it takes one batch there and one back. Where stores can be full, the last core first asks the
-//! others whether they would take their writes (Prepare, Vote): the first phase of a two-phase commit.
+//! A transaction starts on its client's core, which costs no message, and then visits the other
+//! cores in index order. Over two cores it therefore takes one batch in each direction. If stores
+//! can be full, the last core first asks the others whether they would accept their writes
+//! (Prepare, Vote), which is the first phase of a two-phase commit.
 
 use std::ops::Range;
 
@@ -28,30 +30,31 @@ use crate::shard::overlay::{KeyRecord, WriteSet};
 use crate::shard::{Key, Shard, Versioned};
 use crate::shards::Shards;
 
-/// Largest total length of the values that a transaction copies, and of its replies, in bytes.
+/// Maximum total size in bytes of the values that a transaction copies. The same limit applies to
+/// its replies.
 const VALUE_BYTES_MAX: usize = 1 << 30;
 
-/// A transaction, by its client's core and a number that this one gives out.
+/// Identifies a transaction by its client's core and a number assigned by that core.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TransactionId {
     pub(crate) home: usize,
     pub(crate) number: u64,
 }
 
-/// The numbers of the cores that a transaction needs.
+/// The indexes of the cores that take part in a transaction.
 pub(crate) type Participants = SmallVec<[usize; 4]>;
 
-/// A message of a transaction.
+/// A transaction message between cores.
 pub(crate) enum TransactionStep {
-    /// Lock and copy the keys here, and go on.
+    /// Lock and copy this core's keys, then continue.
     Visit(Box<Execution>),
-    /// Check these writes, and send them back with a vote.
+    /// Check these writes and return them with a vote.
     Prepare(BranchId, Commit, BranchAddress),
-    /// For the last core.
+    /// A participant's vote, sent to the last core.
     Vote(BranchId, Vote),
-    /// Write, unlock, and report if there was something to write.
+    /// Apply the writes and unlock. Send a report if there were any writes.
     Commit(BranchId, Commit),
-    /// For the client's core: the part of one core is durable, or has failed.
+    /// Tells the client's core that one core's writes are durable or have failed.
     Report(Report),
 }
 
@@ -71,14 +74,14 @@ pub(crate) struct Report {
     pub(crate) number: u64,
     pub(crate) failure: Option<Failure>,
     pub(crate) has_written: bool,
-    /// Only from the core on which the transaction has ended its way.
+    /// Set only by the last core that the transaction visited.
     pub(crate) execution: Option<Box<Execution>>,
 }
 
-/// A core on the way.
+/// A core that the transaction visits.
 pub(crate) struct Stop {
     pub(crate) core: usize,
-    /// Set while the transaction holds its locks there.
+    /// Set while the transaction holds its locks on this core.
     pub(crate) branch: Option<BranchId>,
     pub(crate) commit: Commit,
     keys: Range<usize>,
@@ -95,26 +98,28 @@ pub(crate) struct Execution {
     pub(crate) transaction: Transaction,
     /// [`Access::Any`] for a flush.
     pub(crate) access: Access,
-    /// In the order of cores.
+    /// Sorted by core.
     pub(crate) stops: SmallVec<[Stop; 2]>,
     pub(crate) progress: TransactionProgress,
-    /// The reports that the client's core has to wait for.
+    /// The number of reports that the client's core must wait for.
     pub(crate) report_count: usize,
     /// Bytes that the other large transactions of the current core hold.
     pub(crate) concurrent_bytes: usize,
-    /// In the order of tokens, and so of cores. They move into the overlay when it runs.
+    /// Sorted by token, and therefore by core. They move into the overlay when the transaction
+    /// runs.
     keys: Vec<WantedKey>,
-    /// Bytes of the values that it has copied or written.
+    /// The bytes of the values copied or written.
     value_bytes: usize,
     overlay: Option<WriteSet>,
-    /// The latest time at which a record was copied: all expiries are judged by it.
+    /// The latest time at which a record was copied. All expiries are evaluated against it.
     now: WallTime,
 }
 
 impl Execution {
     pub(crate) fn new(id: TransactionId, transaction: Transaction, shards: &Shards) -> Box<Self> {
         let mut keys = Vec::with_capacity(transaction.request_count());
-        // Of the uses of one key, those that need its value sort first, and one of them stays.
+        // Among the uses of one key, those that need its value sort first and survive
+        // deduplication.
         keys.extend(
             transaction.keys().map(|(key, needs)| (shards.token_key().token(key), key, !needs)),
         );
@@ -149,7 +154,8 @@ impl Execution {
         })
     }
 
-    /// Removes all keys. It locks whole cores, so that each other transaction is before it on all of them, or after it.
+    /// Creates a transaction that removes all keys. It locks entire cores, so every other
+    /// transaction is ordered either before it on all cores or after it on all cores.
     pub(crate) fn of_flush(id: TransactionId, shards: &Shards) -> Box<Self> {
         let mut flush = Self::new(id, Transaction::default(), shards);
         flush.access = Access::Any;
@@ -167,7 +173,7 @@ impl Execution {
         if has_home && self.access != Access::Any { self.id.home } else { self.stops[0].core }
     }
 
-    /// The lowest core on which it has no locks.
+    /// Returns the lowest core on which the transaction holds no locks yet.
     pub(crate) fn next_core(&self) -> Option<usize> {
         self.stops.iter().find(|stop| stop.branch.is_none()).map(|stop| stop.core)
     }
@@ -177,7 +183,7 @@ impl Execution {
         &mut self.stops[index.expect("a transaction visits only the cores of its keys")]
     }
 
-    /// The tokens of its keys on a core, each once.
+    /// Returns the distinct tokens of the transaction's keys on `core`.
     pub(crate) fn tokens(&mut self, core: usize) -> SmallVec<[Token; 8]> {
         let range = self.stop(core).keys.clone();
         let mut tokens: SmallVec<_> = self.keys[range].iter().map(|key| key.found.token).collect();
@@ -185,8 +191,9 @@ impl Execution {
         tokens
     }
 
-    /// Forgets the copies from a core above `core`, which it visits again later. Returns the locks to release there.
-    /// Only the client's core is visited out of order, so there is one at most.
+    /// Discards the copies from a core above `core`, which is visited again later. Returns the
+    /// branch whose locks must be released there. Only the client's core is visited out of order,
+    /// so there is at most one such core.
     pub(crate) fn retreat(&mut self, core: usize) -> Option<(usize, BranchId)> {
         let stop = self.stops.iter_mut().find(|stop| stop.core > core && stop.branch.is_some())?;
         for key in &mut self.keys[stop.keys.clone()] {
@@ -196,11 +203,11 @@ impl Execution {
         Some((stop.core, stop.branch.take()?))
     }
 
-    /// Copies the records of this core. All that are on disk are asked for together.
+    /// Copies the records of this core. Records on disk are requested together.
     ///
     /// # Errors
     ///
-    /// After [`Error::Busy`] it is called again.
+    /// After [`Error::Busy`], call it again.
     pub(crate) fn copy(&mut self, core: usize, shards: &mut Shards) -> Result<(), Failure> {
         let (range, mut is_complete) = (self.stop(core).keys.clone(), true);
         let mut left = self.keys[range].iter_mut().filter(|key| !key.is_copied);
@@ -222,11 +229,11 @@ impl Execution {
         if is_complete { Ok(()) } else { Err(Error::Busy.into()) }
     }
 
-    /// Runs the requests on the copies, and gives each stop its writes.
+    /// Runs the requests on the copied records and distributes the writes to their cores.
     ///
     /// # Errors
     ///
-    /// After [`Error::Busy`] it is called again.
+    /// After [`Error::Busy`], call it again.
     pub(crate) fn run(&mut self, shards: &mut Shards) -> Result<(), Failure> {
         if self.access == Access::Any {
             return Ok(());
@@ -248,7 +255,7 @@ impl Execution {
         let ran = shard.with_write_set(&mut overlay, run);
         shard.set_now(present);
         self.value_bytes = overlay.bytes();
-        assert!(!shard.lacks_something(), "a transaction uses only the keys that it names");
+        assert!(!shard.lacks_something(), "a transaction accesses only its declared keys");
         self.check_size(self.progress.out.len())?;
         if let Err(error) = ran {
             self.overlay = (error == Error::Busy).then_some(overlay);
@@ -262,13 +269,13 @@ impl Execution {
         Ok(())
     }
 
-    /// True when one core could refuse its writes after another has applied its own.
+    /// Returns true if one core could reject its writes after another has applied its own.
     pub(crate) fn needs_votes(&self, shards: &Shards) -> bool {
         (shards.have_logs() || shards.iter().any(Shard::has_memory_limit))
             && self.stops.iter().filter(|stop| !stop.commit.writes.is_empty()).count() > 1
     }
 
-    /// Bytes of the values that it has copied or written.
+    /// Returns the bytes of the values copied or written.
     pub(crate) const fn value_bytes(&self) -> usize {
         self.value_bytes
     }
@@ -277,7 +284,7 @@ impl Execution {
         let max = self.transaction.declined_above.unwrap_or(VALUE_BYTES_MAX);
         if bytes > max {
             return Err(Failure::text(format!(
-                "ERR the values of a transaction have at most {max} bytes"
+                "ERR the values of the transaction exceed the limit of {max} bytes"
             )));
         }
         Ok(())
@@ -291,7 +298,8 @@ impl Stop {
 }
 
 impl WantedKey {
-    /// Returns the bytes that were copied. A value that is not needed stays where it is, perhaps on disk.
+    /// Copies the record and returns the number of bytes copied. A value that is not needed is not
+    /// loaded.
     fn copy(&mut self, shard: &mut Shard, access: Access) -> Result<usize, Error> {
         let key = Key { bytes: &self.found.key, token: self.found.token };
         self.found.record = if self.needs_value {

@@ -1,22 +1,25 @@
-//! Requests that run as one: those between MULTI and EXEC, a script, or a command whose keys belong together.
+//! Transactions: the requests between MULTI and EXEC, a script, or an atomic multi-key command.
 //!
-//! A transaction whose keys are on its client's core, unlocked and in memory runs at once; so does one that another
-//! core can run alone, without a log. Every other one takes the same way, by two-phase locking (Eswaran et al., "The
-//! notions of consistency and predicate locks", 1976):
+//! A transaction runs immediately if its keys are on its client's core, unlocked and in memory, or
+//! if another core without a write-ahead log can run it alone. Every other transaction uses
+//! two-phase locking (Eswaran et al., "The notions of consistency and predicate locks", 1976):
 //!
 //! ```text
-//!   lock and copy, core by core -> run once on the copies -> write and unlock, all cores at once -> reply
+//!   lock and copy, core by core -> run once on the copies -> write and unlock on all cores -> reply
 //! ```
 //!
-//! In a cluster only a transaction on one key runs as one: see [`key_transaction`](super::commands::key_transaction).
+//! In a cluster, only a single-key transaction is atomic. See
+//! [`key_transaction`](super::commands::key_transaction).
 //!
 //! # Invariants
 //!
-//! - A transaction waits for a lock only while it holds none on a core with a higher number. So there is no deadlock.
-//! - It has all its locks before it releases the first. So no client sees a part of it.
-//! - After a crash each shard has all of its writes, or none.
-//! - A full store refuses all of it. Only if a disk fills or fails between a core's vote and its write is a part written,
-//!   and the client told so.
+//! - A transaction waits for a lock only while it holds none on a core with a higher index, so
+//!   there are no deadlocks.
+//! - A transaction acquires all its locks before it releases any, so no client sees it partially
+//!   applied.
+//! - After a crash, each shard has either all of a transaction's writes or none.
+//! - A full store rejects the entire transaction. It is partially applied only if a disk fills up
+//!   or fails between a core's vote and its write, and the client is then told so.
 
 pub(crate) mod commit;
 pub(crate) mod execution;
@@ -38,38 +41,40 @@ use crate::scripts::cache::digest;
 use crate::shard::overlay::{KeyRecord, WriteSet, Written};
 use crate::shard::{Key, Shard};
 
-/// The words of a request, starting with its name.
+/// The arguments of a request, starting with the command name.
 pub type Words<'w> = SmallVec<[&'w [u8]; 8]>;
 
 #[derive(Debug)]
 struct Queued {
     command: &'static Command,
-    /// The command that the client has named: the same, or one that stands for it.
+    /// The command that the client sent. It differs from `command` if it was translated.
     named: &'static Command,
-    /// The end of its words, which begin at the end of the last request's.
+    /// The end index of the request's arguments, which start where those of the previous request
+    /// end.
     word_end: usize,
-    /// Its reply, if that is known before the transaction runs.
+    /// The reply, if it is known before the transaction runs.
     reply: Option<Vec<u8>>,
 }
 
-/// Requests that run as one.
+/// Requests that run atomically.
 #[derive(Debug, Default)]
 pub struct Transaction {
-    /// All words, one after the other.
+    /// The concatenated arguments of all requests.
     bytes: Vec<u8>,
-    /// The end of each word.
+    /// The end offset of each argument.
     ends: Vec<usize>,
     requests: Vec<Queued>,
-    /// Whether its replies are those of an EXEC.
+    /// True if the replies form the reply to an EXEC.
     is_multi: bool,
-    /// The rights of its scripts; `None` for all. The caller checks other requests.
+    /// The permissions of the transaction's scripts. `None` grants all. The caller checks the other
+    /// requests.
     pub rights: Option<Arc<dyn Rights>>,
-    /// Nothing runs if one of these has changed.
+    /// The transaction is aborted if any of these keys has changed.
     pub watches: Vec<Watch>,
     /// The protocol of the replies.
     pub protocol: Protocol,
-    /// Set for reads that can also be served key by key. They are declined if their values or replies have more bytes
-    /// than this, or if a key cannot be read.
+    /// Set for reads that can also be served one key at a time. The transaction is declined if its
+    /// values or replies exceed this many bytes, or if a key cannot be read.
     pub declined_above: Option<usize>,
 }
 
@@ -85,7 +90,8 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Captures the current state of a key. This needs its value, because only that shows the expiries of fields.
+    /// Captures the current state of a key. This loads the value, because the field expiries are
+    /// stored in it.
     ///
     /// # Errors
     ///
@@ -101,17 +107,17 @@ impl Watch {
         })
     }
 
-    /// Whether the key is unmodified. Does not read its value.
+    /// Returns true if the key is unmodified. Does not load its value.
     pub(crate) fn holds(&self, shard: &mut Shard, key: Key<'_>) -> Result<bool, Error> {
         let has_expired = self.field_expires_at.is_some_and(|at| at <= shard.now());
         Ok(shard.version_of(key)? == self.version && !has_expired)
     }
 }
 
-/// How far a transaction has run.
+/// The progress of a running transaction.
 #[derive(Debug, Default)]
 pub(crate) struct TransactionProgress {
-    /// The next request.
+    /// The index of the next request.
     next: usize,
     memo: Memo,
     published: Vec<u8>,
@@ -120,22 +126,24 @@ pub(crate) struct TransactionProgress {
 }
 
 impl Transaction {
-    /// A transaction for the requests between MULTI and EXEC.
+    /// Creates a transaction for the requests between MULTI and EXEC.
     pub fn of_multi() -> Self {
-        // Room for a usual one: growing from nothing would cost more than running it.
+        // Preallocate for a typical transaction, because growing the buffers would cost more than
+        // running it.
         let (bytes, ends, requests) =
             (Vec::with_capacity(1_024), Vec::with_capacity(32), Vec::with_capacity(16));
         Self { bytes, ends, requests, is_multi: true, ..Self::default() }
     }
 
-    /// A transaction of one command.
+    /// Creates a transaction of one command.
     pub fn of(command: &'static Command, words: &[&[u8]]) -> Self {
         let mut transaction = Self::default();
         transaction.push(command, command, words);
         transaction
     }
 
-    /// Adds a request: the command, the one that the client has named, and the words.
+    /// Adds a request. `command` is the command to run, and `named` is the one that the client
+    /// sent.
     pub fn push(&mut self, command: &'static Command, named: &'static Command, words: &[&[u8]]) {
         for word in words {
             self.bytes.extend_from_slice(word);
@@ -144,17 +152,17 @@ impl Transaction {
         self.requests.push(Queued { command, named, word_end: self.ends.len(), reply: None });
     }
 
-    /// Whether a request runs a script.
+    /// Returns true if any request runs a script.
     pub(crate) fn has_scripts(&self) -> bool {
         self.requests.iter().any(|request| request.command.is_script())
     }
 
-    /// The command that the client has named for a request: EVALSHA, where EVAL runs.
+    /// Returns the command that the client sent for a request, such as EVALSHA where EVAL runs.
     pub fn named(&self, index: usize) -> &'static Command {
         self.requests[index].named
     }
 
-    /// The use that it makes of its keys.
+    /// Returns how the transaction accesses its keys.
     pub(crate) fn access(&self) -> Access {
         let reads = |it: &Queued| it.reply.is_some() || it.command.access() == Access::Read;
         if self.requests.iter().all(reads) { Access::Read } else { Access::Write }
@@ -164,22 +172,22 @@ impl Transaction {
         self.bytes.len() + size_of_val(&self.ends[..]) + size_of_val(&self.requests[..])
     }
 
-    /// The number of requests.
+    /// Returns the number of requests.
     pub fn request_count(&self) -> usize {
         self.requests.len()
     }
 
-    /// Whether its replies are the elements of one array, as those of EXEC.
+    /// Returns true if the replies are the elements of one array, as for EXEC.
     pub const fn is_multi(&self) -> bool {
         self.is_multi
     }
 
-    /// The command of a request.
+    /// Returns the command of a request.
     pub fn command(&self, index: usize) -> &'static Command {
         self.requests[index].command
     }
 
-    /// The words of a request, with the name.
+    /// Returns the arguments of a request, including the command name.
     pub fn words(&self, index: usize) -> Words<'_> {
         let first = index.checked_sub(1).map_or(0, |before| self.requests[before].word_end);
         let word = |number: usize| {
@@ -189,22 +197,25 @@ impl Transaction {
         (first..self.requests[index].word_end).map(word).collect()
     }
 
-    /// Sets the reply of a request that does not run with the others: it has run already, or was refused.
+    /// Sets the reply of a request that does not run with the others, because it has already run or
+    /// was rejected.
     pub fn set_reply(&mut self, index: usize, reply: Vec<u8>) {
         self.requests[index].reply = Some(reply);
     }
 
-    /// The reply of a request, if it was set.
+    /// Returns the reply of a request, if it was set.
     pub fn reply(&self, index: usize) -> Option<&[u8]> {
         self.requests[index].reply.as_deref()
     }
 
-    /// Whether all of it can run as one: no command takes several steps.
+    /// Returns true if the transaction can run atomically, which requires that no command takes
+    /// several steps.
     pub fn is_atomic(&self) -> bool {
         self.requests.iter().all(|request| !matches!(request.command.run, Run::Task | Run::Exec))
     }
 
-    /// The keys that it uses or watches, perhaps with duplicates; with each, whether its value is needed.
+    /// Returns the keys that the transaction uses or watches, possibly with duplicates. The flag is
+    /// true if the key's value is needed.
     pub fn keys(&self) -> impl Iterator<Item = (&[u8], bool)> {
         let open = (0..self.request_count()).filter(|index| self.reply(*index).is_none());
         let used = open.flat_map(|index| {
@@ -215,7 +226,7 @@ impl Transaction {
         used.chain(self.watches.iter().map(|watch| (&watch.key[..], false)))
     }
 
-    /// The requests as a client would send them.
+    /// Encodes the requests as a client would send them.
     #[cfg(feature = "commands")]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.bytes.len() + self.ends.len() * 8);
@@ -230,12 +241,12 @@ impl Transaction {
         out
     }
 
-    /// Runs the transaction from where it has stopped. Its reply is in `progress`.
+    /// Runs the transaction, resuming from `progress`, which also receives the reply.
     ///
     /// # Errors
     ///
-    /// [`Error::Busy`] if it has to go on later: a record is on disk, or the turn has taken enough work.
-    /// [`Error::TransactionOutOfMemory`] ends the transaction.
+    /// [`Error::Busy`] if it must continue later, because a record is on disk or the work budget is
+    /// exhausted. [`Error::TransactionOutOfMemory`] aborts the transaction.
     pub(crate) fn resume<'s>(
         &'s self,
         scope: TransactionScope<'s>,
@@ -271,8 +282,8 @@ impl Transaction {
         Ok(())
     }
 
-    /// Runs all requests on copies of their records, without a pause. Returns the replies, and the writes for the caller
-    /// to make.
+    /// Runs all requests on copies of their records, without pausing. Returns the replies and the
+    /// writes, which the caller must apply.
     pub fn run_on_copies(
         &self,
         shard: &mut Shard,

@@ -1,7 +1,7 @@
-//! SCAN, CLUSTERSCAN and KEYS: which steps a request takes, and its reply.
+//! SCAN, CLUSTERSCAN and KEYS: plans the steps of a request and builds its reply.
 //!
-//! A [`Listing`] is a leaf. Its driver repeats [`Listing::poll_step`], takes that step on a core or in the cluster, and
-//! hands the result to [`Listing::on_step`].
+//! A [`Listing`] is a sans-I/O state machine. Its driver repeatedly calls [`Listing::poll_step`],
+//! executes that step on a core or in the cluster, and passes the result to [`Listing::on_step`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -14,24 +14,24 @@ use crate::commands::{integer, is_word, text};
 use crate::glob;
 use crate::resp::{Protocol, Reply};
 
-/// Bytes that a key takes in a reply, besides its own.
+/// The overhead of a key in a reply, in bytes.
 const KEY_OVERHEAD_BYTES: usize = 16;
 
-/// A call of SCAN returns no more keys once it has this many bytes of them, whatever its COUNT.
+/// A SCAN call stops once it has this many bytes of keys, regardless of its COUNT.
 const SCAN_BYTES: usize = 1 << 20;
 
-/// Size in bytes of the pieces into which keys are written, so that no step copies or frees all of them.
+/// Keys are written into pieces of this many bytes, so that no step copies or frees all of them.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// Steps that a pattern may take for the keys of one step of a walk: some milliseconds. Patterns that are not made to
-/// take long need less than a hundredth.
+/// Budget of matching steps for the keys of one scan step: a few milliseconds. Patterns that are
+/// not adversarial need less than 1% of it.
 const MATCH_STEPS_MAX: u64 = 5_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Scan,
     ClusterScan,
-    /// With the largest size of its reply, in bytes.
+    /// KEYS, with the maximum size of its reply in bytes.
     Keys(usize),
 }
 
@@ -40,41 +40,42 @@ enum Kind {
 pub struct Listing {
     kind: Kind,
     pattern: Pattern,
-    /// `Some(None)` for a type of Redis that no value has here.
+    /// `Some(None)` for a Redis type that GridKV does not store.
     wanted_type: Option<Option<ValueType>>,
     slot: Option<Slot>,
-    /// `None` at the end of all keys.
+    /// The next token, or `None` at the end of the keyspace.
     next: Option<Token>,
-    /// Slots of an index that it may still look at.
+    /// The number of index slots that may still be examined.
     budget: usize,
     key_count: usize,
     key_bytes: usize,
-    /// The keys so far, in RESP; never empty.
+    /// The keys so far, encoded in RESP. There is always at least one piece.
     pieces: Vec<Vec<u8>>,
 }
 
-/// A step for the driver to take.
+/// A step for the driver to execute.
 #[derive(Debug)]
 pub struct NextStep {
     /// The first token.
     pub from: Token,
-    /// About so many slots of an index.
+    /// The approximate number of index slots to examine.
     pub budget: usize,
-    /// Only keys that match are wanted.
+    /// The pattern that the keys must match.
     pub pattern: Pattern,
 }
 
 impl Listing {
-    /// Parses one of these requests, whose number of words has been checked:
+    /// Parses one of these requests, whose arity has already been checked:
     ///
-    /// - `KEYS pattern`, which fails beyond `reply_bytes_max`
+    /// - `KEYS pattern`, which fails if its reply exceeds `reply_bytes_max`
     /// - `SCAN cursor [MATCH pattern] [COUNT n] [TYPE type]`
-    /// - `CLUSTERSCAN cursor [MATCH pattern] [COUNT n] [TYPE type] [SLOT slot]`, as in Valkey 9.1. A cursor reads
-    ///   `0-{TAG}-POSITION`. Clients send it to the master of its hash tag, though any node takes it.
+    /// - `CLUSTERSCAN cursor [MATCH pattern] [COUNT n] [TYPE type] [SLOT
+    ///   slot]`, as in Valkey 9.1. The cursor has the form `0-{TAG}-POSITION`. Clients send it to
+    ///   the master of its hash tag, but any node accepts it.
     ///
     /// # Errors
     ///
-    /// Those of Redis for a wrong cursor or option.
+    /// The Redis errors for an invalid cursor or option.
     pub fn parse(words: &[impl AsRef<[u8]>], reply_bytes_max: usize) -> Result<Self, Failure> {
         let (name, first) = (words[0].as_ref(), words[1].as_ref());
         let mut listing = Self {
@@ -135,24 +136,24 @@ impl Listing {
         Ok(())
     }
 
-    /// The type to which the driver has to narrow the keys of each step.
+    /// Returns the type by which the driver must filter the keys of each step.
     pub fn wanted_type(&self) -> Option<ValueType> {
         self.wanted_type.flatten()
     }
 
-    /// True for CLUSTERSCAN: it covers all keys, whichever slots a connection sees.
+    /// Returns true for CLUSTERSCAN, which covers all keys regardless of the connection's scope.
     pub fn ignores_scope(&self) -> bool {
         self.kind == Kind::ClusterScan
     }
 
-    /// The next step; `None` when the reply is complete. `enter` returns the first token from a given one on that the
-    /// connection sees.
+    /// Returns the next step, or `None` if the reply is complete. `enter` returns the first token
+    /// in the connection's scope at or after a given token.
     pub fn poll_step(&mut self, enter: impl FnOnce(Token) -> Option<Token>) -> Option<NextStep> {
         let is_asked = |token: &Token| self.slot.is_none_or(|slot| slot == token.slot());
         self.next = self.next.and_then(enter).filter(is_asked);
         let from = self.next?;
         let is_full = self.key_bytes >= SCAN_BYTES && !matches!(self.kind, Kind::Keys(_));
-        // A request ends only where a cursor can stand.
+        // A request may end only at a position that a cursor can represent.
         if (self.budget == 0 || is_full) && Cursor::before(from).is_some() {
             return None;
         }
@@ -164,14 +165,14 @@ impl Listing {
         })
     }
 
-    /// Takes the matching keys of a step, which has taken `cost` of its budget.
+    /// Adds the matching keys of a step that used `cost` of the budget.
     ///
     /// # Errors
     ///
-    /// When the pattern has taken too long, or the reply to KEYS is too large.
+    /// Fails if matching the pattern took too long, or if the reply to KEYS is too large.
     pub fn on_step(&mut self, (keys, next): WalkStep<Token>, cost: usize) -> Result<(), Failure> {
         if self.pattern.steps_left.load(Ordering::Relaxed) == 0 {
-            return Err(Failure::text("ERR it takes too long to compare keys with this pattern"));
+            return Err(Failure::text("ERR matching the keys against this pattern takes too long"));
         }
         (self.next, self.budget) = (next, self.budget.saturating_sub(cost));
         self.key_bytes += keys.iter().map(|key| KEY_OVERHEAD_BYTES + key.len()).sum::<usize>();
@@ -193,9 +194,9 @@ impl Listing {
         Ok(())
     }
 
-    /// The reply, piece after piece.
+    /// Returns the reply as a list of pieces.
     pub fn into_reply(mut self) -> Vec<Vec<u8>> {
-        // The number of keys comes first in the reply, and is known last.
+        // The key count comes first in the reply but is known only at the end.
         let mut head = Vec::new();
         let mut reply = Reply::new(&mut head, Protocol::Resp2);
         if !matches!(self.kind, Kind::Keys(_)) {
@@ -216,10 +217,10 @@ impl Listing {
     }
 }
 
-/// The pattern of a request, with the work that it may still take in the present step.
+/// The pattern of a request, with its remaining budget for the current step.
 #[derive(Clone, Debug)]
 pub struct Pattern {
-    /// `None` for all keys.
+    /// `None` matches all keys.
     text: Option<Arc<[u8]>>,
     steps_left: Arc<AtomicU64>,
 }
@@ -229,10 +230,10 @@ impl Pattern {
         Self { text: (text != b"*").then(|| text.into()), steps_left: Arc::default() }
     }
 
-    /// Whether a key matches. None does once the pattern has taken too long.
+    /// Returns true if `key` matches. No key matches once the budget is exhausted.
     pub fn matches(&self, key: &[u8]) -> bool {
         let Some(text) = &self.text else { return true };
-        // Only one core uses it at a time.
+        // Only one core uses the pattern at a time.
         let mut left = self.steps_left.load(Ordering::Relaxed);
         let found = glob::matches_within(text, key, &mut left);
         self.steps_left.store(found.map_or(0, |_| left), Ordering::Relaxed);
@@ -263,7 +264,7 @@ fn parse_type(word: &[u8]) -> Result<Option<ValueType>, Failure> {
     Ok(known)
 }
 
-/// The first token after a cursor of CLUSTERSCAN.
+/// Returns the first token after a CLUSTERSCAN cursor.
 fn position_of(cursor: &[u8]) -> Option<Token> {
     let (_, position) = std::str::from_utf8(cursor).ok()?.strip_prefix("0-{")?.split_once("}-")?;
     Some(position.parse::<Cursor>().ok()?.token()?.max(Slot::of(cursor).first()))

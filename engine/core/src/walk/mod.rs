@@ -1,7 +1,8 @@
-//! Steps of walks over all keys, in the order of their tokens or of their bytes.
+//! Incremental scans over all keys, in token order or in byte order.
 //!
-//! A position in a walk is a token, so the walk can go on from it after any writes, on any core, and after the table
-//! has grown. A key that exists from the first step to the last is found exactly once.
+//! The position of a scan is a token, so the scan can resume after any writes, on any core, and
+//! after the table has grown. A key that exists from the first step to the last is returned exactly
+//! once.
 
 pub mod listing;
 pub mod replicated;
@@ -14,32 +15,33 @@ use gridkv_storage::KeyRange;
 use crate::error::Error;
 use crate::shards::Shards;
 
-/// Slots of an index that one step looks at.
+/// The number of index slots that one step examines.
 pub const STEP_SLOTS: usize = 256;
 
-/// A position in a walk over all keys (`Handle::scan`). Its text and number are the cursor of Redis'
-/// `SCAN`.
+/// A position in a scan over all keys (`Handle::scan`). Its text form is the cursor of the Redis
+/// `SCAN` command.
 ///
-/// It is below 2^53, since clients hold it in signed integers (phpredis) and in floating-point numbers (Lua,
-/// JavaScript). So it leaves out the lowest bits of its token.
+/// A cursor is below 2^53, because clients store it in signed integers (phpredis) and in
+/// floating-point numbers (Lua, JavaScript). It therefore omits the lowest bits of its token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Cursor(u64);
 
-/// The number of bits of a token that a cursor leaves out.
+/// The number of low token bits that a cursor omits.
 const LEFT_OUT_BITS: u32 = 11;
 
 impl Cursor {
-    /// Before the first key.
+    /// The position before the first key.
     pub const START: Self = Self(0);
 
-    /// The position before a token; `None` where no cursor can stand. Nearly every step ends where one can: two
-    /// keys whose tokens differ only in the bits left out are rare.
+    /// Returns the position before `token`, or `None` if a cursor cannot represent it. Almost every
+    /// step ends at a representable position, because tokens that differ only in the omitted bits
+    /// are rare.
     pub const fn before(token: Token) -> Option<Self> {
         let is_exact = token.0.trailing_zeros() >= LEFT_OUT_BITS;
         if is_exact { Some(Self(token.0 >> LEFT_OUT_BITS)) } else { None }
     }
 
-    /// The first token after the position; `None` after all tokens.
+    /// Returns the first token after this position, or `None` if the position is past all tokens.
     pub const fn token(self) -> Option<Token> {
         if self.0 >> (u64::BITS - LEFT_OUT_BITS) > 0 {
             return None;
@@ -62,14 +64,15 @@ impl FromStr for Cursor {
     }
 }
 
-/// The keys of one step, and the position from which to go on; `None` at the end.
+/// The keys of one step, and the position at which to resume, which is `None` at the end.
 pub type WalkStep<P> = (Vec<Vec<u8>>, Option<P>);
 
-/// One step over about `budget` slots of an index, on the core that owns `from`. The next one may be another core's.
+/// Scans about `budget` index slots on the core that owns `from`. The next step may belong to
+/// another core.
 ///
 /// # Errors
 ///
-/// [`Error::Busy`] when keys have to be read from disk first.
+/// [`Error::Busy`] if keys must first be read from disk.
 pub fn by_token(
     shards: &mut Shards,
     from: Token,
@@ -85,12 +88,12 @@ pub fn by_token(
     Ok((keys, next.or_else(|| shard.range().last().next())))
 }
 
-/// One step over about `budget` keys of a range, in the order of their bytes, in the shard that owns `token`. `None` when
-/// the shard does not keep that order.
+/// Scans about `budget` keys of a range in byte order, in the shard that owns `token`. Returns
+/// `None` if the shard does not keep that order.
 ///
 /// # Errors
 ///
-/// [`Error::Busy`] when keys have to be read from disk first.
+/// [`Error::Busy`] if keys must first be read from disk.
 pub fn by_key(
     shards: &mut Shards,
     token: Token,
@@ -102,11 +105,11 @@ pub fn by_key(
     Ok(next.map(|next| (keys, next)))
 }
 
-/// A step returns no more keys once it has this many bytes of them.
+/// A step stops once it has this many bytes of keys.
 const STEP_BYTES: usize = 1 << 20;
 
-/// Merges steps that all shards have made from the same key on, in the order of keys. The result ends where the first
-/// of them has stopped.
+/// Merges, in key order, the steps that all shards have made from the same start key. The result
+/// ends at the earliest position at which one of them stopped.
 #[must_use]
 pub fn merge(steps: Vec<WalkStep<Vec<u8>>>) -> WalkStep<Vec<u8>> {
     let mut stopped = steps.iter().filter_map(|(_, next)| next.as_ref()).min().cloned();

@@ -1,13 +1,16 @@
-//! One step of a walk over keys that have copies on several nodes.
+//! One step of a scan over replicated keys.
 //!
-//! A step asks at least as many replicas of its tokens as a read does. A key that all of them hold exists: at
-//! least one of them would know of an acknowledged deletion. A key that only some of them hold has to be read.
+//! A step queries at least as many replicas of its tokens as a read does. A key that all of them
+//! hold exists, because at least one of them would know of an acknowledged deletion. A key that
+//! only some of them hold must be read.
 //!
-//! A former replica forgets a slot as soon as it hears that the slot has moved, and still answers. So all members are
-//! asked while slots move, and a step in which copies have changed places is taken again.
+//! A former replica drops a slot as soon as it learns that the slot has migrated, but still replies
+//! to queries. All members are therefore queried during slot migration, and a step during which the
+//! placement changed is repeated.
 //!
-//! A [`ReplicatedStep`] is a leaf. Its driver repeats [`ReplicatedStep::poll_call`] and
-//! [`ReplicatedStep::on_answer`], and ends with [`ReplicatedStep::finish`].
+//! A [`ReplicatedStep`] is a sans-I/O state machine. Its driver repeats
+//! [`ReplicatedStep::poll_call`] and [`ReplicatedStep::on_answer`], and then calls
+//! [`ReplicatedStep::finish`].
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,23 +22,24 @@ use gridkv_storage::KeyRange;
 
 use crate::error::Error;
 
-/// In a cluster of up to this many members, all are asked about a whole stretch of tokens. In a larger one only the
-/// replicas of the tokens at hand are asked, and they change every few slots.
+/// In a cluster of up to this many members, all are queried for a long range of tokens. In a larger
+/// cluster, only the replicas of the current tokens are queried, and that set changes every few
+/// slots.
 const ASKED_COUNT_MAX: usize = 8;
 
-/// A place in the order of a walk: by token, or by key alone.
+/// A position in a scan, ordered by token or by key alone.
 pub type Position = (Token, Vec<u8>);
 
-/// A key that a node has shown.
+/// A key that at least one node returned.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Candidate {
     /// The key.
     pub key: Vec<u8>,
-    /// True when some replica lacks the key: only a read tells whether it exists.
+    /// True if some replica is missing the key, so only a read can determine whether it exists.
     pub is_doubtful: bool,
 }
 
-/// The questions of one step, and what nodes have answered.
+/// The queries of one step, and the replies so far.
 #[derive(Debug)]
 pub struct ReplicatedStep {
     state: ClusterState,
@@ -45,14 +49,14 @@ pub struct ReplicatedStep {
     answers_needed: usize,
     walked: Vec<NodeId>,
     holders: BTreeMap<Position, Vec<NodeId>>,
-    /// Keys from here on are seen in the next step: the first node has stopped here.
+    /// The earliest position at which a node stopped. Later keys belong to the next step.
     stopped: Option<Position>,
     is_unordered: bool,
 }
 
 impl ReplicatedStep {
-    /// A step over about `budget` slots of an index, in the order of tokens. In a large cluster it ends where
-    /// `is_wanted` does not hold.
+    /// Creates a step over about `budget` index slots in token order. In a large cluster, the step
+    /// ends at the first token for which `is_wanted` returns false.
     pub fn by_token(
         state: ClusterState,
         quorums: Quorums,
@@ -82,8 +86,8 @@ impl ReplicatedStep {
         step
     }
 
-    /// A step over about `budget` keys of a range, in the order of their bytes. All nodes are asked: each has keys
-    /// everywhere in that order.
+    /// Creates a step over about `budget` keys of a range in byte order. All nodes are queried,
+    /// because each has keys throughout that order.
     pub fn by_key(state: ClusterState, quorums: Quorums, range: KeyRange, budget: usize) -> Self {
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
         Self::new(state, quorums, Call::Range { first: range.first, end: range.end, budget })
@@ -103,13 +107,14 @@ impl ReplicatedStep {
         }
     }
 
-    /// The next node to ask; `None` when the step is complete. A node that fails is passed over.
+    /// Returns the next node to query, or `None` if the step is complete. A node that fails is
+    /// skipped.
     pub fn poll_call(&mut self) -> Option<(NodeId, Call)> {
         let node = self.unasked.pop_front().filter(|_| self.walked.len() < self.answers_needed)?;
         Some((node, self.call.clone()))
     }
 
-    /// Takes the answer of a node.
+    /// Handles the reply of a node.
     pub fn on_answer(&mut self, node: NodeId, answer: CallAnswer) {
         let (keys, next) = match answer {
             CallAnswer::Keys(keys, next) => (keys, next.map(|next| (Token(next), Vec::new()))),
@@ -125,12 +130,14 @@ impl ReplicatedStep {
         self.stopped = [self.stopped.take(), next].into_iter().flatten().min();
     }
 
-    /// True when a node does not keep keys in the order of their bytes, so that a step by key has no result.
+    /// Returns true if a node does not keep its keys in byte order, in which case a step by key has
+    /// no result.
     pub const fn is_unordered(&self) -> bool {
         self.is_unordered
     }
 
-    /// True when a copy of the step's tokens is elsewhere in `state` than at its start, so that its answers may lack keys.
+    /// Returns true if the replicas of the step's tokens differ between `state` and the start of
+    /// the step, in which case the replies may be missing keys.
     pub fn is_outdated(&self, state: &ClusterState) -> bool {
         let (before, now) = (&self.state.placement, &state.placement);
         let (from, end) = match self.call {
@@ -147,11 +154,11 @@ impl ReplicatedStep {
                 .any(|token| before.set(token).present() != now.set(token).present())
     }
 
-    /// The keys whose tokens are wanted, in order, and the position from which to go on.
+    /// Returns the keys whose tokens are wanted, in order, and the position at which to resume.
     ///
     /// # Errors
     ///
-    /// [`Error::NotApplied`] when fewer replicas of some token have answered than a read asks.
+    /// [`Error::NotApplied`] if fewer replicas of some token have replied than a read requires.
     pub fn finish(
         self,
         is_wanted: impl Fn(Token) -> bool,
@@ -176,7 +183,7 @@ impl ReplicatedStep {
         Ok((candidates.collect(), self.stopped))
     }
 
-    /// Checks that for all tokens from `from` on, and before `end`, as many replicas have answered as a read asks.
+    /// Checks that a read quorum has replied for every token in `from..end`.
     fn check_walked(&self, from: Token, end: Option<Token>) -> Result<(), Error> {
         let (placement, mut next) = (&self.state.placement, Some(from));
         while let Some(token) = next.filter(|token| end.is_none_or(|end| *token < end)) {
@@ -203,7 +210,7 @@ mod tests {
 
     use super::*;
 
-    /// Two members, of which `owner` has the only copy of all keys.
+    /// Returns a two-member cluster in which `owner` is the only replica of all keys.
     fn state(epoch: u64, owner: u16) -> ClusterState {
         let member = |node: u16| Member {
             id: node.into(),
@@ -236,7 +243,7 @@ mod tests {
         }
     }
 
-    /// The new owner may answer before it has the keys, and the old one after it has forgotten them.
+    /// The new owner may reply before it has the keys, and the old owner after it has dropped them.
     #[test]
     fn step_is_outdated_only_by_moved_copies() {
         let quorums = Quorums::default();

@@ -1,4 +1,4 @@
-//! A storage backend: GridKV's own in memory, which also counts its writes.
+//! A storage backend that wraps GridKV's in-memory backend and counts its writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,7 +7,7 @@ use ambassador::Delegate;
 use gridkv::storage::backend::parts::*;
 use gridkv::storage::{MemoryStorage, Options};
 
-/// What all stores of a node have written.
+/// Write counters shared by all shards of a node.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
     writes: AtomicU64,
@@ -15,13 +15,13 @@ pub(crate) struct Counts {
 }
 
 impl Counts {
-    /// Number of writes, and the bytes of their keys and values.
+    /// Returns the number of writes and the total bytes of their keys and values.
     pub(crate) fn written(&self) -> (u64, u64) {
         (self.writes.load(Ordering::Relaxed), self.bytes.load(Ordering::Relaxed))
     }
 }
 
-/// The store of one shard. Three of its four parts are those of the store inside.
+/// The store of one shard. Three of the four storage traits are delegated to the inner store.
 #[derive(Delegate)]
 #[delegate(Log, target = "inner")]
 #[delegate(Replicable, target = "inner")]

@@ -1,5 +1,6 @@
-//! A transport for nodes on one machine: Unix-domain sockets, which cost less than TCP and take no port. The nodes keep
-//! their addresses; each stands for a name in the kernel's abstract namespace.
+//! A transport for nodes on one machine. Unix-domain sockets are cheaper than TCP and need no port.
+//! Nodes keep their socket addresses; each address maps to a name in the kernel's abstract
+//! namespace.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,16 +14,17 @@ use rustix::net::{
     AddressFamily, RecvFlags, SendFlags, SocketAddrAny, SocketAddrUnix, SocketFlags, SocketType,
 };
 
-/// Peers that may wait until they are accepted.
+/// Maximum number of connections waiting to be accepted.
 const BACKLOG: i32 = 1_024;
 
-/// The name of a socket: its purpose, the node's address, and a number among those that dial.
+/// Builds a socket name from its purpose, the node's address, and a number that distinguishes
+/// outgoing connections.
 fn name(purpose: &str, address: SocketAddr, number: u64) -> io::Result<SocketAddrUnix> {
     let text = format!("own-parts {purpose} {address} {number}");
     Ok(SocketAddrUnix::new_abstract_name(text.as_bytes())?)
 }
 
-/// The node's address in the name of a socket.
+/// Extracts the node's address from a socket name.
 fn address_in(name: Option<SocketAddrAny>) -> Option<SocketAddr> {
     let name = SocketAddrUnix::try_from(name?).ok()?;
     let text = std::str::from_utf8(name.abstract_name()?).ok()?;
@@ -36,7 +38,7 @@ fn bind(kind: SocketType, name: &SocketAddrUnix) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Takes the names of a node.
+/// Binds the stream listener and the datagram socket of a node.
 pub(crate) fn open(options: &Options) -> io::Result<Endpoint> {
     let own = options.address;
     let listener = bind(SocketType::STREAM, &name("listens", own, 0)?)?;
@@ -56,10 +58,10 @@ struct Local {
 
 impl Streams for Local {
     fn dial(&self, address: SocketAddr) -> io::Result<Dialled> {
-        // The name tells the peer who dials.
+        // The peer learns the address of this node from the socket name.
         let number = self.dialled.fetch_add(1, Ordering::Relaxed);
         let socket = bind(SocketType::STREAM, &name("dials", self.own, number)?)?;
-        // It is connected at once, or refused.
+        // A Unix-domain connect succeeds or fails immediately.
         rustix::net::connect(&socket, &name("listens", address, 0)?)?;
         Ok(Dialled { socket: Arc::new(socket), ready: Interest::Writable })
     }
@@ -75,7 +77,7 @@ impl Streams for Local {
     fn accept(&self) -> io::Result<Option<(OwnedFd, SocketAddr)>> {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         match rustix::net::acceptfrom_with(&self.listener, flags) {
-            // Whoever has no such name is no node.
+            // A peer without a well-formed socket name is not a node, so drop it.
             Ok((socket, peer)) => Ok(address_in(peer).map(|address| (socket, address))),
             Err(Errno::AGAIN | Errno::INTR) => Ok(None),
             Err(error) => Err(error.into()),
@@ -101,7 +103,7 @@ impl Datagrams for LocalDatagrams {
     }
 
     fn send(&self, to: SocketAddr, bytes: &[u8]) {
-        // Whoever cannot be reached misses it, as with any datagram.
+        // Datagrams are unreliable, so send errors are ignored.
         let _ = name("datagrams", to, 0).and_then(|to| {
             Ok(rustix::net::sendto(&*self.0, bytes, SendFlags::DONTWAIT, &to)?)
         });

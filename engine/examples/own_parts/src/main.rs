@@ -1,4 +1,5 @@
-//! Three nodes on parts that GridKV does not have: a store that counts what it is asked for, and sockets without ports.
+//! Three nodes with custom components: a storage backend that counts writes, and a transport over
+//! Unix-domain sockets.
 
 mod counted;
 mod local_sockets;
@@ -13,7 +14,7 @@ use gridkv::{Consistency, Engine};
 
 use counted::{Counted, Counts};
 
-/// Opens a node on both parts. Normally each is a process of its own.
+/// Opens a node with both custom components. In production each node is a separate process.
 fn open(
     place: &Path,
     number: u8,
@@ -32,7 +33,7 @@ fn open(
         .register_transport("local", transport)
         .set("transport", "local")?
         .cluster(address(number));
-    // The first node forms the cluster.
+    // The first node bootstraps the cluster.
     let builder = if number == 1 { builder } else { builder.join([address(1)]) };
     Ok(builder.data(place.join(number.to_string())).open()?)
 }

@@ -1,4 +1,4 @@
-//! Hashes: fields with values under one key.
+//! Hashes: maps of fields to values, stored under one key.
 
 use gridkv_core::equivalent;
 use gridkv_core::error::Error;
@@ -7,10 +7,11 @@ use gridkv_core::shard::{FieldMap, Shard};
 
 use super::{Handle, KeyWork};
 
-/// The hash under one key: see [`Handle::hash`].
+/// The hash stored at one key. See [`Handle::hash`].
 ///
-/// A key without a value is a hash without fields. [`Handle::delete`] and [`Handle::expire`] apply to all of it. In a
-/// cluster each change is agreed on, whatever the handle's consistency; reads follow the consistency.
+/// A missing key behaves as an empty hash. [`Handle::delete`] and [`Handle::expire`] apply to the
+/// entire hash. In a cluster, every write goes through consensus regardless of the handle's
+/// consistency level; reads use that level.
 #[derive(Clone, Debug)]
 pub struct HashHandle {
     handle: Handle,
@@ -18,7 +19,8 @@ pub struct HashHandle {
 }
 
 impl Handle {
-    /// The hash under `key`, as `HSET` and `HGET` of Redis clients see it. Without an executor, pass its calls to
+    /// Returns a handle to the hash at `key`, the same one that Redis clients access with `HSET`
+    /// and `HGET`. Without an executor, pass its calls to
     /// [`Blocking::wait`](crate::Blocking::wait).
     ///
     /// ```
@@ -44,11 +46,12 @@ impl Handle {
 }
 
 impl HashHandle {
-    /// The value of a field.
+    /// Returns the value of a field.
     ///
     /// # Errors
     ///
-    /// [`Error::WrongType`] if the key has a string, [`Error::NotUpgraded`], and as [`Handle::get`].
+    /// [`Error::WrongType`] if the key holds a string, [`Error::NotUpgraded`], and the errors of
+    /// [`Handle::get`].
     pub async fn get(&self, field: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         let field = field.as_ref().to_vec();
         let get = move |shard: &mut Shard, key: &[u8]| {
@@ -57,7 +60,7 @@ impl HashHandle {
         self.handle.on_owner(Access::Read, self.key.clone(), get).await
     }
 
-    /// The names and values of all fields.
+    /// Returns the names and values of all fields.
     ///
     /// # Errors
     ///
@@ -73,11 +76,11 @@ impl HashHandle {
         self.handle.on_owner(Access::Read, self.key.clone(), all).await
     }
 
-    /// Sets a field, which does not expire. Returns true when it is new.
+    /// Sets a field to a value that does not expire. Returns true if the field is new.
     ///
     /// # Errors
     ///
-    /// As [`HashHandle::get`] and [`Handle::set`]; `max_value` bounds all fields together.
+    /// As [`HashHandle::get`] and [`Handle::set`]. `max_value` limits the total size of all fields.
     pub async fn set(
         &self,
         field: impl Into<Vec<u8>>,
@@ -86,7 +89,7 @@ impl HashHandle {
         self.set_all([(field, value)]).await.map(|new_count| new_count > 0)
     }
 
-    /// Sets several fields in one step. Returns the number of new ones.
+    /// Sets multiple fields atomically. Returns the number of new fields.
     ///
     /// # Errors
     ///
@@ -106,7 +109,7 @@ impl HashHandle {
         self.handle.with_owner(self.writing(bytes), set, copies).await
     }
 
-    /// Removes a field, and with the last one the key. Returns whether it was there.
+    /// Removes a field, and the key if it was the last one. Returns true if the field existed.
     ///
     /// # Errors
     ///
@@ -121,11 +124,12 @@ impl HashHandle {
         self.handle.with_owner(work, delete, copies).await
     }
 
-    /// Adds `delta` to the decimal integer in a field, which counts as 0 if it is absent. Returns the sum.
+    /// Adds `delta` to the decimal integer in a field and returns the new value. A missing field
+    /// counts as 0.
     ///
     /// # Errors
     ///
-    /// [`Error::NotAnInteger`], [`Error::Overflow`], and as [`HashHandle::set`].
+    /// [`Error::NotAnInteger`], [`Error::Overflow`], and the errors of [`HashHandle::set`].
     pub async fn increment(&self, field: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
         let field = field.as_ref().to_vec();
         let words = || Some(equivalent::increment_field(&self.key, &field, delta));

@@ -1,8 +1,8 @@
-//! The embedded API: a store without sockets.
+//! The embedded API: in-process access to the store.
 //!
-//! A read is answered in the calling thread if it can be. Any other call is a closure that is posted to the core that owns the key. The answer comes back through
-//! a one-shot channel, so the future works under any executor. If the future of a write is dropped,
-//! the write may or may not take effect.
+//! A read is served on the calling thread if possible. Any other call is a closure posted to the
+//! core that owns the key. The result returns through a one-shot channel, so the future works with
+//! any executor. If the future of a write is dropped, the write may or may not take effect.
 
 pub(crate) mod hashes;
 pub(crate) mod once;
@@ -34,21 +34,21 @@ use crate::runtime::spin;
 use crate::runtime::state::CoreState;
 use crate::runtime::tasks::check_yielding;
 
-/// The key of a call, how it is used, and the bytes that the call holds.
+/// The key of a call, its access mode, and the payload bytes that the call holds.
 pub(crate) struct KeyWork {
     pub(crate) access: Access,
     pub(crate) key: Vec<u8>,
     pub(crate) bytes: usize,
 }
 
-/// A handle to an open engine. Clones are cheap; all of them, on all threads, use the same engine.
+/// A handle to an open engine. Cloning is cheap, and all clones on all threads use the same engine.
 ///
-/// A handle does not keep its [`Engine`](crate::Engine) open: once that is shut down or dropped, every call fails with
-/// [`Error::Closed`].
+/// A handle does not keep its [`Engine`](crate::Engine) open. Once the engine is shut down or
+/// dropped, every call fails with [`Error::Closed`].
 #[derive(Clone)]
 pub struct Handle {
     node: Arc<Node>,
-    /// The handle serves a client's command, which runs to its end even while the node stops.
+    /// True if the handle serves a client command, which runs to completion even during shutdown.
     outlasts_closing: bool,
     level: Level,
 }
@@ -65,15 +65,14 @@ impl Handle {
         Self { node: Arc::clone(node), outlasts_closing: false, level: Level::Quorum }
     }
 
-    /// A handle for the commands of clients: a command that has begun is not refused in the middle
-    /// when the node is told to stop.
+    /// Creates a handle for client commands. A command that has started is not interrupted when the
+    /// node begins to shut down.
     pub(crate) fn of_command(node: &Arc<Node>) -> Self {
         Self { node: Arc::clone(node), outlasts_closing: true, level: Level::Quorum }
     }
 
-    /// A handle whose calls wait for as many replicas as `consistency` asks for, where keys have
-    /// copies on other nodes. Calls that read, change and write are always
-    /// [`Consistency::Linearizable`].
+    /// Returns a handle that uses this consistency level in a cluster. Read-modify-write calls are
+    /// always [`Consistency::Linearizable`].
     #[must_use]
     pub fn with_consistency(&self, consistency: Consistency) -> Self {
         self.clone().at_level(consistency)
@@ -92,9 +91,10 @@ impl Handle {
     ///
     /// # Errors
     ///
-    /// [`Error::OutOfMemory`], [`Error::KeyTooLarge`], [`Error::ValueTooLarge`], and as
-    /// [`Handle::get`]; with a store on disk also [`Error::DiskFull`], [`Error::LogFailed`] and
-    /// [`Error::NotDurable`]. [`Error::outcome`] says whether the value may have been written.
+    /// [`Error::OutOfMemory`], [`Error::KeyTooLarge`], [`Error::ValueTooLarge`], and the errors of
+    /// [`Handle::get`]. With on-disk storage, also [`Error::DiskFull`], [`Error::LogFailed`] and
+    /// [`Error::NotDurable`]. Use [`Error::outcome`] to find out if the value may have been
+    /// written.
     pub async fn set(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<(), Error> {
         let value = value.into();
         let bytes = value.len();
@@ -103,8 +103,8 @@ impl Handle {
         self.with_owner(header, set, Copies::default()).await
     }
 
-    /// Sets `key` to a value if the options' condition holds, with the options' expiry. The check
-    /// and the write are one step.
+    /// Sets `key` to a value with the expiry in `options`, if the condition in `options` holds. The
+    /// check and the write are atomic.
     ///
     /// # Errors
     ///
@@ -126,7 +126,7 @@ impl Handle {
         self.with_owner(KeyWork { access: Access::Write, key, bytes }, set, copies).await
     }
 
-    /// Writes `value` only if the key still has the value of `version`.
+    /// Writes `value` only if the key's current version is `version`. Keeps the key's expiry.
     ///
     /// # Errors
     ///
@@ -146,11 +146,11 @@ impl Handle {
         .await
     }
 
-    /// Deletes `key`. Returns whether it had a value.
+    /// Deletes `key`. Returns true if it existed.
     ///
     /// # Errors
     ///
-    /// As [`Handle::get`]; with a store on disk also [`Error::DiskFull`] and [`Error::LogFailed`].
+    /// As [`Handle::get`]. With on-disk storage, also [`Error::DiskFull`] and [`Error::LogFailed`].
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
         let delete = |shard: &mut Shard, key: &[u8]| shard.delete(key);
         let key = key.as_ref().to_vec();
@@ -158,8 +158,8 @@ impl Handle {
         self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, delete, copies).await
     }
 
-    /// The value of `key`, whose expiry is changed in the same step: for sessions that live as long as
-    /// they are used.
+    /// Atomically returns the value of `key` and sets its expiry, for example to implement sliding
+    /// session expiry.
     ///
     /// # Errors
     ///
@@ -182,7 +182,7 @@ impl Handle {
         self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, touch, copies).await
     }
 
-    /// Deletes `key` and returns the value that it had. Of several callers at the same time, only one gets
+    /// Atomically deletes `key` and returns its value. Of several concurrent callers, only one gets
     /// the value.
     ///
     /// # Errors
@@ -195,7 +195,7 @@ impl Handle {
         self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, take, copies).await
     }
 
-    /// Deletes `key` if it still has the value of `version`. Returns whether it had.
+    /// Deletes `key` only if its current version is `version`. Returns true if it was deleted.
     ///
     /// # Errors
     ///
@@ -209,7 +209,8 @@ impl Handle {
         self.on_owner(Access::Write, key.as_ref().to_vec(), delete).await
     }
 
-    /// Appends to the value of `key`, or sets it if there is none. Returns the new length in bytes.
+    /// Appends to the value of `key`, creating the key if it does not exist. Returns the new length
+    /// in bytes.
     ///
     /// # Errors
     ///
@@ -227,12 +228,12 @@ impl Handle {
         self.with_owner(KeyWork { access: Access::Write, key, bytes }, append, copies).await
     }
 
-    /// Adds `delta` to the decimal integer under `key`, which counts as 0 if the key has no value.
-    /// Returns the sum.
+    /// Adds `delta` to the decimal integer stored at `key` and returns the new value. A missing key
+    /// counts as 0.
     ///
     /// # Errors
     ///
-    /// [`Error::NotAnInteger`], [`Error::Overflow`], and as [`Handle::set`].
+    /// [`Error::NotAnInteger`], [`Error::Overflow`], and the errors of [`Handle::set`].
     pub async fn increment(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
         let add = move |shard: &mut Shard, key: &[u8]| shard.increment(key, delta);
         let key = key.as_ref().to_vec();
@@ -241,7 +242,7 @@ impl Handle {
         self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, add, copies).await
     }
 
-    /// Sets or removes the expiry of `key`. Returns whether the key has a value.
+    /// Sets or removes the expiry of `key`. Returns true if the key exists.
     ///
     /// # Errors
     ///
@@ -253,7 +254,8 @@ impl Handle {
         self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, expire, copies).await
     }
 
-    /// Like [`Handle::run_on_all`], for work on this node's own copies.
+    /// Like [`Handle::run_on_all`], but also allowed in a cluster, where it sees only the local
+    /// replicas.
     pub(crate) async fn on_all_shards<T: Send + 'static>(
         &self,
         access: Access,
@@ -275,17 +277,17 @@ impl Handle {
         Ok(results)
     }
 
-    /// Waits until all writes of this node are on disk, also those that asked for less
-    /// ([`SetOptions::durability`]).
+    /// Waits until all writes of this node are on disk, including those made with a weaker
+    /// [`SetOptions::durability`].
     ///
     /// # Errors
     ///
-    /// [`Error::NotDurable`] where a log has failed, and as [`Handle::get`].
+    /// [`Error::NotDurable`] if a write-ahead log has failed, and the errors of [`Handle::get`].
     pub async fn sync(&self) -> Result<(), Error> {
         self.on_all_shards(Access::Local, Shard::hold_all).await.map(|_| ())
     }
 
-    /// Counters and sizes, summed over all shards.
+    /// Returns storage counters and sizes, summed over all shards.
     ///
     /// # Errors
     ///
@@ -298,7 +300,8 @@ impl Handle {
         Ok(total)
     }
 
-    /// Counters and sizes of the logs, summed over all shards; `None` for stores without a log.
+    /// Returns write-ahead log counters and sizes, summed over all shards, or `None` if the backend
+    /// has no log.
     ///
     /// # Errors
     ///
@@ -312,25 +315,26 @@ impl Handle {
         Ok(total)
     }
 
-    /// Takes a snapshot while the store serves; without a `name` it is named by the time. The
-    /// snapshot holds all writes that were acknowledged before, and shares its files with the store
-    /// for as long as both keep them. `gridkv restore` makes a data directory of it. If the future
-    /// is dropped, the snapshot is taken all the same.
+    /// Takes an online snapshot. Without a `name`, it is named after the current time.
+    ///
+    /// The snapshot contains all writes acknowledged before the call, and shares its files with the
+    /// store for as long as both keep them. `gridkv restore` turns it into a data directory.
+    /// Dropping the future does not cancel the snapshot.
     ///
     /// # Errors
     ///
-    /// [`SnapshotError`]; nothing of the snapshot is left.
+    /// Returns a [`SnapshotError`]. No partial snapshot is left behind.
     pub async fn snapshot(&self, name: Option<&str>) -> Result<SnapshotInfo, SnapshotError> {
         self.check_usable()?;
         snapshot::start(self, name, None)?.await.unwrap_or_else(|_| Err(Error::Interrupted.into()))
     }
 
-    /// Removes all keys. Waits where a log has no room at the moment.
+    /// Removes all keys. Waits if a write-ahead log is temporarily out of space.
     ///
     /// # Errors
     ///
-    /// As [`Handle::get`], [`Error::LogFailed`] and [`Error::NotDurable`]; other shards may have been
-    /// cleared.
+    /// As [`Handle::get`], plus [`Error::LogFailed`] and [`Error::NotDurable`]. Some shards may
+    /// have been cleared.
     pub async fn clear(&self) -> Result<(), Error> {
         if let Some(cluster) = self.node.cluster {
             return cluster.clear(self).await;
@@ -341,7 +345,7 @@ impl Handle {
         })
     }
 
-    /// Lets a core begin a transaction, and waits for its reply.
+    /// Starts a transaction on a core and waits for its reply.
     pub(crate) async fn transact(
         &self,
         core: usize,
@@ -355,14 +359,14 @@ impl Handle {
         reply.await.map_err(|_| Error::Interrupted)?
     }
 
-    /// The number of shards. [`Handle::shard_of`] is always below it.
+    /// Returns the number of shards. [`Handle::shard_of`] is always less than this.
     #[must_use]
     pub fn shard_count(&self) -> u16 {
         self.node.layout.shard_count
     }
 
-    /// The shard that owns `key`. One call of [`Handle::run_on`] can use several keys of the same
-    /// shard.
+    /// Returns the shard that owns `key`. One call to [`Handle::run_on`] can access multiple keys
+    /// of the same shard.
     #[must_use]
     pub fn shard_of(&self, key: impl AsRef<[u8]>) -> u16 {
         ShardRange::owner(self.token_of(key.as_ref()), self.node.layout.shard_count).0
@@ -373,13 +377,13 @@ impl Handle {
         self.node.token_keys.current().token(key)
     }
 
-    /// Whether keys have copies on other nodes.
+    /// Returns true if the node is part of a cluster.
     #[inline]
     pub(crate) fn is_replicated(&self) -> bool {
         self.node.is_replicated()
     }
 
-    /// The state of the cluster, as the control core knows it.
+    /// Returns the control core's view of the cluster state.
     pub(crate) async fn cluster_state(&self) -> Result<ClusterState, Error> {
         let cluster_state = self.on_core(CONTROL_CORE, |state: &mut CoreState| {
             state.core.replication.as_ref().and_then(|replication| replication.state().cloned())
@@ -393,7 +397,7 @@ impl Handle {
         &self.node
     }
 
-    /// Runs `work` with the shard of `key` on its core, and runs it again if it has to wait for a
+    /// Runs `work` with the shard of `key` on its core, and reruns it if it has to wait for the
     /// disk.
     pub(crate) async fn on_owner<T: Send + 'static>(
         &self,
@@ -404,7 +408,8 @@ impl Handle {
         self.with_owner(KeyWork { access, key, bytes: 0 }, work, Copies::default()).await
     }
 
-    /// The call as a command for another node, in a cluster.
+    /// In a cluster, builds the equivalent command so that the call can be forwarded to another
+    /// node.
     fn as_command<T>(
         &self,
         words: impl FnOnce() -> Option<Words>,
@@ -414,7 +419,7 @@ impl Handle {
         Copies { stamp: None, equivalent: words.map(|words| Equivalent { words, read }) }
     }
 
-    /// Like [`Handle::on_owner`], for work that carries `bytes` besides the key.
+    /// Like [`Handle::on_owner`], for work that holds `bytes` of payload in addition to the key.
     async fn with_owner<T: Send + 'static>(
         &self,
         KeyWork { access, key, bytes }: KeyWork,
@@ -427,14 +432,14 @@ impl Handle {
         let (job, answer) = repeatable_about(header, Some(token), work, copies);
         let core = self.node.layout.core_of(token);
         self.post(core, Message::Job(job)).await?;
-        // A read has changed nothing, however it ended.
+        // An interrupted read has no effect, so its outcome is never unknown.
         let is_read = access == Access::Read;
         let interrupted = |_| if is_read { self.stopped(core) } else { Error::Interrupted };
         self.wait_for(answer).await.map_err(interrupted)?
     }
 
-    /// Runs `work` with the shards of a core, and runs it again if it has to wait for a disk. Before `work` fails
-    /// with [`Error::Busy`] it changes nothing, or keeps track of its changes.
+    /// Runs `work` with the shards of a core, and reruns it if it has to wait for the disk. Before
+    /// failing with [`Error::Busy`], `work` must either change nothing or remember its progress.
     pub(crate) async fn again_on<T: Send + 'static>(
         &self,
         core: usize,
@@ -444,7 +449,7 @@ impl Handle {
         self.wait_for(answer).await.map_err(|_| Error::Interrupted)?
     }
 
-    /// Posts such `work`; the receiver gets the result.
+    /// Posts retryable `work` to a core and returns the receiver of its result.
     pub(crate) async fn start_again_on<T: Send + 'static>(
         &self,
         core: usize,
@@ -455,8 +460,7 @@ impl Handle {
         Ok(answer)
     }
 
-    /// Runs `work` with the shards of a core, once. The result is returned when the writes of `work`
-    /// are durable.
+    /// Runs `work` once with the shards of a core. Returns its result when its writes are durable.
     pub(crate) async fn on_shards<T: Send + 'static>(
         &self,
         core: usize,
@@ -466,12 +470,13 @@ impl Handle {
         self.wait_for(answer).await.map_err(|_| Error::Interrupted)?
     }
 
-    /// Waits for an answer of a core: see [`patience`].
+    /// Waits for a result from a core, spinning first if configured. See `spin::wait_for`.
     pub(crate) fn wait_for<F: Future + Unpin>(&self, answer: F) -> impl Future<Output = F::Output> {
         spin::wait_for(self.node.config.idle, answer)
     }
 
-    /// Like [`Handle::on_shards`], for work on any keys, which waits until none of them is claimed.
+    /// Like [`Handle::on_shards`], for work that may access any key. It waits until no key is
+    /// locked.
     async fn on_any_key<T: Send + 'static>(
         &self,
         core: usize,
@@ -481,7 +486,7 @@ impl Handle {
         self.wait_for(answer).await.map_err(|_| Error::Interrupted)?
     }
 
-    /// Posts `work` to a core; the receiver gets the result.
+    /// Posts `work` to a core and returns the receiver of its result.
     async fn start_on_shards<T: Send + 'static>(
         &self,
         core: usize,
@@ -493,8 +498,7 @@ impl Handle {
         Ok(answer)
     }
 
-    /// Runs `work` on a core. It only looks at state outside the shards, and writes nothing to
-    /// them.
+    /// Runs `work` on a core. It must not write to the shards.
     pub(crate) async fn on_core<C: CallTarget + ?Sized, T: Send + 'static>(
         &self,
         core: usize,
@@ -503,7 +507,7 @@ impl Handle {
         self.start_on_core(core, work).await?.await.map_err(|_| Error::Interrupted)
     }
 
-    /// Posts `work` to a core; the receiver gets the result.
+    /// Posts `work` to a core and returns the receiver of its result.
     async fn start_on_core<C: CallTarget + ?Sized, T: Send + 'static>(
         &self,
         core: usize,
@@ -518,7 +522,7 @@ impl Handle {
         Ok(receiver)
     }
 
-    /// Refuses a call that could never be answered.
+    /// Rejects a call that could never complete.
     #[inline]
     fn check_usable(&self) -> Result<(), Error> {
         if !self.outlasts_closing && self.node.closed.load(Ordering::Acquire) {
@@ -538,7 +542,7 @@ impl Handle {
         self.node.ports[core].post(message).await.map_err(|_| self.stopped(core))
     }
 
-    /// The reason why a core does not answer.
+    /// Returns the error for a core that no longer accepts calls.
     fn stopped(&self, core: usize) -> Error {
         if self.node.closed.load(Ordering::Acquire) {
             Error::Closed
@@ -547,7 +551,7 @@ impl Handle {
         }
     }
 
-    /// Runs `work` on all cores at the same time.
+    /// Runs `work` on all cores in parallel.
     pub(crate) async fn on_all_cores<C: CallTarget + ?Sized, T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut C) -> T + Clone + Send + 'static,

@@ -1,4 +1,4 @@
-//! Calls that take effect once, however often they are repeated.
+//! Idempotent calls, which take effect once however often they are retried.
 
 use gridkv_core::error::Error;
 use gridkv_core::job::{Access, Copies};
@@ -7,7 +7,7 @@ use gridkv_core::shard::{Current, RequestId, SetOptions, SetOutcome, Shard, Upda
 use super::{Handle, KeyWork};
 use crate::api::closure;
 
-/// A call with an id: see [`Handle::once`].
+/// A handle for calls with an idempotency ID. See [`Handle::once`].
 #[derive(Clone, Debug)]
 pub struct Once {
     handle: Handle,
@@ -16,9 +16,12 @@ pub struct Once {
 }
 
 impl Handle {
-    /// Calls that can be repeated after an [unknown outcome](crate::Outcome::Unknown). The first one with this `id` that
-    /// changes a key leaves its answer with the value. A repeat within two minutes, through any node and after any
-    /// crash, returns that answer and does nothing. The [guide](crate::guide::consistency#exactly-once) has the limits.
+    /// Returns a handle for calls that are safe to retry after an [unknown
+    /// outcome](crate::Outcome::Unknown).
+    ///
+    /// The first call with this `id` that modifies a key stores its result with the value. A retry
+    /// within two minutes, through any node and after any crash, returns that result and has no
+    /// effect. See the [guide](crate::guide::consistency#exactly-once) for the limits.
     ///
     /// Without an executor, pass its calls to [`Blocking::wait`](crate::Blocking::wait).
     ///
@@ -30,7 +33,7 @@ impl Handle {
     /// let payment = store.once("payment:17");
     /// assert_eq!(payment.increment("balance", 30).await?, 30);
     /// assert_eq!(store.increment("balance", 1).await?, 31);
-    /// assert_eq!(payment.increment("balance", 30).await?, 30, "the first answer");
+    /// assert_eq!(payment.increment("balance", 30).await?, 30, "the original result");
     /// assert_eq!(store.get("balance").await?.as_deref(), Some(&b"31"[..]));
     /// # Ok::<(), gridkv::Error>(())
     /// # })?;
@@ -45,18 +48,20 @@ impl Handle {
 }
 
 impl Once {
-    /// The call with this number, among those of one caller that makes one at a time under one id. A higher number
-    /// replaces the answer of a lower one, so a busy key keeps one answer for each caller.
+    /// Sets the sequence number of the call, for a caller that issues one call at a time under the
+    /// same ID. A higher number replaces the stored result of a lower one, so a busy key stores
+    /// only one result per caller.
     #[must_use]
     pub fn sequence(&self, number: u64) -> Self {
         Self { sequence: number, ..self.clone() }
     }
 
-    /// Adds `delta` to the integer under `key`. A repeat returns the sum of the first call, not the present value.
+    /// Adds `delta` to the integer at `key`. A retry returns the result of the first call, not the
+    /// current value.
     ///
     /// # Errors
     ///
-    /// [`Error::Once`], [`Error::NotUpgraded`], and as [`Handle::increment`].
+    /// [`Error::Once`], [`Error::NotUpgraded`], and the errors of [`Handle::increment`].
     pub async fn increment(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
         let id = self.request(&[b"increment", &delta.to_le_bytes()]);
         let add = move |shard: &mut Shard, key: &[u8]| {
@@ -65,7 +70,8 @@ impl Once {
         self.run(key.as_ref(), id, 0, add).await.and_then(sized).map(i64::from_le_bytes)
     }
 
-    /// Adds `delta` to the integer in a field of a hash. An id counts for the whole key: each field needs another.
+    /// Adds `delta` to the integer in a hash field. An ID applies to the entire key, so each field
+    /// needs a different one.
     ///
     /// # Errors
     ///
@@ -85,7 +91,7 @@ impl Once {
         self.run(key.as_ref(), id, bytes, add).await.and_then(sized).map(i64::from_le_bytes)
     }
 
-    /// Appends to the value of `key`. A repeat returns the length after the first call, in bytes.
+    /// Appends to the value of `key`. A retry returns the length in bytes after the first call.
     ///
     /// # Errors
     ///
@@ -104,8 +110,8 @@ impl Once {
         Ok(u64::from_le_bytes(len) as usize)
     }
 
-    /// As [`Handle::set_with`], as durable as the node's writes are. Returns whether the condition held: so a caller
-    /// whose reply was lost learns that it has the lock.
+    /// Like [`Handle::set_with`], with the node's default durability. Returns true if the condition
+    /// held, so a caller whose reply was lost can learn, for example, that it acquired a lock.
     ///
     /// # Errors
     ///
@@ -127,8 +133,8 @@ impl Once {
         Ok(self.run(key.as_ref(), id, bytes, set).await? == [1])
     }
 
-    /// As [`Handle::update_with`], with an answer of at most 4 KiB. Closures cannot be compared: any update under this id
-    /// counts as a repeat.
+    /// Like [`Handle::update_with`], with a result of at most 4 KiB. Closures cannot be compared,
+    /// so any update with this ID counts as a retry.
     ///
     /// # Errors
     ///
@@ -161,7 +167,7 @@ impl Once {
     }
 }
 
-/// The bytes of an answer that is a number.
+/// Converts a stored result to the bytes of a number.
 fn sized(answer: Vec<u8>) -> Result<[u8; 8], Error> {
     answer.try_into().map_err(|_| Error::Once(gridkv_core::error::OnceRefusal::OtherRequest))
 }

@@ -1,4 +1,5 @@
-//! Reads of one key: from the shard's read index in the calling thread, or else from its core.
+//! Single-key reads, served from the shard's read index on the calling thread if possible, and
+//! otherwise by the shard's core.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -16,25 +17,27 @@ use crate::api::value::ValueGuard;
 use crate::runtime::clock::wall_time;
 
 impl Handle {
-    /// The value of `key`.
+    /// Returns the value of `key`.
     ///
-    /// A key that was recently read or written by a single call is read in the calling thread, without a lock
-    /// ([`Builder::shared_reads`](crate::Builder::shared_reads)); so are keys without a value. The result is the one that the
-    /// core would give. In a cluster that needs [`Consistency::One`](crate::Consistency::One) and a copy on this node.
-    /// The future is then ready at once, so a loop of reads does not yield to other tasks, and it does not wait for a write
-    /// that has had no answer yet.
+    /// A key that was recently read or written by a single-key call is read on the calling thread
+    /// without locks ([`Builder::shared_reads`](crate::Builder::shared_reads)). This includes keys
+    /// that do not exist. The result is the same as the core would return. In a cluster, this path
+    /// requires [`Consistency::One`](crate::Consistency::One) and a replica on this node. The
+    /// future is then ready immediately, so a loop of reads does not yield to other tasks, and a
+    /// read does not wait for a write that has not been acknowledged yet.
     ///
     /// # Errors
     ///
-    /// [`Error::WrongType`] for a hash; [`Error::Closed`], [`Error::CoreStopped`], [`Error::Interrupted`]; with a store on disk also
-    /// [`Error::Read`], and [`Error::NotDurable`] for a value whose write will not be durable.
+    /// [`Error::WrongType`] for a hash, [`Error::Closed`], [`Error::CoreStopped`] and
+    /// [`Error::Interrupted`]. With on-disk storage, also [`Error::Read`], and
+    /// [`Error::NotDurable`] for a value whose write cannot be made durable.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         let get = |shard: &mut Shard, key: &[u8]| Ok(shard.get(key)?.map(<[u8]>::to_vec));
         self.read(key, |hit| hit.value(), get).await
     }
 
-    /// Like [`Handle::get`], but the value is aligned to 16 bytes, for `rkyv::access` and its like, and its memory is
-    /// used again by the thread's next read.
+    /// Like [`Handle::get`], but the value is aligned to 16 bytes for zero-copy access such as
+    /// `rkyv::access`, and its buffer is reused by the thread's next read.
     ///
     /// # Errors
     ///
@@ -44,7 +47,7 @@ impl Handle {
         self.read(key, ValueGuard::of_hit, get).await
     }
 
-    /// The value of `key` with its version, for a later compare-and-set.
+    /// Returns the value of `key` with its version, for a later compare-and-set.
     ///
     /// # Errors
     ///
@@ -56,7 +59,7 @@ impl Handle {
         self.read(key, copy, Shard::get_versioned).await
     }
 
-    /// Whether `key` has a value.
+    /// Returns true if `key` exists.
     ///
     /// # Errors
     ///
@@ -65,7 +68,8 @@ impl Handle {
         self.read(key, |hit| Some(hit.value_len().is_some()), Shard::exists).await
     }
 
-    /// The time until `key` expires: `None` without a value, `Some(None)` if it never expires.
+    /// Returns the time until `key` expires: `None` if it does not exist, `Some(None)` if it has no
+    /// expiry.
     ///
     /// # Errors
     ///
@@ -80,15 +84,17 @@ impl Handle {
         Ok(expiry.await?.map(|at| at.map(left)))
     }
 
-    /// The value of `key`. If there is none, `load` makes it, and it is stored with this expiry. A value that was written
-    /// meanwhile stays, and is returned.
+    /// Returns the value of `key`. If the key does not exist, computes the value with `load` and
+    /// stores it with `expiry`. If another write sets the key in the meantime, that value is kept
+    /// and returned.
     ///
-    /// Of this engine's callers one at a time loads a key, while the others wait for its value. If it fails or is dropped,
-    /// the next one loads. So `load` must not make this call for the same key.
+    /// Within one engine, only one caller at a time loads a key while the others wait for its
+    /// value. If that load fails or is dropped, the next caller loads. `load` must therefore not
+    /// call this method for the same key.
     ///
     /// # Errors
     ///
-    /// The error of this caller's `load`, and as [`Handle::set`].
+    /// The error of this caller's `load`, and the errors of [`Handle::set`].
     pub async fn get_or_try_insert_with<E: From<Error>>(
         &self,
         key: impl AsRef<[u8]>,
@@ -97,7 +103,7 @@ impl Handle {
     ) -> Result<Vec<u8>, E> {
         let (key, mut permit) = (key.as_ref(), None);
         loop {
-            // Also with the permit: another load may have ended just before.
+            // Check again after getting the permit, because another load may have just completed.
             match self.get(key).await? {
                 Some(value) => return Ok(value),
                 None if permit.is_some() => break,
@@ -121,7 +127,7 @@ impl Handle {
     ) -> Result<T, Error> {
         match self.read_shared(key.as_ref(), here) {
             Some(found) => Ok(found),
-            // Boxed, since callers move this future before they poll it.
+            // Boxed to keep this future small, because callers move it before polling it.
             None => Box::pin(self.on_owner(Access::Read, key.as_ref().to_vec(), on_core)).await,
         }
     }
@@ -131,7 +137,7 @@ impl Handle {
         !self.node.index_readers.is_empty() && (!self.is_replicated() || self.level == Level::One)
     }
 
-    /// Reads a key in this thread; `None` if its core has to be asked.
+    /// Reads a key on the calling thread. Returns `None` if the read must go to the key's core.
     #[inline]
     pub(crate) fn read_shared<T>(
         &self,
@@ -156,7 +162,8 @@ impl Handle {
     }
 }
 
-/// Chooses reads at random distances, so that no cycle of keys is always seen at the same one.
+/// Samples reads at random intervals, so that a cyclic access pattern does not always sample the
+/// same key.
 #[inline]
 fn is_sampled() -> bool {
     thread_local! {

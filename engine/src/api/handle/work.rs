@@ -1,4 +1,4 @@
-//! The service's own work on the cores: closures and tasks that run where the data is.
+//! Application closures and tasks that run on the core that owns the data.
 
 use gridkv_core::error::Error;
 use gridkv_core::job::{Access, Copies, JobHeader, repeatable_about};
@@ -12,18 +12,19 @@ use crate::runtime::mailbox::Message;
 use crate::runtime::state::CoreState;
 
 impl Handle {
-    /// Runs `work` on the core that owns `key`, with the key's shard: any number of operations at
-    /// the cost of one hop. While it runs, the core does nothing else. After a panic in it ([`Error::Panicked`])
-    /// its earlier writes stay, except those of an unfinished [`Shard::transaction`].
+    /// Runs `work` with the shard of `key` on the core that owns it, so any number of operations
+    /// cost one cross-thread hop. The core does nothing else while `work` runs. If `work` panics
+    /// ([`Error::Panicked`]), its earlier writes are kept, except those of an unfinished
+    /// [`Shard::transaction`].
     ///
-    /// `work` cannot be run again, so the core blocks while it reads a value that is only on disk.
-    /// Use this call for values in memory, and the single calls for the rest. The result is
-    /// returned when the writes of `work` are as durable as the node's writes are. If that fails
-    /// the error is [`Error::NotDurable`], whatever `work` has returned.
+    /// `work` cannot be rerun, so the core blocks while it reads a value that is only on disk. Use
+    /// this method for values in memory, and the single-key calls otherwise. The result is returned
+    /// once the writes of `work` have the node's default durability. If that fails, the error is
+    /// [`Error::NotDurable`] regardless of the result of `work`.
     ///
     /// # Errors
     ///
-    /// As [`Handle::get`].
+    /// [`Error::Replicated`] in a cluster, and the errors of [`Handle::get`].
     pub async fn run_on<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -38,12 +39,13 @@ impl Handle {
         self.on_any_key(core, move |shards| shards.of(token).reading_now(work)).await?
     }
 
-    /// Replaces the value of `key` by the one that `change` returns, keeping its expiry; `None` deletes the key.
-    /// Returns the second value that `change` returned. Reading, changing and writing are one step, also in a
-    /// cluster, where the replicas agree on it ([`Consistency::Linearizable`](crate::Consistency::Linearizable)).
+    /// Atomically replaces the value of `key` with the one that `change` returns, keeping its
+    /// expiry. `None` deletes the key. Returns the second value returned by `change`. In a cluster
+    /// the update goes through consensus
+    /// ([`Consistency::Linearizable`](crate::Consistency::Linearizable)).
     ///
-    /// `change` runs on the core. It is run again from its start when another write came first or a disk had to be
-    /// read, so it must have no other effects. After a panic in it ([`Error::Panicked`]) the key is unchanged.
+    /// `change` runs on the core. It is rerun after a conflicting write or a disk read, so it must
+    /// have no side effects. If it panics ([`Error::Panicked`]), the key is unchanged.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -73,8 +75,9 @@ impl Handle {
         self.update_with(key, closure::keeping_expiry(change)).await
     }
 
-    /// Like [`Handle::update`], but `change` gets the time, and sets the expiry. The example `rate_limit` is a token
-    /// bucket that works the same on one node and in a cluster.
+    /// Like [`Handle::update`], but `change` also receives the current time and sets the expiry.
+    /// The `rate_limit` example uses it for a token bucket that works on a single node and in a
+    /// cluster.
     ///
     /// # Errors
     ///
@@ -88,13 +91,14 @@ impl Handle {
         self.on_owner(Access::Write, key.as_ref().to_vec(), update).await
     }
 
-    /// Runs `work` on the core that owns `key`, with the key's shard, and writes all its changes at once: see
-    /// [`Shard::transaction`]. Unlike [`Handle::run_on`] it never blocks the core: where a value has to be read from
-    /// disk first, `work` is run again from its start once the value is there. So `work` must change nothing but the
-    /// shard.
+    /// Runs `work` with the shard of `key` on the core that owns it, and commits all its writes
+    /// atomically. See [`Shard::transaction`]. Unlike [`Handle::run_on`], it never blocks the core:
+    /// if a value must be read from disk, `work` is rerun once the value is in memory. `work` must
+    /// therefore have no side effects outside the shard.
     ///
-    /// All its keys must have the hash tag of `key`: the same part in braces, such as `{alice}:visits` and
-    /// `{alice}:seen`. Others fail with [`Error::WrongTag`], however many shards there are.
+    /// Every key that it accesses must have the same hash tag (the part in braces) as `key`, such
+    /// as `{alice}:visits` and `{alice}:seen`. Other keys fail with [`Error::WrongTag`], regardless
+    /// of the number of shards.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -120,8 +124,8 @@ impl Handle {
     ///
     /// # Errors
     ///
-    /// The errors of `work` and of [`Shard::transaction`], after which nothing was written; [`Error::Replicated`] in a
-    /// cluster, and as [`Handle::set`].
+    /// The errors of `work` and of [`Shard::transaction`], in which case nothing was written;
+    /// [`Error::Replicated`] in a cluster; and the errors of [`Handle::set`].
     pub async fn transaction<T: Send + 'static, E: From<Error> + Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -141,9 +145,10 @@ impl Handle {
         self.wait_for(answer).await.map_err(|_| Error::Interrupted)??
     }
 
-    /// Starts a task on the core that owns `key`, where it uses the keys of that core without a hop: see [`Local`].
-    /// The future is made on the core, and need not be `Send`. The returned [`JoinHandle`] waits for
-    /// the task's result; the task goes on if it is dropped. A panic ends the task, and not the core.
+    /// Spawns a task on the core that owns `key`, where it accesses that core's keys without a
+    /// cross-thread hop. See [`Local`]. The future is created on the core and need not be `Send`.
+    /// Await the returned [`JoinHandle`] for the result; dropping it detaches the task. A panic
+    /// ends the task but not the core.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -166,8 +171,9 @@ impl Handle {
     ///
     /// # Errors
     ///
-    /// [`Error::Closed`], [`Error::CoreStopped`]. The returned future fails with [`Error::Panicked`], or
-    /// with [`Error::Interrupted`] when the core stops before the task has ended.
+    /// [`Error::Closed`], [`Error::CoreStopped`]. The returned future fails with
+    /// [`Error::Panicked`], or with [`Error::Interrupted`] if the core stops before the task
+    /// completes.
     pub async fn spawn_on<T: Send + 'static, F: Future<Output = T> + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -175,7 +181,7 @@ impl Handle {
     ) -> Result<JoinHandle<T>, Error> {
         let core = self.node.layout.core_of(self.token_of(key.as_ref()));
         let (sender, answer) = oneshot::async_channel();
-        // The task's calls are not refused while the engine stops.
+        // The task's calls keep working while the engine shuts down.
         let handle = Self { outlasts_closing: true, ..self.clone() };
         let start = move |state: &mut CoreState| {
             let local = Local::new(handle, state.shard_access());
@@ -185,13 +191,13 @@ impl Handle {
         Ok(JoinHandle { answer })
     }
 
-    /// Runs `work` on every core, once for each of its shards, all cores at the same time. Results
-    /// are in the order of the shards. As with [`Handle::run_on`], a core blocks while it reads
-    /// values from disk.
+    /// Runs `work` once for each shard, on all cores in parallel. Returns the results in shard
+    /// order. As with [`Handle::run_on`], a core blocks while it reads values from disk.
     ///
     /// # Errors
     ///
-    /// As [`Handle::get`]; other cores may have run it all the same.
+    /// [`Error::Replicated`] in a cluster, and the errors of [`Handle::get`]. `work` may still have
+    /// run on other cores.
     pub async fn run_on_all<T: Send + 'static>(
         &self,
         work: impl Fn(&mut Shard) -> T + Clone + Send + 'static,

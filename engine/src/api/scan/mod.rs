@@ -1,7 +1,7 @@
-//! Walks over all keys, in the order of their tokens; or of their bytes, where the store keeps that order.
+//! Scans over all keys, in token order, or in byte order if the store maintains it.
 //!
-//! A position in a walk is a token, so the walk can go on from it after any writes, on any core, and after the table
-//! has grown. A key that exists from the first step to the last is found exactly once.
+//! A scan position is a token, so a scan can resume after any writes, on any core, and after the
+//! table has grown. A key that exists for the whole duration of a scan is returned exactly once.
 
 pub(crate) mod ordered;
 
@@ -22,29 +22,29 @@ use gridkv_storage::KeyRange;
 use crate::api::handle::Handle;
 use crate::runtime::mailbox::Message;
 
-/// Keys, and the position from which to go on.
+/// A batch of keys and the position at which to resume.
 type TokenStep<P = Token> = Result<(Vec<Vec<u8>>, Option<P>), Error>;
 
-/// What is left of a walk.
+/// The remaining part of a scan.
 #[derive(Clone, Debug, Default)]
 struct Rest {
     keys: KeyRange,
-    /// The next token, if the store does not keep the order of keys.
+    /// The next token, if the store does not maintain key order.
     token: Option<Token>,
 }
 
-/// The result of one step of a walk.
+/// The result of one step of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ScanPage {
-    /// Keys, in no particular order. Empty pages are possible before the end.
+    /// The keys, in no particular order. A page may be empty even if the scan is not complete.
     pub keys: Vec<Vec<u8>>,
-    /// The position from which to go on; `None` after the last step.
+    /// The position at which to resume; `None` after the last step.
     pub next: Option<Cursor>,
 }
 
 impl Handle {
-    /// A walk over all keys; in a cluster, over the keys of the whole cluster.
+    /// Returns a scan over all keys. In a cluster, it covers the keys of the whole cluster.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -69,12 +69,13 @@ impl Handle {
         Keys { handle, found: VecDeque::new(), rest: Some(Rest::default()), step: None }
     }
 
-    /// One step of a walk over all keys that begin with `prefix`: at most some thousands at a time. For walks that
-    /// go on elsewhere or later; [`Handle::keys`] is simpler.
+    /// Returns one page, of at most a few thousand keys, of a scan over the keys that start with
+    /// `prefix`. Use this for scans that resume later or elsewhere; otherwise [`Handle::keys`] is
+    /// simpler.
     ///
     /// # Errors
     ///
-    /// As [`Handle::get`]; the step can be repeated.
+    /// Returns the same errors as [`Handle::get`]. The call can be retried.
     pub async fn scan(&self, from: Cursor, prefix: impl AsRef<[u8]>) -> Result<ScanPage, Error> {
         let (mut keys, mut next) = (Vec::new(), from.token());
         while let Some(from) = next {
@@ -90,7 +91,7 @@ impl Handle {
     }
 }
 
-/// A walk over keys: see [`Handle::keys`]. Also a [`Stream`].
+/// A scan over keys; see [`Handle::keys`]. It also implements [`Stream`].
 pub struct Keys {
     handle: Handle,
     found: VecDeque<Vec<u8>>,
@@ -105,17 +106,19 @@ impl std::fmt::Debug for Keys {
 }
 
 impl Keys {
-    /// Returns only keys that begin with `prefix`: see [`Keys::range`].
+    /// Restricts the scan to keys that start with `prefix`; see [`Keys::range`].
     #[must_use]
     pub fn prefix(mut self, prefix: impl Into<Vec<u8>>) -> Self {
         self.rest = Some(Rest { keys: KeyRange::of_prefix(prefix.into()), token: None });
         self
     }
 
-    /// Returns only keys in a range of bytes.
+    /// Restricts the scan to keys in a lexicographic range.
     ///
-    /// With storage `lsm` or an [ordered index](crate::Builder::ordered_index) the walk is in the order of keys, and costs
-    /// what it finds. Otherwise it looks at all keys, and is in no particular order. In a cluster, all nodes must keep the order.
+    /// With `lsm` storage or an [ordered index](crate::Builder::ordered_index), keys are returned
+    /// in order and the cost is proportional to the number of results. Otherwise the scan examines
+    /// all keys and returns them in no particular order. In a cluster, an ordered scan requires
+    /// that all nodes maintain key order.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -132,7 +135,7 @@ impl Keys {
     /// ```
     #[must_use]
     pub fn range<K: AsRef<[u8]>>(mut self, keys: impl RangeBounds<K>) -> Self {
-        // The first key behind another one has a zero more.
+        // The immediate successor of a key is that key followed by a zero byte.
         let after = |key: &K| [key.as_ref(), &[0]].concat();
         let first = match keys.start_bound() {
             Bound::Included(key) => key.as_ref().to_vec(),
@@ -148,17 +151,19 @@ impl Keys {
         self
     }
 
-    /// Returns the values, too. They are read a little later than their keys; a key that is gone by then is left out.
+    /// Converts this into a scan over keys and values. Values are read shortly after their keys; a
+    /// key that no longer exists by then is skipped.
     #[must_use]
     pub const fn entries(self) -> Entries {
         Entries { keys: self, found: VecDeque::new() }
     }
 
-    /// The next key; `None` after the last. If the future is dropped early, no key is lost.
+    /// Returns the next key, or `None` at the end of the scan. Dropping the future early does not
+    /// lose a key.
     ///
     /// # Errors
     ///
-    /// As [`Handle::get`]. The walk can go on after an error.
+    /// Returns the same errors as [`Handle::get`]. The scan can continue after an error.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, Error> {
         std::future::poll_fn(|context| self.poll_key(context)).await.transpose()
     }
@@ -192,7 +197,7 @@ impl Stream for Keys {
 /// A key and its value.
 type KeyValue = (Vec<u8>, Vec<u8>);
 
-/// A walk over keys and their values: see [`Keys::entries`].
+/// A scan over keys and their values; see [`Keys::entries`].
 #[derive(Debug)]
 pub struct Entries {
     keys: Keys,
@@ -200,13 +205,16 @@ pub struct Entries {
 }
 
 impl Entries {
-    /// The next key with a string, and that string; `None` after the last. Hashes are left out: [`Keys`] has them. If the future is dropped early, no key is lost.
+    /// Returns the next key that holds a string, with its value, or `None` at the end of the scan.
+    /// Hashes are skipped; use [`Keys`] to find them. Dropping the future early does not lose a
+    /// key.
     ///
     /// # Errors
     ///
-    /// As [`Handle::get`]. The walk can go on; a key whose value could not be read is left out.
+    /// Returns the same errors as [`Handle::get`]. The scan can continue; a key whose value could
+    /// not be read is skipped.
     pub async fn next(&mut self) -> Result<Option<KeyValue>, Error> {
-        /// Values that are read together.
+        /// The number of values read per batch.
         const BATCH: usize = 32;
         while self.found.is_empty() {
             let Some(first) = self.keys.next().await? else { break };
@@ -224,24 +232,24 @@ impl Entries {
     }
 }
 
-/// [`Keys`] for a thread without an executor: an iterator.
+/// A blocking iterator over [`Keys`], for threads without an async executor.
 #[derive(Debug)]
 pub struct BlockingKeys(pub(crate) Keys);
 
 impl BlockingKeys {
-    /// Returns only keys that begin with `prefix`: see [`Keys::prefix`].
+    /// Restricts the scan to keys that start with `prefix`; see [`Keys::prefix`].
     #[must_use]
     pub fn prefix(self, prefix: impl Into<Vec<u8>>) -> Self {
         Self(self.0.prefix(prefix))
     }
 
-    /// Returns only keys in a range of bytes: see [`Keys::range`].
+    /// Restricts the scan to keys in a lexicographic range; see [`Keys::range`].
     #[must_use]
     pub fn range<K: AsRef<[u8]>>(self, keys: impl RangeBounds<K>) -> Self {
         Self(self.0.range(keys))
     }
 
-    /// Returns the values, too: see [`Keys::entries`].
+    /// Converts this into an iterator over keys and values; see [`Keys::entries`].
     pub fn entries(self) -> impl Iterator<Item = Result<KeyValue, Error>> {
         let mut entries = self.0.entries();
         std::iter::from_fn(move || block_on(entries.next()).transpose())
@@ -256,7 +264,7 @@ impl Iterator for BlockingKeys {
     }
 }
 
-/// A step in the order of keys, or of tokens if the store does not keep that order.
+/// Runs one scan step in key order, or in token order if the store does not maintain key order.
 async fn step_over(handle: Handle, rest: Rest) -> TokenStep<Rest> {
     let Rest { keys: range, token } = rest;
     if token.is_none()
@@ -278,7 +286,7 @@ async fn step(handle: &Handle, from: Token, range: KeyRange) -> TokenStep {
     step_own(handle, from, STEP_SLOTS, move |key| range.contains(key)).await
 }
 
-/// Starts a step of a walk on a core. It ends early when the receiver of its result is dropped.
+/// Starts a scan step on a core. The step is cancelled if the receiver of its result is dropped.
 async fn start_step<T: Send + 'static>(
     handle: &Handle,
     core: usize,
@@ -289,7 +297,8 @@ async fn start_step<T: Send + 'static>(
     Ok(answer)
 }
 
-/// The wanted keys among this node's own copies, and the position from which to go on.
+/// Runs one scan step over this node's local data. Returns the matching keys and the position at
+/// which to resume.
 pub(crate) async fn step_own(
     handle: &Handle,
     from: Token,

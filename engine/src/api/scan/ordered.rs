@@ -1,7 +1,8 @@
-//! Walks in the order of keys, over stores that keep it.
+//! Scans in key order, for stores that maintain it.
 //!
-//! Each shard has keys everywhere in this order. So a step asks all shards for keys from the same one on, and ends where
-//! the first of them has stopped. Nothing is kept between steps.
+//! Keys are distributed over the shards by hash, so each shard has keys throughout the key order. A
+//! step therefore requests keys from all shards, starting at the same key, and ends at the lowest
+//! key at which any shard stopped. No state is kept between steps.
 
 use gridkv_cluster::ShardRange;
 use gridkv_core::error::Error;
@@ -12,13 +13,13 @@ use gridkv_storage::KeyRange;
 use super::start_step;
 use crate::api::handle::Handle;
 
-/// Keys that each shard is asked for in a step.
+/// The number of keys requested from each shard per step.
 const STEP_KEYS: usize = 256;
 
-/// Keys in order, and the one from which to go on.
+/// A sorted batch of keys and the key at which to resume.
 type OrderedStep = (Vec<Vec<u8>>, Option<Vec<u8>>);
 
-/// The next keys of a range; `None` when a store does not keep their order.
+/// Returns the next keys of a range, or `None` if a store does not maintain key order.
 pub(super) async fn step(handle: &Handle, range: &KeyRange) -> Result<Option<OrderedStep>, Error> {
     if let Some(cluster) = handle.node().cluster {
         return cluster.scan_by_key(handle, range, STEP_KEYS).await;
@@ -26,7 +27,7 @@ pub(super) async fn step(handle: &Handle, range: &KeyRange) -> Result<Option<Ord
     step_own(handle, range, STEP_KEYS).await
 }
 
-/// As [`step`], among this node's own copies.
+/// Like [`step`], but scans only this node's local data.
 pub(crate) async fn step_own(
     handle: &Handle,
     range: &KeyRange,

@@ -1,13 +1,15 @@
-//! A store behind a program of the operator, which is run once for each call, without a shell.
+//! A remote store implemented by an operator-supplied program, which is run once per call, without
+//! a shell.
 //!
 //! ```text
-//! PROGRAM [ARGUMENT ...] put KEY       the file is on standard input
-//! PROGRAM [ARGUMENT ...] get KEY       the file goes to standard output
-//! PROGRAM [ARGUMENT ...] list FOLDER   the paths below it go to standard output, one a line
+//! PROGRAM [ARGUMENT ...] put KEY       reads the file from standard input
+//! PROGRAM [ARGUMENT ...] get KEY       writes the file to standard output
+//! PROGRAM [ARGUMENT ...] list FOLDER   writes the paths below FOLDER to standard output, one per line
 //! PROGRAM [ARGUMENT ...] delete KEY
 //! ```
 //!
-//! A call ends when the program does, not when its pipes do: `ssh` leaves a process behind that keeps them open.
+//! A call completes when the program exits, not when its pipes close, because `ssh` leaves a
+//! process behind that keeps them open.
 
 use std::io::{self, ErrorKind, Read, Write as _};
 use std::os::fd::AsFd;
@@ -21,13 +23,13 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::target::{ANSWER_BYTES_MAX, LOOK, Limits, Store, without_secrets};
 
-/// Most bytes of standard error that are kept.
+/// Maximum number of bytes retained from standard error.
 const SAID_BYTES_MAX: usize = 64 << 10;
 
-/// Most bytes that are taken from a pipe between two looks at the limits; no pipe holds more.
+/// Maximum number of bytes read from a pipe between checks of the limits. No pipe buffers more.
 const TURN_BYTES_MAX: u64 = 1 << 20;
 
-/// Interval at which a program is looked at whose pipes are closed: it is about to end.
+/// Polling interval for a program that has closed its pipes and is about to exit.
 const ENDING: Duration = Duration::from_millis(1);
 
 pub(super) struct CommandStore {
@@ -41,18 +43,18 @@ impl CommandStore {
         Self { program: program.to_owned(), arguments: arguments.to_vec(), limits }
     }
 
-    /// Runs the program. Returns its standard output.
+    /// Runs the program and returns its standard output.
     fn call(&self, verb: &str, key: &str, input: &[u8]) -> Result<Vec<u8>, String> {
         let failed = |why: &str| format!("`{} {verb} {key}`: {why}", self.program);
         let mut command = Command::new(&self.program);
         command.args(&self.arguments).args([verb, key]);
-        // Its own group, so that its children end with it when it is given up.
+        // Use a separate process group, so that the program's children are killed with it.
         command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .process_group(0);
-        // The node's password is none of its business.
+        // Do not leak the node's password or other secrets to the program.
         let names = std::env::vars_os().map(|(name, _)| name);
         for name in names.filter(|name| name.to_string_lossy().starts_with("GRIDKV_")) {
             command.env_remove(name);
@@ -65,7 +67,8 @@ impl CommandStore {
         })?;
         if !status.success() {
             let said = String::from_utf8_lossy(&running.said);
-            let last = said.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("nothing said");
+            let last =
+                said.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("no error output");
             return Err(failed(&format!("{status}: {}", without_secrets(last, &self.arguments))));
         }
         Ok(running.output)
@@ -93,24 +96,25 @@ impl Store for CommandStore {
     }
 }
 
-/// A program that was started. Each of its pipes is dropped at its end.
+/// A running program. Each pipe is dropped once it is exhausted.
 struct Running<'a> {
     child: Child,
-    /// What it has yet to be given.
+    /// The input that has not been written yet.
     input: &'a [u8],
     output: Vec<u8>,
     said: Vec<u8>,
 }
 
 impl Running<'_> {
-    /// Serves the pipes until the program has ended.
+    /// Services the pipes until the program exits.
     fn finish(&mut self, limits: &Limits) -> io::Result<ExitStatus> {
         let begun_at = Instant::now();
         self.child.stdin.iter().try_for_each(|pipe| ioctl_fionbio(pipe, true))?;
         self.child.stdout.iter().try_for_each(|pipe| ioctl_fionbio(pipe, true))?;
         self.child.stderr.iter().try_for_each(|pipe| ioctl_fionbio(pipe, true))?;
         loop {
-            // Asked first: all that it wrote before its end is in the pipes then.
+            // Check for exit first: everything written before the exit is then already in the
+            // pipes.
             let status = self.child.try_wait()?;
             self.give()?;
             take(&mut self.child.stdout, &mut self.output)?;
@@ -120,7 +124,7 @@ impl Running<'_> {
                 return Ok(status);
             }
             if self.output.len() > ANSWER_BYTES_MAX {
-                return Err(io::Error::other("its output has no end"));
+                return Err(io::Error::other("its output exceeds the size limit"));
             }
             limits.check(begun_at).map_err(io::Error::other)?;
             self.wait();
@@ -132,7 +136,7 @@ impl Running<'_> {
         match pipe.write(self.input) {
             Ok(len) => self.input = &self.input[len..],
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-            // Its status tells why, or else the file that is read back.
+            // The exit status, or verification of the upload, reports the failure.
             Err(error) if error.kind() == ErrorKind::BrokenPipe => self.input = &[],
             Err(error) => return Err(error),
         }
@@ -142,7 +146,7 @@ impl Running<'_> {
         Ok(())
     }
 
-    /// Waits until a pipe is ready, or it is time to look at the limits.
+    /// Waits until a pipe is ready or the limits must be checked again.
     fn wait(&self) {
         let Child { stdin, stdout, stderr, .. } = &self.child;
         let pipes = [
@@ -154,21 +158,21 @@ impl Running<'_> {
         let mut pipes: Vec<_> =
             pipes.map(|(it, flags)| PollFd::from_borrowed_fd(it, flags)).collect();
         let limit = Timespec::try_from(if pipes.is_empty() { ENDING } else { LOOK });
-        // A signal only makes the wait shorter.
+        // A signal only shortens the wait.
         let _ = poll(&mut pipes, Some(&limit.expect("the time is short")));
     }
 
     fn kill(&mut self) {
-        // The number of a process that was waited for may be another's by now.
+        // The PID of a process that has been reaped may have been reused.
         if matches!(self.child.try_wait(), Ok(None)) {
-            // Both fail only for a process that has ended.
+            // Both fail only if the process has already exited.
             let _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
             let _ = self.child.kill().and_then(|()| self.child.wait());
         }
     }
 }
 
-/// Takes what a pipe has now.
+/// Reads the bytes currently available from a pipe.
 fn take(pipe: &mut Option<impl Read>, bytes: &mut Vec<u8>) -> io::Result<()> {
     let Some(open) = pipe else { return Ok(()) };
     match open.take(TURN_BYTES_MAX).read_to_end(bytes) {

@@ -1,21 +1,23 @@
-//! Copies of snapshots on other machines.
+//! Uploads of snapshots to a remote store.
 //!
-//! A store has files by key, behind a command or in S3. A snapshot there has the id `NAME.CUT`, with its cut in
-//! milliseconds since 1970: a name that is used again overwrites nothing. The owner `MEMBER-DIRECTORY` has the start of
-//! its data directory's id: a cluster that was restored beside the original never touches the original's files.
+//! A store maps keys to files, and is either an external command or S3. An uploaded snapshot has
+//! the ID `NAME.CUT`, where the cut is a Unix time in milliseconds, so reusing a name overwrites
+//! nothing. The owner `MEMBER-DIRECTORY` includes a prefix of the data directory's ID, so a
+//! restored cluster that runs alongside the original never touches the original's files.
 //!
 //! ```text
-//! OWNER/ID/MANIFEST, SNAPSHOT, shard-0000/...   the snapshot's files, as they are
+//! OWNER/ID/MANIFEST, SNAPSHOT, shard-0000/...   the snapshot's files, unchanged
 //! complete/ID/OWNER                             its receipt: the files with their sizes and checksums
 //! damaged/ID/OWNER                              the same, for a snapshot whose records were damaged on the node
 //! ```
 //!
 //! # Invariants
 //!
-//! - A receipt is written after each file was read back and found equal, and is removed before any of them.
-//! - A snapshot is removed only when enough newer ones are whole: see `retention.rs`.
-//! - No core waits for a store: see `uploader.rs`.
-//! - No error text has a secret of the environment, or an argument of the command.
+//! - A receipt is written only after every file has been read back and verified, and is deleted
+//!   before any of the files.
+//! - A snapshot is deleted only when enough newer ones are complete. See `retention.rs`.
+//! - No core waits for the store. See `uploader.rs`.
+//! - Error messages never contain a secret from the environment or an argument of the command.
 
 mod command;
 mod receipt;
@@ -32,17 +34,17 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-pub use self::receipt::{Receipt, SentFile, SentPart, SnapshotId, copies, owner};
+pub use self::receipt::{Receipt, SentFile, SentPart, SnapshotId, list_parts, owner};
 pub(crate) use self::retention::SCHEDULED;
 pub use self::target::{SnapshotTarget, Store};
 pub(crate) use self::uploader::{UploadFigures, Uploader};
 
 impl SnapshotTarget {
-    /// Prepares calls of the store. Each fails after `timeout`, or once `quit` is set.
+    /// Opens the store. Each call to it fails after `timeout`, or once `quit` is set.
     ///
     /// # Errors
     ///
-    /// The problem with the target, in one line.
+    /// Returns a one-line message.
     pub fn open(&self, timeout: Duration, quit: Arc<AtomicBool>) -> Result<Box<dyn Store>, String> {
         let limits = target::Limits { timeout, quit };
         match &self.kind {

@@ -1,8 +1,8 @@
-//! The names of snapshots in a store, and the receipts that say which ones are complete.
+//! The names of snapshots in a remote store, and the receipts that mark them as complete.
 //!
 //! ```text
 //! format = 1
-//! members = ["a", "b", "c"]       all that have a part of the snapshot
+//! members = ["a", "b", "c"]       every member that has a part of the snapshot
 //! [[files]]
 //! path = "shard-0000/0000000001.log"
 //! bytes = 67108864
@@ -23,18 +23,18 @@ const FORMAT: u64 = 1;
 const COMPLETE: &str = "complete";
 const DAMAGED: &str = "damaged";
 
-/// The label of a node without a cluster.
+/// The label of a standalone node.
 const ALONE: &str = "node";
 
-/// Digits of a directory's id in the name of an owner.
+/// Number of digits of the directory ID in an owner name.
 const ID_DIGITS: usize = 12;
 
-/// A snapshot in a store: the same for the parts of all members. Older ones sort first.
+/// The ID of a snapshot in a store, shared by the parts of all members. Older snapshots sort first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SnapshotId {
-    /// Its cut, in milliseconds since 1970.
+    /// The cut, as a Unix time in milliseconds.
     pub cut_ms: u64,
-    /// Its name.
+    /// The name of the snapshot.
     pub name: String,
 }
 
@@ -52,14 +52,15 @@ impl fmt::Display for SnapshotId {
     }
 }
 
-/// The owner of the copies from a data directory. `member` is empty for a node without a cluster.
+/// Returns the owner name for uploads from a data directory. `member` is empty for a standalone
+/// node.
 #[must_use]
 pub fn owner(member: &str, directory_id: &str) -> String {
     let label = if member.is_empty() { ALONE.to_owned() } else { member_label(member) };
     format!("{label}-{directory_id:.ID_DIGITS$}")
 }
 
-/// The name of a member as a part of a key. Different names stay different.
+/// Escapes a member name for use in a key. Distinct names stay distinct.
 fn member_label(name: &str) -> String {
     let label = |(at, byte): (usize, u8)| match byte {
         b'-' | b'.' if at > 0 => char::from(byte).to_string(),
@@ -69,24 +70,24 @@ fn member_label(name: &str) -> String {
     name.bytes().enumerate().map(label).collect()
 }
 
-/// The part of a snapshot that one node has sent.
+/// The part of a snapshot that one node has uploaded.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SentPart {
     /// The snapshot.
     pub id: SnapshotId,
-    /// The node: see [`owner`].
+    /// The node that uploaded it. See [`owner`].
     pub owner: String,
-    /// True when records were damaged before they were sent.
+    /// True if records were already damaged before the upload.
     pub is_damaged: bool,
 }
 
 impl SentPart {
-    /// The [label](member_label) of the node.
+    /// Returns the [label](member_label) of the node.
     fn member(&self) -> &str {
         self.owner.rsplit_once('-').map_or(&self.owner, |(member, _)| member)
     }
 
-    /// The key of one of its files.
+    /// Returns the key of one of the part's files.
     pub(super) fn key_of(&self, path: &str) -> String {
         format!("{}/{}/{path}", self.owner, self.id)
     }
@@ -96,37 +97,37 @@ impl SentPart {
         format!("{folder}/{}/{}", self.id, self.owner)
     }
 
-    /// Reads its receipt.
+    /// Downloads and parses the part's receipt.
     ///
     /// # Errors
     ///
-    /// The problem, in one line.
+    /// Returns a one-line message.
     pub fn receipt(&self, store: &dyn Store) -> Result<Receipt, String> {
         let key = self.receipt_key();
         Receipt::parse(&store.get(&key)?).map_err(|why| format!("{key} is damaged: {why}"))
     }
 
-    /// Reads one of its files, and checks it.
+    /// Downloads one of the part's files and verifies its checksum.
     ///
     /// # Errors
     ///
-    /// The problem, in one line.
+    /// Returns a one-line message.
     pub fn fetch(&self, store: &dyn Store, file: &SentFile) -> Result<Vec<u8>, String> {
         let key = self.key_of(&file.path);
         let bytes = store.get(&key)?;
         if SentFile::of(&file.path, &bytes) != *file {
-            return Err(format!("{key} is damaged: it has changed since it was sent"));
+            return Err(format!("{key} is damaged: it has changed since the upload"));
         }
         Ok(bytes)
     }
 }
 
-/// All copies in a store that have a receipt, oldest first. Foreign files are passed over.
+/// Lists all parts in a store that have a receipt, oldest first. Ignores unrelated files.
 ///
 /// # Errors
 ///
-/// The problem, in one line.
-pub fn copies(store: &dyn Store) -> Result<Vec<SentPart>, String> {
+/// Returns a one-line message.
+pub fn list_parts(store: &dyn Store) -> Result<Vec<SentPart>, String> {
     let mut copies = Vec::new();
     for (folder, is_damaged) in [(COMPLETE, false), (DAMAGED, true)] {
         copies.extend(store.list(folder)?.iter().filter_map(|path| {
@@ -135,29 +136,30 @@ pub fn copies(store: &dyn Store) -> Result<Vec<SentPart>, String> {
         }));
     }
     copies.sort_unstable();
-    // A node that crashes before it notes an upload repeats it, and may find damage then.
+    // A node that crashes before recording an upload repeats it, and may find damage the second
+    // time.
     copies.dedup_by(|next, one| (&next.id, &next.owner) == (&one.id, &one.owner));
     Ok(copies)
 }
 
-/// What a node has sent of a snapshot.
+/// The manifest of the files that a node has uploaded for a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Receipt {
     format: u64,
-    /// Names of all members of its cluster; empty without one.
+    /// The names of all members of the cluster. Empty for a standalone node.
     pub members: Vec<String>,
-    /// Its files.
+    /// The uploaded files.
     pub files: Vec<SentFile>,
 }
 
-/// A file of a snapshot, as it was sent.
+/// An uploaded file of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SentFile {
-    /// Its path within the snapshot.
+    /// The path within the snapshot.
     pub path: String,
-    /// Its size.
+    /// The size in bytes.
     pub bytes: u64,
     xxh3: String,
 }
@@ -180,7 +182,7 @@ impl Receipt {
 
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
         let receipt: Self = read_sealed(bytes, FORMAT)?;
-        // A restore writes to these paths.
+        // A restore writes to these paths, so they must not escape its directory.
         if receipt.files.iter().all(|file| file.path.split('/').all(is_plain)) {
             Ok(receipt)
         } else {
@@ -188,9 +190,9 @@ impl Receipt {
         }
     }
 
-    /// The members of which there is no undamaged part of the snapshot `id` among the copies.
+    /// Returns the members that have no undamaged part of the snapshot `id` among the given parts.
     #[must_use]
-    pub fn lacking(&self, id: &SnapshotId, copies: &[SentPart]) -> Vec<&str> {
+    pub fn missing_members(&self, id: &SnapshotId, copies: &[SentPart]) -> Vec<&str> {
         let sound: Vec<&str> = copies
             .iter()
             .filter(|it| it.id == *id && !it.is_damaged)

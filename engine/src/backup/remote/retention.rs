@@ -1,17 +1,18 @@
-//! Removes a node's old snapshots from a store.
+//! Deletes a node's old snapshots from a remote store.
 //!
-//! A snapshot is *whole* when each member of its cluster has an undamaged part of it there, and the store lists all
-//! files of this node's part. Only whole ones count: while the uploads of one member fail, the others keep their
-//! parts of the last snapshots that can be restored.
+//! A snapshot is *complete* if every member of its cluster has uploaded an undamaged part, and the
+//! store lists all files of this node's part. Only complete snapshots count towards retention, so
+//! while one member's uploads fail, the others keep their parts of the last restorable snapshots.
 //!
 //! # Invariants
 //!
-//! - A node removes its own files only.
-//! - A snapshot with a receipt goes only if it was scheduled, and `keep` newer scheduled ones are whole.
+//! - A node deletes only its own files.
+//! - A snapshot with a receipt is deleted only if it was scheduled and `keep` newer scheduled
+//!   snapshots are complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::receipt::{Receipt, SentPart, SnapshotId, copies};
+use super::receipt::{Receipt, SentPart, SnapshotId, list_parts};
 use super::target::{Store, is_plain};
 
 /// Prefix of the names of scheduled snapshots.
@@ -20,23 +21,25 @@ pub(crate) const SCHEDULED: &str = "auto-";
 /// The paths of one owner's files, by snapshot.
 type Files = BTreeMap<SnapshotId, BTreeSet<String>>;
 
-/// Removes what the owner of a copy that was just sent needs no more, the remains of failed uploads included. Returns
-/// the snapshots that were removed. No upload of that owner may be under way.
+/// Deletes the expired snapshots of the owner of `sent`, which was just uploaded, and the remains
+/// of its failed uploads. Returns the deleted snapshots. No upload by that owner may be in
+/// progress.
 ///
 /// # Errors
 ///
-/// The problem, in one line. The next call goes on where this one has ended.
+/// Returns a one-line message. The next call resumes the cleanup.
 pub(super) fn remove_old(
     store: &dyn Store,
     sent: &SentPart,
     keep: usize,
 ) -> Result<Vec<SnapshotId>, String> {
     assert!(keep > 0);
-    let (all, mut files) = (copies(store)?, files_of(store, &sent.owner)?);
+    let (all, mut files) = (list_parts(store)?, files_of(store, &sent.owner)?);
     let own: Vec<&SentPart> = all.iter().filter(|it| it.owner == sent.owner).collect();
-    // With a list that leaves out receipts, every snapshot would look like the remains of an upload.
+    // If the listing omitted receipts, every snapshot would look like the remains of a failed
+    // upload.
     if !own.iter().any(|it| it.id == sent.id) || !files.contains_key(&sent.id) {
-        return Err(format!("the store does not list {}, which was just sent", sent.id));
+        return Err(format!("the store does not list {}, which was just uploaded", sent.id));
     }
     let (mut whole_count, mut removed) = (0, Vec::new());
     for copy in own.iter().rev().filter(|it| it.id.name.starts_with(SCHEDULED)) {
@@ -50,7 +53,7 @@ pub(super) fn remove_old(
     }
     for (id, paths) in files.into_iter().filter(|(id, _)| own.iter().all(|it| it.id != *id)) {
         let copy = SentPart { id, owner: sent.owner.clone(), is_damaged: false };
-        // A list may be cut short, so the receipt is asked for by its name, too.
+        // The listing may be truncated, so also request the receipt by name.
         if store.get(&copy.receipt_key()).is_err() {
             remove_files(store, &copy, &paths)?;
         }
@@ -79,7 +82,7 @@ fn is_whole(
     let Some(listed) = files.get(&copy.id).filter(|_| !copy.is_damaged) else { return Ok(false) };
     let Ok(receipt) = Receipt::parse(&store.get(&copy.receipt_key())?) else { return Ok(false) };
     let has_files = receipt.files.iter().all(|file| listed.contains(&file.path));
-    Ok(has_files && receipt.lacking(&copy.id, all).is_empty())
+    Ok(has_files && receipt.missing_members(&copy.id, all).is_empty())
 }
 
 fn remove_files(

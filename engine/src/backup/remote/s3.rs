@@ -1,5 +1,5 @@
-//! A store that speaks S3. Endpoint, region and credentials come from the `AWS_*` variables, or from the machine's
-//! role, so they are in no configuration.
+//! A remote store on S3. The endpoint, region and credentials come from the `AWS_*` variables or
+//! the machine's role, so they never appear in the configuration.
 
 use std::time::{Duration, Instant};
 
@@ -11,23 +11,24 @@ use tokio::runtime::{Builder, Runtime};
 
 use super::target::{ANSWER_BYTES_MAX, LOOK, Limits, Store, without_secrets};
 
-/// A request is repeated this often. The uploader tries again by itself, and reports the failure meanwhile.
+/// Number of retries per request. The uploader also retries, and reports the failure in the
+/// meantime.
 const RETRY_COUNT: usize = 4;
 
 pub(super) struct S3Store {
     store: AmazonS3,
     prefix: String,
     limits: Limits,
-    /// Runs on the thread that calls. `None` only while it is dropped.
+    /// Runs on the calling thread. `None` only during drop.
     executor: Option<Runtime>,
 }
 
 impl S3Store {
     pub(super) fn open(bucket: &str, prefix: &str, limits: Limits) -> Result<Self, String> {
-        // Fails where the program has chosen a provider before, which serves as well.
+        // This fails if the application has already installed a provider, which works just as well.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let retry = RetryConfig { max_retries: RETRY_COUNT, ..RetryConfig::default() };
-        // The default of half a minute is too short for a file of a log on a slow line.
+        // The default of 30 seconds is too short for a WAL segment on a slow link.
         let timeout =
             humantime::format_duration(limits.timeout.saturating_add(Duration::from_secs(1)));
         let builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry);
@@ -64,7 +65,7 @@ impl S3Store {
 }
 
 impl Drop for S3Store {
-    /// Does not wait for a name that is being resolved.
+    /// Does not wait for a DNS lookup in progress.
     fn drop(&mut self) {
         self.executor.take().into_iter().for_each(Runtime::shutdown_background);
     }
@@ -78,7 +79,7 @@ impl Store for S3Store {
     fn get(&self, key: &str) -> Result<Vec<u8>, String> {
         let found = self.call("get", key, self.store.get(&self.path(key)))?;
         if found.meta.size > ANSWER_BYTES_MAX as u64 {
-            return Err(format!("get {key}: it is too large for a file of a snapshot"));
+            return Err(format!("get {key}: the object is too large to be a snapshot file"));
         }
         self.call("get", key, found.bytes()).map(Vec::from)
     }
@@ -96,7 +97,8 @@ impl Store for S3Store {
     }
 }
 
-/// An error with its cause. Of a refusal only the code is told: the rest may repeat the request with its token.
+/// Formats an error with its cause. Of an error response, only the code is included, because the
+/// body may echo the request and its token.
 fn told(error: &object_store::Error) -> String {
     let text = error.to_string();
     let (head, body) = text.split_once('<').unwrap_or((&text, ""));

@@ -1,4 +1,4 @@
-//! Where snapshots are sent to, and what such a place has to do.
+//! Upload targets for snapshots, and the interface that a remote store implements.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,31 +6,31 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// Largest file or list that is taken from a store, in bytes. A log's file has at most 64 MiB.
+/// Maximum size of a file or listing read from a store, in bytes. A WAL segment is at most 64 MiB.
 pub(super) const ANSWER_BYTES_MAX: usize = 256 << 20;
 
-/// Interval at which a call looks at its [`Limits`].
+/// Interval at which a call checks its [`Limits`].
 pub(super) const LOOK: Duration = Duration::from_millis(50);
 
-/// Longest part of an error that is passed on, in characters.
+/// Maximum length of an error message from a store, in characters.
 const ERROR_CHARS_MAX: usize = 400;
 
-/// Files by key. Keys have letters, digits, `-`, `_` and `.`, with `/` between their parts. Each call blocks, and
-/// its error is one line without secrets.
+/// A remote store of files by key. Keys consist of letters, digits, `-`, `_` and `.`, with `/`
+/// between components. Every call blocks, and its error is one line without secrets.
 pub trait Store: Send {
-    /// Writes a file, in place of one with that key.
+    /// Writes a file, replacing any with the same key.
     fn put(&self, key: &str, bytes: &[u8]) -> Result<(), String>;
     /// Reads a file.
     fn get(&self, key: &str) -> Result<Vec<u8>, String>;
-    /// The paths of all files below a folder, from there on; none if there is no such folder.
+    /// Lists all files below a folder, with paths relative to it. A missing folder is empty.
     fn list(&self, folder: &str) -> Result<Vec<String>, String>;
     /// Removes a file.
     fn delete(&self, key: &str) -> Result<(), String>;
 }
 
-/// A place for snapshots outside of the machine: `command:PROGRAM [ARGUMENT ...]` or `s3://BUCKET[/PREFIX]`.
+/// A remote destination for snapshots: `command:PROGRAM [ARGUMENT ...]` or `s3://BUCKET[/PREFIX]`.
 ///
-/// It is displayed without the arguments of a command, which may be secrets.
+/// `Display` omits the arguments of a command, because they may contain secrets.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SnapshotTarget {
     pub(super) kind: Kind,
@@ -43,7 +43,7 @@ pub(super) enum Kind {
 }
 
 impl SnapshotTarget {
-    /// The text that it was parsed from, with all arguments.
+    /// Returns the full text of the target, including all arguments.
     pub(crate) fn text(&self) -> String {
         match &self.kind {
             Kind::Command { arguments, .. } => {
@@ -53,7 +53,8 @@ impl SnapshotTarget {
         }
     }
 
-    /// Whether the text of a target may have a secret: arguments of a command, or a user or a query in an address.
+    /// Returns true if the text of a target may contain a secret: command arguments, or a user or
+    /// query in a URL.
     pub(crate) fn has_secret(text: &str) -> bool {
         text.trim().contains(|it: char| it.is_whitespace() || "@?".contains(it))
     }
@@ -66,7 +67,7 @@ impl FromStr for SnapshotTarget {
         if let Some(path) = text.strip_prefix("s3://") {
             return s3(path).map(|kind| Self { kind });
         }
-        let wanted = "command:PROGRAM or s3://BUCKET/PREFIX is needed";
+        let wanted = "expected command:PROGRAM or s3://BUCKET/PREFIX";
         let mut words = text.strip_prefix("command:").ok_or(wanted)?.split_whitespace();
         let program = words.next().ok_or(wanted)?.to_owned();
         Ok(Self { kind: Kind::Command { program, arguments: words.map(str::to_owned).collect() } })
@@ -75,13 +76,15 @@ impl FromStr for SnapshotTarget {
 
 fn s3(path: &str) -> Result<Kind, String> {
     if !cfg!(feature = "s3") {
-        return Err("this program was built without S3: build it with `--features s3`, or use command:PROGRAM"
-        .to_owned());
+        return Err(
+            "gridkv was built without S3; rebuild it with `--features s3`, or use command:PROGRAM"
+                .to_owned(),
+        );
     }
     let path = path.trim_end_matches('/');
     if !path.split('/').all(is_plain) {
         return Err(
-            "s3://BUCKET/PREFIX of letters, digits, `-`, `_` and `.` is needed; keys and the \
+            "expected s3://BUCKET/PREFIX of letters, digits, `-`, `_` and `.`; credentials and the \
                     endpoint are read from AWS_* variables"
                 .to_owned(),
         );
@@ -105,13 +108,14 @@ impl fmt::Debug for SnapshotTarget {
     }
 }
 
-/// True for a part of a key. It means nothing to a shell, and leads out of no folder.
+/// Returns true for a valid key component, which has no special meaning to a shell and cannot
+/// escape its folder.
 pub(super) fn is_plain(part: &str) -> bool {
     let is_known = |it: u8| it.is_ascii_alphanumeric() || b"-_.".contains(&it);
     !part.is_empty() && !part.starts_with('.') && part.bytes().all(is_known)
 }
 
-/// When a call is given up.
+/// The conditions under which a call is aborted.
 #[derive(Clone, Debug)]
 pub(super) struct Limits {
     pub(super) timeout: Duration,
@@ -119,28 +123,30 @@ pub(super) struct Limits {
 }
 
 impl Limits {
-    /// Fails when a call that was begun then has to end.
+    /// Fails if a call that started at `begun_at` must be aborted.
     pub(super) fn check(&self, begun_at: Instant) -> Result<(), String> {
         if self.quit.load(Ordering::Acquire) {
-            return Err("the node stops".to_owned());
+            return Err("the node is stopping".to_owned());
         }
         if begun_at.elapsed() > self.timeout {
-            return Err(format!("not done within {}", humantime::format_duration(self.timeout)));
+            return Err(format!("timed out after {}", humantime::format_duration(self.timeout)));
         }
         Ok(())
     }
 }
 
-/// What a store has said, as one short line without these words and without the secrets among the variables.
+/// Condenses a store's output to one short line, redacting `words` and the values of secret
+/// environment variables.
 pub(super) fn without_secrets(said: &str, words: &[String]) -> String {
     let is_secret =
         |name: &str| ["SECRET", "TOKEN", "PASS", "KEY"].iter().any(|it| name.contains(it));
     let variables = std::env::vars_os().filter(|(name, _)| is_secret(&name.to_string_lossy()));
     let variables = variables.filter_map(|(_, value)| value.into_string().ok());
-    // The value of `--password=VALUE` may be told by itself.
+    // The value of `--password=VALUE` may be printed on its own.
     let values = words.iter().filter_map(|word| Some(word.split_once('=')?.1.to_owned()));
     let mut secrets: Vec<String> = variables.chain(words.iter().cloned()).chain(values).collect();
-    // Shorter ones are in every text. A long one may contain another.
+    // Very short values would match any text. Replace long ones first, because one secret may
+    // contain another.
     secrets.retain(|secret| secret.len() >= 4);
     secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
     let said = secrets.iter().fold(said.to_owned(), |said, secret| said.replace(secret, "***"));

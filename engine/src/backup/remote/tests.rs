@@ -7,7 +7,7 @@ use super::*;
 #[derive(Default)]
 struct Memory {
     files: Mutex<BTreeMap<String, Vec<u8>>>,
-    /// Keys with this in them are not listed.
+    /// Keys that contain this string are omitted from listings.
     hidden: Option<&'static str>,
 }
 
@@ -50,7 +50,7 @@ impl Memory {
         ["a", "b"].into_iter().for_each(|member| self.send(&part(member, name, cut_ms)));
     }
 
-    /// The cuts of the snapshots that a member has files of.
+    /// Returns the cuts of the snapshots for which a member has files.
     fn cuts_of(&self, member: &str) -> Vec<u64> {
         let paths = self.list(&part(member, "", 0).owner).unwrap();
         let ids = paths.iter().map(|path| SnapshotId::parse(path.split_once('/').unwrap().0));
@@ -60,7 +60,7 @@ impl Memory {
     }
 }
 
-/// Named snapshots and those of other members stay; the remains of an upload go.
+/// Named snapshots and those of other members are kept; the remains of a failed upload are deleted.
 #[test]
 fn retention_removes_own_scheduled_snapshots_only() {
     let store = Memory::default();
@@ -70,10 +70,10 @@ fn retention_removes_own_scheduled_snapshots_only() {
     let removed = remove_old(&store, &part("a", "auto-x", 10), 2).unwrap();
     assert_eq!(removed.iter().map(|id| id.cut_ms).collect::<Vec<_>>(), [3, 2]);
     assert_eq!((store.cuts_of("a"), store.cuts_of("b")), (vec![1, 9, 10], vec![1, 2, 3, 9, 10]));
-    assert_eq!(copies(&store).unwrap().len(), 8);
+    assert_eq!(list_parts(&store).unwrap().len(), 8);
 }
 
-/// Each of the newer snapshots has another flaw, and the first is the only one that can be restored.
+/// Each newer snapshot has a different defect, so only the first is restorable.
 #[test]
 fn retention_counts_whole_snapshots_only() {
     let store = Memory::default();
@@ -131,7 +131,7 @@ fn target_is_shown_without_its_arguments() {
     assert_eq!("s3://bucket/some/where".parse::<SnapshotTarget>().is_ok(), cfg!(feature = "s3"));
 }
 
-/// A store whose command is a script of the shell.
+/// Creates a store whose command is a shell script.
 fn shell(script: &str, timeout: Duration) -> command::CommandStore {
     let arguments = ["-c", script, "--key=hush"].map(str::to_owned);
     command::CommandStore::new("sh", &arguments, target::Limits { timeout, quit: Arc::default() })
@@ -139,7 +139,7 @@ fn shell(script: &str, timeout: Duration) -> command::CommandStore {
 
 const PATIENCE: Duration = Duration::from_secs(600);
 
-/// More than a pipe holds goes each way at the same time.
+/// More data than a pipe can buffer flows in both directions concurrently.
 #[test]
 fn command_is_served_on_all_pipes() {
     let store = shell(
@@ -159,10 +159,10 @@ fn command_fails_without_telling_its_secret() {
 #[test]
 fn command_that_hangs_is_given_up() {
     let failed = shell("sleep 9999", Duration::from_millis(1)).put("k", &vec![0; 1 << 20]);
-    assert_eq!(failed.unwrap_err(), "`sh put k`: not done within 1ms");
+    assert_eq!(failed.unwrap_err(), "`sh put k`: timed out after 1ms");
 }
 
-/// The process that stays behind ends when its pipe is closed.
+/// The leftover process exits when its pipe is closed.
 #[test]
 fn command_ends_although_its_pipes_stay_open() {
     let store = shell("(while echo >&2; do sleep 0.1; done) & printf value", PATIENCE);

@@ -1,4 +1,4 @@
-//! Sends one snapshot to a store, and checks it there.
+//! Uploads one snapshot to a store and verifies it.
 
 use gridkv_storage::directory::{SnapshotFiles, SnapshotName};
 #[cfg(feature = "file")]
@@ -7,13 +7,15 @@ use gridkv_storage::file::has_damaged_records;
 use super::receipt::{Receipt, SentFile, SentPart, SnapshotId, owner};
 use super::target::Store;
 
-/// Sends the files of a snapshot and then its receipt. Returns the copy, and the bytes that were sent.
+/// Uploads the files of a snapshot and then its receipt. Returns the uploaded part and the number
+/// of bytes sent.
 ///
-/// A snapshot with damaged records is sent, too: it may be the best there is.
+/// A snapshot with damaged records is still uploaded, because it may be the best copy available.
 ///
 /// # Errors
 ///
-/// The problem, in one line. The files that were sent stay, until [`retention`](super::retention) removes them.
+/// Returns a one-line message. The uploaded files remain until [`retention`](super::retention)
+/// deletes them.
 pub(super) fn upload(
     store: &dyn Store,
     name: &SnapshotName,
@@ -25,7 +27,8 @@ pub(super) fn upload(
         owner: owner(part.map_or("", |part| &part.member), &snapshot.directory_id),
         is_damaged: false,
     };
-    // The node has ended before it could note the upload. A second one could only spoil the first.
+    // The node stopped before it could record an earlier upload. Repeating the upload could only
+    // damage it.
     if copy.receipt(store).is_ok() {
         return Ok((copy, 0));
     }
@@ -34,7 +37,7 @@ pub(super) fn upload(
     for (path, is_log) in SnapshotFiles::DESCRIPTION.map(|it| (it, false)).into_iter().chain(logs) {
         let bytes = snapshot.read(path).map_err(|error| error.to_string())?;
         if is_log && has_damaged_records(&bytes) {
-            tracing::error!(name = name.as_str(), path, "a file of a snapshot has damaged records");
+            tracing::error!(name = name.as_str(), path, "a snapshot file has damaged records");
             copy.is_damaged = true;
         }
         put_checked(store, &copy.key_of(path), &bytes)?;
@@ -44,7 +47,7 @@ pub(super) fn upload(
     let receipt = Receipt::new(part.map(|part| part.members.clone()).unwrap_or_default(), files);
     let key = copy.receipt_key();
     put_checked(store, &key, receipt.to_text().as_bytes()).inspect_err(|_| {
-        // Other members count a receipt by its name. The first error is the one to report.
+        // Other members count a receipt by its name alone, so delete it. Report the original error.
         let _ = store.delete(&key);
     })?;
     Ok((copy, bytes))
@@ -53,12 +56,12 @@ pub(super) fn upload(
 fn put_checked(store: &dyn Store, key: &str, bytes: &[u8]) -> Result<(), String> {
     store.put(key, bytes)?;
     if store.get(key)? != bytes {
-        return Err(format!("{key} is damaged: what was read back is not what was sent"));
+        return Err(format!("{key} is damaged: the data read back differs from the upload"));
     }
     Ok(())
 }
 
-/// The files of a custom backend have a format of their own.
+/// The files of a custom backend have an unknown format and cannot be checked.
 #[cfg(not(feature = "file"))]
 const fn has_damaged_records(_: &[u8]) -> bool {
     false

@@ -1,7 +1,8 @@
-//! The thread that sends a node's snapshots to a store.
+//! The thread that uploads a node's snapshots to a remote store.
 //!
-//! It has no queue: its work is the snapshots in the data directory that are not marked as sent, newest first. So an
-//! upload that fails, or that a restart interrupts, is repeated for as long as its snapshot is there.
+//! It has no queue: it uploads the snapshots in the data directory that are not marked as sent,
+//! newest first. An upload that fails or is interrupted by a restart is therefore retried for as
+//! long as its snapshot exists.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,38 +17,40 @@ use super::retention::remove_old;
 use super::target::Store;
 use super::upload::upload;
 
-/// The pause after a failure doubles from the first of these to the second.
+/// Initial and maximum backoff after a failure. The backoff doubles each time.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(300);
 
-/// The thread and its commands get the processors that the cores leave.
+/// Nice value of the thread and its commands, so that the cores take precedence.
 const NICE: i32 = 10;
 
-/// Figures about the uploads of this run.
+/// Upload metrics since startup.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct UploadFigures {
     pub(crate) sent_count: u64,
     pub(crate) sent_bytes: u64,
     pub(crate) failed_count: u64,
-    /// Snapshots that are not sent yet.
+    /// Number of snapshots waiting for upload.
     pub(crate) waiting_count: u64,
-    /// The cut of the newest undamaged snapshot that was sent, in milliseconds since 1970; 0 before the first.
+    /// The cut of the newest undamaged uploaded snapshot as a Unix time in milliseconds, or 0 if
+    /// there is none.
     pub(crate) newest_ms: u64,
-    /// What has failed in the last round. The reason is in the log only: it is the store's text, and health is public.
+    /// The operation that failed in the last round. The cause is only logged, because it is the
+    /// store's text and health output is public.
     failure: Option<String>,
-    /// The cut and the name of the newest damaged snapshot that was sent.
+    /// The cut and name of the newest damaged uploaded snapshot.
     damaged: Option<(u64, String)>,
-    /// The snapshot that is being sent.
+    /// The snapshot being uploaded.
     current: Option<SnapshotName>,
 }
 
 impl UploadFigures {
-    /// What needs an operator's attention.
+    /// Describes any problem that needs an operator's attention.
     pub(crate) fn trouble(&self) -> Option<String> {
         let damaged = self.damaged.as_ref().filter(|(cut_ms, _)| *cut_ms >= self.newest_ms);
         let damaged =
-            damaged.map(|(_, name)| format!("snapshot {name} was sent with damaged records"));
-        self.failure.clone().or(damaged).map(|it| format!("{it}: see the log"))
+            damaged.map(|(_, name)| format!("snapshot {name} was uploaded with damaged records"));
+        self.failure.clone().or(damaged).map(|it| format!("{it}; see the log"))
     }
 }
 
@@ -58,7 +61,7 @@ struct Shared {
 }
 
 impl Shared {
-    /// The figures are consistent after each step, so a panic elsewhere does no harm.
+    /// Locks the metrics. They are consistent after every update, so poisoning is harmless.
     fn figures(&self) -> MutexGuard<'_, UploadFigures> {
         self.figures.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -71,9 +74,10 @@ pub(crate) struct Uploader {
 }
 
 impl Uploader {
-    /// Starts the thread for the snapshots in a directory. `quit` is the flag that ends the store's calls.
+    /// Starts the thread for the snapshots in a directory. `quit` is the flag that aborts the
+    /// store's calls.
     ///
-    /// The caller must not be a core: a thread inherits the processors of its parent.
+    /// Must not be called on a core, because a thread inherits the CPU affinity of its parent.
     pub(crate) fn start(
         store: Box<dyn Store>,
         quit: Arc<AtomicBool>,
@@ -95,7 +99,7 @@ impl Uploader {
         Ok(Self { shared, quit, unparker })
     }
 
-    /// Tells the thread of a new snapshot.
+    /// Notifies the thread of a new snapshot.
     pub(crate) fn on_snapshot(&self) {
         self.shared.figures().waiting_count += 1;
         self.unparker.unpark();
@@ -109,12 +113,12 @@ impl Uploader {
         self.shared.figures().current.as_ref() == Some(name)
     }
 
-    /// Gives up the present upload, and waits for the thread.
+    /// Aborts the current upload and waits for the thread to exit.
     pub(crate) fn finish(&self) {
         self.tell_to_quit();
         let thread = self.shared.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(thread) = thread {
-            // A panic there has been reported by that thread.
+            // A thread that panicked has already reported its panic.
             let _ = thread.join();
         }
     }
@@ -131,20 +135,20 @@ impl Drop for Uploader {
     }
 }
 
-/// The state of the thread.
+/// The state of the upload thread.
 struct Rounds {
     store: Box<dyn Store>,
     snapshots: PathBuf,
     keep: usize,
     shared: Arc<Shared>,
     quit: Arc<AtomicBool>,
-    /// The last copy that was sent, until older ones are removed.
+    /// The last uploaded part, until the snapshots it supersedes have been deleted.
     untidy: Option<SentPart>,
 }
 
 impl Rounds {
     fn run(&mut self, parker: &parking::Parker) {
-        // Uploads work at any priority.
+        // Ignore errors: uploads work at any priority.
         let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICE);
         let mut pause = RETRY_MIN;
         while !self.has_quit() {
@@ -165,13 +169,14 @@ impl Rounds {
         self.quit.load(Ordering::Acquire)
     }
 
-    /// Tries each waiting snapshot once, so that one which cannot be sent stops no other. Returns what has failed.
+    /// Tries each waiting snapshot once, so that a failing one does not block the others. Returns
+    /// the first failure.
     fn round(&mut self) -> Option<String> {
         let (mut tried, mut failure) = (Vec::new(), None);
         while !self.has_quit() {
             let unsent = match SnapshotFiles::unsent(&self.snapshots) {
                 Ok(unsent) => unsent,
-                Err(error) => return self.fail("snapshots cannot be listed", &error.to_string()),
+                Err(error) => return self.fail("cannot list snapshots", &error.to_string()),
             };
             let untidy = self.tidy();
             self.shared.figures().waiting_count = unsent.len() as u64;
@@ -182,7 +187,7 @@ impl Rounds {
             let sent = self.send(&name);
             self.shared.figures().current = None;
             if let Err(why) = sent {
-                let failed = self.fail(&format!("snapshot {} was not sent", name.as_str()), &why);
+                let failed = self.fail(&format!("cannot upload snapshot {}", name.as_str()), &why);
                 failure = failure.or(failed);
                 tried.push(name);
             }
@@ -197,7 +202,7 @@ impl Rounds {
         let (copy, bytes) = upload(&*self.store, name, &snapshot)?;
         snapshot.mark_sent().map_err(|error| error.to_string())?;
         let (id, took) = (&copy.id, begun_at.elapsed());
-        tracing::info!(%id, owner = copy.owner, bytes, ?took, "snapshot sent and checked");
+        tracing::info!(%id, owner = copy.owner, bytes, ?took, "snapshot uploaded and verified");
         let mut figures = self.shared.figures();
         figures.sent_count += 1;
         figures.sent_bytes += bytes;
@@ -210,21 +215,23 @@ impl Rounds {
         Ok(())
     }
 
-    /// Removes old snapshots from the store, if one was sent since that was last done. Returns what has failed.
+    /// Deletes old snapshots from the store if one was uploaded since the last cleanup. Returns the
+    /// failure, if any.
     fn tidy(&mut self) -> Option<String> {
         match remove_old(&*self.store, self.untidy.as_ref()?, self.keep) {
             Ok(removed) => {
                 self.untidy = None;
                 for id in removed {
-                    tracing::info!(%id, "an old snapshot was removed from the store");
+                    tracing::info!(%id, "removed an old snapshot from the remote store");
                 }
                 None
             }
-            Err(why) => self.fail("old snapshots stay in the store", &why),
+            Err(why) => self.fail("cannot remove old uploaded snapshots", &why),
         }
     }
 
-    /// Logs and counts a failure, unless the node's end has caused it. Health shows it before the round is over.
+    /// Logs and counts a failure, unless shutdown caused it. The health check shows it before the
+    /// round completes.
     fn fail(&self, what: &str, why: &str) -> Option<String> {
         if self.has_quit() {
             return None;

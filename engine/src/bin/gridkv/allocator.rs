@@ -1,11 +1,11 @@
-//! The program's allocator, and the way of freed memory back to the system.
+//! The global allocator of the `gridkv` binary, and the release of freed memory to the OS.
 
 use std::time::{Duration, Instant};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Interval at which freed memory is given back.
+/// Interval at which freed memory is returned to the OS.
 const INTERVAL: Duration = Duration::from_millis(400);
 
 /// Up to this memory limit per core, the process does not use transparent huge pages.
@@ -25,7 +25,8 @@ pub(crate) fn fit_limit(max_memory: Option<u64>, core_count: usize) {
     }
 }
 
-/// Gives freed memory back. By itself mimalloc does so only when it is asked for more, which an idle node never does.
+/// Returns freed memory to the OS. On its own, mimalloc does this only during allocation, which
+/// never happens on an idle node.
 pub(crate) struct Purger {
     purged_at: Instant,
 }
@@ -35,7 +36,8 @@ impl Purger {
         Self { purged_at: Instant::now() }
     }
 
-    /// Purges the pages that any thread has freed, if that is due. The calling thread does the work, and no core.
+    /// Purges the pages freed by any thread, if the interval has elapsed. The work runs on the
+    /// calling thread, not on a core.
     pub(crate) fn tick(&mut self) {
         if self.purged_at.elapsed() >= INTERVAL {
             mi_collect(true);

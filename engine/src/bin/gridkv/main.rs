@@ -1,11 +1,12 @@
-//! The program `gridkv`: a node, and the tools for its data.
+//! The `gridkv` binary: the server and its command-line tools.
 
 #[expect(unsafe_code, reason = "one function of mimalloc has no wrapper in its crate")]
 mod allocator;
 mod cli;
 mod supervisor;
 
-// The program's own tests are built with the fuzzers of the library, and need what those are linked with.
+// The binary's tests are built together with the library's fuzz targets, so they must link the
+// fuzzing engine.
 #[cfg(test)]
 use bolero as _;
 use std::cell::{Cell, RefCell};
@@ -29,26 +30,26 @@ use tracing_subscriber::{EnvFilter, reload};
 use self::allocator::Purger;
 use self::supervisor::Supervisor;
 
-/// Interval between messages about dropped lines of the log.
+/// Minimum interval between warnings about dropped log lines.
 const TELL_DROPPED: Duration = Duration::from_secs(10);
 
-/// Largest number of lines of the log that wait to be written.
+/// Maximum number of log lines queued for writing.
 const LOG_LINES_MAX: usize = 8_192;
 
-/// Interval at which the main thread checks whether it should stop.
+/// Interval at which the main thread checks for signals and shutdown requests.
 const LOOK: Duration = Duration::from_millis(50);
 
 fn main() -> ExitCode {
     let matches = match command().try_get_matches() {
         Ok(matches) => matches,
         Err(error) if !error.use_stderr() => {
-            // Help or version. An error means that nobody reads it.
+            // Print the help or version. An error means that the reader has gone away.
             let _ = error.print();
             return ExitCode::SUCCESS;
         }
         Err(error) => {
             let flag = error.get(ContextKind::InvalidArg).map(ToString::to_string);
-            // The flags of tools are not those of a node.
+            // Redis hints apply only to the node's flags, not to those of the tools.
             let is_tool = cli::commands()
                 .any(|it| std::env::args_os().nth(1).is_some_and(|first| first == it.get_name()));
             let hint =
@@ -78,7 +79,7 @@ fn main() -> ExitCode {
         Err(error) => return fail(&error),
     };
     if let Some(error) = unhidden {
-        tracing::warn!(%error, "other users of this machine can read the secrets on the command line: use variables");
+        tracing::warn!(%error, "secrets on the command line are visible to other users; use environment variables");
     }
     let ended = run(config, &log, || configure(&matches));
     log.finish();
@@ -88,11 +89,12 @@ fn main() -> ExitCode {
     }
 }
 
-/// Starts the program anew with the secrets among its arguments as variables: other users of the machine can read its
-/// command line, but not its variables. Returns without secrets, or with the error if that fails.
+/// Re-executes the binary with secrets moved from its arguments to environment variables, because
+/// other users can read a process's command line but not its environment. Returns `None` if there
+/// are no secrets, or the error if `exec` fails.
 fn hide_secrets(matches: &ArgMatches) -> Option<std::io::Error> {
     let given = |option: &&OptionInfo| {
-        // Not all subcommands have the flags.
+        // Not every subcommand has these flags.
         let value = matches.try_get_one::<String>(option.name).ok().flatten();
         value.is_some_and(|value| option.is_secret(value))
     };
@@ -125,49 +127,49 @@ fn hide_secrets(matches: &ArgMatches) -> Option<std::io::Error> {
     ))
 }
 
-/// The thread that writes the log.
+/// The log writer thread and its filter.
 struct Log {
     dropped: ErrorCounter,
-    /// The number of dropped lines that were reported, and the time of the report.
+    /// The number of dropped lines last reported, and the time of that report.
     told: Cell<(usize, Instant)>,
     guard: WorkerGuard,
-    /// The present filter, and the handle that changes it.
+    /// The current filter, and the function that replaces it.
     filter: RefCell<String>,
     refilter: Box<dyn Fn(EnvFilter) -> Result<(), reload::Error>>,
 }
 
 impl Log {
-    /// Reports dropped lines of the log, if there are new ones and the last report is old enough.
+    /// Warns about newly dropped log lines, rate-limited.
     fn tell_dropped(&self) {
         let (told, at) = self.told.get();
         let count = self.dropped.dropped_lines();
         if count > told && at.elapsed() >= TELL_DROPPED {
-            tracing::warn!(count, "lines of this log were dropped: it is read too slowly");
+            tracing::warn!(count, "log lines were dropped because the log is read too slowly");
             self.told.set((count, Instant::now()));
         }
     }
 
-    /// Applies a new filter, if it has changed.
+    /// Applies `filter` if it differs from the current one.
     fn follow(&self, filter: String) {
         if *self.filter.borrow() == filter {
             return;
         }
         let changed = EnvFilter::try_new(&filter).map_err(|error| error.to_string());
         match changed.and_then(|new| (self.refilter)(new).map_err(|error| error.to_string())) {
-            Ok(()) => tracing::info!(filter, "the log has changed"),
-            Err(error) => tracing::warn!(filter, error, "the log stays as it is"),
+            Ok(()) => tracing::info!(filter, "log filter changed"),
+            Err(error) => tracing::warn!(filter, error, "cannot change the log filter"),
         }
         self.filter.replace(filter);
     }
 
-    /// Writes the remaining lines, for at most a second in case nobody reads them.
+    /// Flushes the remaining lines, waiting at most a second in case the reader is stuck.
     fn finish(self) {
         self.tell_dropped();
         drop(self.guard);
     }
 }
 
-/// The command line. Every option of the configuration is a flag, before and after a subcommand.
+/// Defines the command line. Every configuration option is a flag, with or without a subcommand.
 fn command() -> Command {
     let flags = |command: Command| {
         let config = Arg::new("config").long("config").value_name("FILE");
@@ -179,20 +181,17 @@ fn command() -> Command {
                 .value_name(option.value)
                 .help_heading(option.group())
                 .help(format!("{} [default: {default}]", option.help));
-            // The flag without a value means `true`.
+            // A boolean flag without a value means `true`.
             let is_switch = option.value == "true|false";
             if is_switch { flag.num_args(0..=1).default_missing_value("true") } else { flag }
         };
         command.arg(config).args(OPTIONS.iter().map(flag))
     };
-    let node = flags(Command::new("node").about("runs a node; the same as no subcommand"));
+    let node = flags(Command::new("node").about("runs a node (the default subcommand)"));
     let config = cli::config::command(flags(Command::new("config")));
-    let doctor =
-        Command::new("doctor").about("checks the machine for a node of this configuration");
+    let doctor = Command::new("doctor").about("checks that this machine suits the configuration");
     flags(Command::new("gridkv"))
-        .about(
-            "A key-value store with a thread per core, on io_uring. Redis clients can talk to it.",
-        )
+        .about("A replicated, Redis-compatible key-value store: thread-per-core, on io_uring.")
         .version(env!("CARGO_PKG_VERSION"))
         .args_conflicts_with_subcommands(true)
         .subcommand(node)
@@ -219,11 +218,9 @@ fn configure(matches: &ArgMatches) -> Result<Config, String> {
     for option in OPTIONS {
         if let Some(text) = matches.get_one::<String>(option.name) {
             let flag = format!("--{}", option.name.replace('_', "-"));
-            // As of `$(cat FILE)` without the file.
+            // Typically the result of `$(cat FILE)` with a missing file.
             if option.name == "cluster_secret" && text.trim().is_empty() {
-                return Err(format!(
-                    "{flag} is empty: without it, no secret or the password counts"
-                ));
+                return Err(format!("{flag} is empty; omit it to use the password, or no secret"));
             }
             config.set_from(option.name, text, &flag).map_err(|error| error.to_string())?;
         }
@@ -234,7 +231,7 @@ fn configure(matches: &ArgMatches) -> Result<Config, String> {
 fn start_log(config: &Config) -> Result<Log, String> {
     let filter = EnvFilter::try_new(&config.log)
         .map_err(|error| format!("log = {}: {error}", config.log))?;
-    // A core that logs does not wait for a slow reader: beyond this number, lines are dropped.
+    // A core never waits for a slow log reader: lines beyond this limit are dropped.
     let (writer, guard) = NonBlockingBuilder::default()
         .lossy(true)
         .buffered_lines_limit(LOG_LINES_MAX)
@@ -261,7 +258,7 @@ fn start_log(config: &Config) -> Result<Log, String> {
         }
     };
     started.map_err(|error| error.to_string())?;
-    // Goes through the log, so that a slow reader does not block it.
+    // Report panics through the log, so that a slow reader of stderr cannot block the thread.
     std::panic::set_hook(Box::new(|panic| {
         let backtrace = std::backtrace::Backtrace::capture();
         tracing::error!(%panic, %backtrace, "a thread has panicked");
@@ -270,7 +267,7 @@ fn start_log(config: &Config) -> Result<Log, String> {
     Ok(Log { dropped, told, guard, filter, refilter })
 }
 
-/// Runs a node until it is asked to stop. `configure` reads its configuration again.
+/// Runs a node until it is asked to stop. `configure` rereads the configuration on SIGHUP.
 fn run(
     config: Config,
     log: &Log,
@@ -279,15 +276,15 @@ fn run(
     raise_descriptor_limit(config.max_clients);
     let is_reload_asked = Arc::new(AtomicBool::new(false));
     signal_hook::flag::register(SIGHUP, Arc::clone(&is_reload_asked))
-        .map_err(|error| format!("signals cannot be handled: {error}"))?;
+        .map_err(|error| format!("cannot install signal handlers: {error}"))?;
     let is_asked = Arc::new(AtomicBool::new(false));
     for signal in [SIGTERM, SIGINT] {
-        // The second signal ends the process at once; the first one asks it to end.
+        // The first signal requests a graceful shutdown; the second exits immediately.
         let registered =
             signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(&is_asked))
                 .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&is_asked)));
         if let Err(error) = registered {
-            return Err(format!("signals cannot be handled: {error}"));
+            return Err(format!("cannot install signal handlers: {error}"));
         }
     }
     let (storage, max_memory) = (config.storage.clone(), config.max_memory);
@@ -298,7 +295,7 @@ fn run(
     allocator::fit_limit(max_memory, engine.core_count());
     let retention = Registry::new().retention(&storage);
     if retention.is_ok_and(|retention| retention != Retention::Disk) {
-        tracing::warn!("storage is {storage}: all keys are gone when this process ends");
+        tracing::warn!("storage is {storage}: all keys are lost when this process exits");
     }
     let listen: Vec<String> = engine.listen_addresses().map(ToString::to_string).collect();
     let listen = if listen.is_empty() { "off".to_owned() } else { listen.join(",") };
@@ -322,32 +319,31 @@ fn run(
         supervisor.tell();
     }
     supervisor.tell_stopping();
-    tracing::info!("stopping: clients get the replies they are owed");
+    tracing::info!("stopping: sending outstanding replies to clients");
     let has_conflict = engine.has_identity_conflict();
     let ended = engine.shutdown();
     if has_conflict {
-        return Err("another running node has this node's identity: see the log".to_owned());
+        return Err("another running node has this node's identity; see the log".to_owned());
     }
     ended.map_err(|error| format!("{error}; restart the node"))?;
     tracing::info!("stopped");
     Ok(())
 }
 
-/// Applies changes of the configuration.
+/// Rereads the configuration and applies the changes.
 fn reload(engine: &Engine, configure: impl Fn() -> Result<Config, String>) {
     match configure().and_then(|config| engine.reload(&config)) {
         Ok(reloaded) => {
             let (changed, needs_restart) = (reloaded.changed, reloaded.needs_restart);
-            tracing::info!(?changed, ?needs_restart, "the configuration was read again");
+            tracing::info!(?changed, ?needs_restart, "configuration reloaded");
         }
         Err(error) => {
-            tracing::error!(error, "the configuration was read again, and nothing changed");
+            tracing::error!(error, "configuration reload failed; nothing was changed");
         }
     }
 }
 
-/// Each client is a descriptor: raises the soft limit as far as the hard one, if that many clients
-/// need it.
+/// Raises the soft limit on open files, up to the hard limit, if `max_clients` needs it.
 fn raise_descriptor_limit(max_clients: usize) {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let needed = max_clients as u64 + 1_024;
@@ -361,24 +357,24 @@ fn raise_descriptor_limit(max_clients: usize) {
             tracing::warn!(
                 allowed,
                 needed,
-                "too few descriptors for max_clients: raise RLIMIT_NOFILE (ulimit -n)"
+                "too few file descriptors for max_clients; raise RLIMIT_NOFILE (ulimit -n)"
             );
         }
     }
 }
 
-/// The problem and the tip of an error about the command line, without the usage.
+/// Extracts the message and the tip from a clap error, omitting the usage text.
 fn first_paragraphs(error: &str) -> String {
     let parts = error.split("\n\n").take_while(|part| !part.starts_with("Usage:"));
     let parts: Vec<&str> = parts.map(|part| part.trim().trim_start_matches("error: ")).collect();
     format!("{} (gridkv --help lists the options)", parts.join("; "))
 }
 
-/// Prints one line on standard error, and returns a failure status.
+/// Prints one line to standard error and returns a failure status.
 fn fail(error: &str) -> ExitCode {
     let line = error.lines().collect::<Vec<_>>().join(" ");
-    // Errors are ignored, as there is no other place to report them. It does not use `std`, whose lock
-    // the log may hold for as long as nobody reads.
+    // Errors are ignored because they cannot be reported anywhere. This bypasses `std`, whose
+    // stderr lock the log thread may hold for as long as the reader is stuck.
     let errors = stderr();
     let mut wait = [PollFd::new(&errors, PollFlags::OUT)];
     let limit = Timespec { tv_sec: 1, tv_nsec: 0 };

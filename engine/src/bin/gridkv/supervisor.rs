@@ -1,4 +1,5 @@
-//! Notifies systemd (`sd_notify(3)`) that a node serves, of its health, and that each core still runs.
+//! Notifies systemd (`sd_notify(3)`) of the node's readiness and health, and pings its watchdog
+//! while all cores respond.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,9 +12,9 @@ use sd_notify::NotifyState;
 /// Interval at which the node's health is checked.
 const STEP: Duration = Duration::from_secs(1);
 
-/// The connection to the supervisor of the process, if there is one.
+/// The connection to the process supervisor, if there is one.
 pub(crate) struct Supervisor {
-    /// The checks of the engine; `None` if there is no supervisor.
+    /// The health check state; `None` if there is no supervisor.
     asked: Option<Asked>,
     is_ready: bool,
     status: String,
@@ -21,7 +22,7 @@ pub(crate) struct Supervisor {
     next_at: Instant,
 }
 
-/// A request for the engine's health, which may take any time.
+/// An asynchronous health check of the engine, which may take arbitrarily long.
 struct Asked {
     handle: Handle,
     answers: std::sync::mpsc::Receiver<gridkv::Health>,
@@ -41,8 +42,8 @@ impl Supervisor {
         Self { asked, is_ready, status, watchdog, next_at }
     }
 
-    /// Reports the node's health periodically. A core that does not answer hangs, so the watchdog gets no
-    /// signal then.
+    /// Reports the node's health periodically. If a core hangs, the health check does not complete
+    /// and the watchdog is not pinged.
     pub(crate) fn tell(&mut self) {
         let Some(asked) = &self.asked else { return };
         while let Ok(health) = asked.answers.try_recv() {
@@ -82,7 +83,7 @@ impl Supervisor {
 }
 
 impl Asked {
-    /// Asks all cores on a separate thread, so that the node's owner does not hang with a core.
+    /// Queries all cores from a separate thread, so that a hung core does not block the caller.
     fn ask(&self) {
         let (handle, sender) = (self.handle.clone(), self.sender.clone());
         let under_way = Arc::clone(&self.under_way);
@@ -99,6 +100,6 @@ impl Asked {
 
 fn notify(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
-        tracing::debug!(%error, "the supervisor could not be told");
+        tracing::debug!(%error, "cannot notify the supervisor");
     }
 }

@@ -1,4 +1,5 @@
-//! The executor that runs a core's loop and its tasks: glommio where there is io_uring, or else a portable one.
+//! The executor that runs a core's event loop and tasks: glommio if io_uring is available, and
+//! otherwise a portable one.
 
 #[cfg(feature = "glommio")]
 mod native;
@@ -15,42 +16,43 @@ use futures_lite::FutureExt;
 
 type Step<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
 
-/// The priority of a task, by who waits for it.
+/// The scheduling priority of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Urgency {
-    /// A client, for an answer that takes few steps. The loop of the core runs here too.
+    /// Short work that a client is waiting for. The core's event loop also runs at this priority.
     Client,
-    /// Background work, and long requests: they yield to everything else.
+    /// Background work and long requests, which yield to everything else.
     #[cfg_attr(not(feature = "node"), expect(dead_code, reason = "only a plugin uses it"))]
     Background,
-    /// The embedding service, for whatever it does.
+    /// Tasks of the embedding application.
     Service,
 }
 
-/// All but `run` is called from within `run`.
+/// An executor implementation. All methods except `run` are called from within `run`.
 trait Scheduler {
-    /// Runs tasks until `main` has ended.
+    /// Runs tasks until `main` completes.
     fn run(&self, main: Step<'_>);
 
     fn spawn(&self, urgency: Urgency, task: Step<'static>);
 
     fn sleep(&self, time: Duration) -> Step<'static>;
 
-    /// Lets tasks of all urgencies run.
+    /// Yields to tasks of all priorities.
     fn yield_now(&self) -> Step<'static>;
 
     fn watch(&self, descriptor: OwnedFd) -> Box<dyn Watched>;
 
-    /// Called when the first task beside the loop begins. `are_running` is false once the last one has ended.
+    /// Called when the first task other than the event loop starts. `are_running` returns false
+    /// once the last one has completed.
     fn on_tasks(&self, _are_running: Box<dyn Fn() -> bool>) {}
 }
 
-/// A descriptor that one task at a time waits for.
+/// A file descriptor that one task at a time can wait on.
 pub(crate) trait Watched {
-    /// Ends when it is readable.
+    /// Completes when the descriptor is readable.
     fn readable(&self) -> Step<'_>;
 
-    /// Resets it, if it is an event descriptor.
+    /// Resets the descriptor if it is an eventfd.
     fn reset(&self);
 }
 
@@ -67,7 +69,7 @@ fn current() -> Rc<dyn Scheduler> {
 pub(crate) struct Executor(Rc<dyn Scheduler>);
 
 impl Executor {
-    /// An executor for this thread, which is pinned to `cpu`.
+    /// Creates an executor for the current thread, and pins the thread to `cpu` if given.
     pub(crate) fn new(cpu: Option<usize>, has_io_uring: bool) -> io::Result<Self> {
         if let Some(cpu) = cpu {
             let mut mask = rustix::thread::CpuSet::new();
@@ -79,14 +81,14 @@ impl Executor {
             match native::Native::new() {
                 Ok(native) => return Ok(Self(Rc::new(native))),
                 Err(error) => {
-                    tracing::warn!(%error, "a core runs its tasks without glommio, which needs locked memory (ulimit -l)");
+                    tracing::warn!(%error, "cannot start glommio, which needs locked memory (ulimit -l); using the portable executor");
                 }
             }
         }
         Ok(Self(Rc::new(portable::Portable::new()?)))
     }
 
-    /// Runs tasks until `main` has ended.
+    /// Runs tasks until `main` completes.
     pub(crate) fn run<T>(&self, main: impl Future<Output = T>) -> T {
         struct Entered(Option<Rc<dyn Scheduler>>);
         impl Drop for Entered {
@@ -104,9 +106,9 @@ pub(crate) fn spawn(urgency: Urgency, task: impl Future<Output = ()> + 'static) 
     current().spawn(urgency, Box::pin(task));
 }
 
-/// Pauses a task of a core for `time`.
+/// Suspends the current task for `time`.
 pub(crate) async fn pause(time: Duration) {
-    // The clock cannot add much more.
+    // Cap the duration so that the deadline cannot overflow.
     let sleep = current().sleep(time.min(Duration::from_secs(1 << 32)));
     sleep.await;
 }

@@ -1,12 +1,13 @@
-//! Tasks on glommio, with a queue for each [`Urgency`]: when all have work, walks over all keys get a tenth of the time of
-//! clients. Tasks of the service may use its files and sockets.
+//! The glommio executor, with one task queue per [`Urgency`]. When all queues have work, full key
+//! scans get a tenth of the CPU share of clients. Application tasks may use glommio's files and
+//! sockets.
 //!
 //! # Why there is a heartbeat
 //!
-//! An executor whose preemption timer fires before it has begun to run its queues (because its
-//! thread was paused that long) takes them for empty, and goes to sleep on tasks that are ready.
-//! With a timer always pending this causes a delay and not a hang. For the same reason no queue
-//! asks for a low latency: that would make the preemption timer a short one.
+//! If the preemption timer fires before the executor has started running its queues, because the
+//! thread was descheduled for that long, glommio treats the queues as empty and sleeps although
+//! tasks are ready. With a timer always pending, this causes a delay instead of a hang. For the
+//! same reason no queue requests low latency, which would shorten the preemption timer.
 
 use std::cell::{Cell, OnceCell};
 use std::os::fd::OwnedFd;
@@ -21,20 +22,21 @@ use glommio::{
 
 use super::{Scheduler, Step, Urgency, Watched};
 
-/// Interval at which a sleeping executor is woken at least: one without tasks, and one with some.
+/// Maximum sleep time of the executor without tasks, and with tasks.
 const HEARTBEAT: Duration = Duration::from_millis(100);
 const HEARTBEAT_BUSY: Duration = Duration::from_millis(5);
 
 pub(super) struct Native {
     executor: LocalExecutor,
-    /// By urgency. They can only be made while the executor runs.
+    /// One queue per priority. Queues can be created only while the executor runs.
     queues: OnceCell<[TaskQueueHandle; 3]>,
     is_busy: Rc<Cell<bool>>,
 }
 
 impl Native {
     pub(super) fn new() -> Result<Self, GlommioError<()>> {
-        // Its rings and its I/O memory serve only tasks; the node's sockets and files use the data ring.
+        // glommio's rings and I/O memory serve only tasks. The node's sockets and files use the
+        // data ring.
         let builder =
             LocalExecutorBuilder::new(Placement::Unbound).io_memory(64 << 10).ring_depth(64);
         Ok(Self { executor: builder.make()?, queues: OnceCell::new(), is_busy: Rc::default() })
@@ -96,7 +98,7 @@ impl Scheduler for Native {
 
 impl Watched for PollableFd<OwnedFd> {
     fn readable(&self) -> Step<'_> {
-        // It fails only without an executor.
+        // This fails only outside an executor.
         Box::pin(async { drop(Self::readable(self).await) })
     }
 

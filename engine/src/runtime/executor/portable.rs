@@ -1,6 +1,8 @@
-//! Tasks without io_uring: they take turns in the order in which they were woken, and the thread sleeps in `poll`.
+//! An executor without io_uring. Tasks run in the order in which they were woken, and the thread
+//! sleeps in `poll`.
 //!
-//! `async-io` would bring a thread of its own through which all cores are woken, so timers are kept here.
+//! Timers are implemented here, because `async-io` would add a thread through which all cores are
+//! woken.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -20,7 +22,7 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 
 use super::{Scheduler, Step, Urgency, Watched};
 
-/// By deadline and number.
+/// Timer wakers, ordered by deadline and sequence number.
 type Timers = Rc<RefCell<BTreeMap<(Instant, u64), Waker>>>;
 
 pub(super) struct Portable {
@@ -29,11 +31,11 @@ pub(super) struct Portable {
     timer_count: Cell<u64>,
     sources: RefCell<Vec<Rc<Source>>>,
     signal: Arc<Signal>,
-    /// Readable when the signal has found the thread asleep.
+    /// Becomes readable when the signal is raised while the thread sleeps.
     alarm: OwnedFd,
 }
 
-/// Wakes the thread, from any other.
+/// Wakes the executor's thread from any thread.
 struct Signal {
     is_set: AtomicBool,
     bell: Doorbell,
@@ -59,7 +61,7 @@ impl Portable {
         })
     }
 
-    /// Wakes the tasks whose timers or descriptors are ready. Sleeps first, unless a task can run.
+    /// Wakes the tasks whose timers or descriptors are ready. Sleeps first if no task is runnable.
     fn react(&self) {
         let (now, sources) = (Instant::now(), self.sources.borrow());
         let due: Vec<_> =
@@ -76,7 +78,7 @@ impl Portable {
         let limit = deadline.and_then(|it| Timespec::try_from(it - now).ok());
         let descriptors = awaited.iter().map(|source| &source.descriptor).chain([&self.alarm]);
         let mut polled: Vec<_> = descriptors.map(|it| PollFd::new(it, PollFlags::IN)).collect();
-        // After a signal, nothing is ready.
+        // If a signal interrupts the call, no descriptor is marked ready.
         let _ = rustix::event::poll(&mut polled, limit.as_ref());
         self.signal.bell.wake_up();
         for (index, _) in polled.iter().enumerate().filter(|(_, it)| !it.revents().is_empty()) {
@@ -90,7 +92,8 @@ impl Portable {
 
 impl Scheduler for Portable {
     fn run(&self, main: Step<'_>) {
-        // One task at a time, so that none that is always ready keeps the loop from its sockets.
+        // Run one task at a time, so that an always-ready task cannot starve the event loop of I/O
+        // events.
         let tasks = async {
             loop {
                 self.tasks.tick().await;
@@ -148,7 +151,7 @@ impl Drop for Timer {
 
 struct Source {
     descriptor: OwnedFd,
-    /// Taken when the descriptor is readable.
+    /// Taken when the descriptor becomes readable.
     waker: RefCell<Option<Waker>>,
 }
 

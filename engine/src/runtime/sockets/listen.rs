@@ -1,4 +1,4 @@
-//! Sockets that listen.
+//! Listening sockets.
 
 use std::fs::Permissions;
 use std::io;
@@ -15,29 +15,29 @@ use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use crate::config::{ClientAddress, Config};
 use crate::error::OpenError;
 
-/// Clients that may wait until they are accepted.
+/// Maximum number of connections waiting to be accepted.
 const BACKLOG: i32 = 4_096;
 
-/// An address at which the node's clients connect, with the port that was chosen.
+/// An address on which the node listens for clients, with its assigned port.
 #[derive(Clone, Debug)]
 pub(crate) struct ClientListener {
     pub(crate) address: ClientAddress,
-    /// Whether its clients use TLS.
+    /// True if its clients use TLS.
     pub(crate) is_secure: bool,
 }
 
-/// The sockets at which the node's clients connect.
+/// The sockets on which the node listens for clients.
 pub(crate) struct Listeners {
     pub(crate) sockets: Vec<OwnedFd>,
     pub(crate) files: Vec<SocketFile>,
 }
 
 impl Listeners {
-    /// Listens at all addresses for clients. `secure` is the socket for those that use TLS, and its address.
+    /// Listens on all client addresses. `secure` is the already bound TLS socket and its address.
     ///
     /// # Errors
     ///
-    /// [`OpenError`] names the address that cannot be used.
+    /// Returns an [`OpenError`] that names the unusable address.
     pub(crate) fn open(
         config: &Config,
         secure: Option<(SocketAddr, OwnedFd)>,
@@ -58,10 +58,10 @@ impl Listeners {
     }
 }
 
-/// A listening socket that owns its address exclusively.
+/// Opens a listening socket that owns its address exclusively.
 ///
-/// One socket serves all cores, each with its own accept: with `SO_REUSEPORT` a second process of
-/// the same user could take the address too, and clients with it.
+/// All cores accept from this one socket. With `SO_REUSEPORT`, another process of the same user
+/// could bind the address and take over clients.
 pub(crate) fn listen(address: SocketAddr, option: &'static str) -> Result<TcpListener, OpenError> {
     let open = || {
         let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
@@ -76,8 +76,8 @@ pub(crate) fn listen(address: SocketAddr, option: &'static str) -> Result<TcpLis
     once_free(open).map_err(failure(&address, option))
 }
 
-/// Listens for clients at `address`, and returns it with the port that was chosen. The file of a Unix-domain
-/// socket gets the permissions `mode`.
+/// Listens for clients on `address`, and returns the address with its assigned port. A Unix-domain
+/// socket file gets the permissions `mode`.
 fn listen_for_clients(
     address: &ClientAddress,
     mode: u32,
@@ -111,8 +111,8 @@ pub(crate) fn failure<A: ToString>(
 fn listen_at_path(path: &Arc<Path>, mode: u32) -> io::Result<(OwnedFd, SocketFile)> {
     remove_left_over(path)?;
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    // The file gets the socket's permissions, less those of the umask: nobody else can connect before
-    // they are set.
+    // The file is created with the socket's mode minus the umask, so no other user can connect
+    // before the permissions are set.
     rustix::fs::fchmod(&socket, Mode::from_raw_mode(mode))?;
     socket.bind(&SockAddr::unix(path)?)?;
     let file = SocketFile { path: Arc::clone(path), inode: inode_of(path)? };
@@ -121,14 +121,14 @@ fn listen_at_path(path: &Arc<Path>, mode: u32) -> io::Result<(OwnedFd, SocketFil
     Ok((socket.into(), file))
 }
 
-/// Removes the socket of a process that was killed.
+/// Removes a stale socket file left by a killed process.
 fn remove_left_over(path: &Path) -> io::Result<()> {
     let Ok(known) = std::fs::symlink_metadata(path) else { return Ok(()) };
     if !known.file_type().is_socket() {
-        return Err(io::Error::other("there is a file that is no socket"));
+        return Err(io::Error::other("the path exists and is not a socket"));
     }
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    // A process that accepts nobody must not hold up this one.
+    // Do not block on a process that is not accepting connections.
     socket.set_nonblocking(true)?;
     match socket.connect(&SockAddr::unix(path)?) {
         Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
@@ -142,25 +142,26 @@ fn inode_of(path: &Path) -> io::Result<(u64, u64)> {
     std::fs::symlink_metadata(path).map(|it| (it.dev(), it.ino()))
 }
 
-/// The file of a listening Unix-domain socket, which is removed with it.
+/// The file of a listening Unix-domain socket, removed on drop.
 #[derive(Debug)]
 pub(crate) struct SocketFile {
     path: Arc<Path>,
-    /// Device and number: another process may have put its own socket there.
+    /// Device and inode number, because another process may have replaced the file with its own
+    /// socket.
     inode: (u64, u64),
 }
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
         if inode_of(&self.path).is_ok_and(|inode| inode == self.inode) {
-            // What is left over is removed at the next start.
+            // If this fails, the file is removed at the next start.
             let _ = std::fs::remove_file(&self.path);
         }
     }
 }
 
-/// Retries `take` for an address that may not be free yet: after a process was killed, the kernel
-/// needs some time to dismantle its rings, and their sockets with them.
+/// Retries `take` while the address is in use. After a process is killed, the kernel needs some
+/// time to tear down its io_uring instances and release their sockets.
 pub(crate) fn once_free<T>(take: impl Fn() -> io::Result<T>) -> io::Result<T> {
     const PATIENCE: Duration = Duration::from_secs(1);
     const PAUSE: Duration = Duration::from_millis(5);
@@ -178,12 +179,12 @@ pub(crate) fn once_free<T>(take: impl Fn() -> io::Result<T>) -> io::Result<T> {
 }
 
 impl ClientAddress {
-    /// The host: this one for a Unix-domain socket.
+    /// Returns the IP address, which is localhost for a Unix-domain socket.
     pub(crate) fn ip(&self) -> IpAddr {
         self.tcp().map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |address| address.ip())
     }
 
-    /// The address as Redis writes it in `CLIENT LIST`: a socket has port 0.
+    /// Formats the address as Redis does in `CLIENT LIST`, with port 0 for a Unix-domain socket.
     pub(crate) fn in_redis(&self) -> String {
         match self {
             Self::Tcp(address) => address.to_string(),

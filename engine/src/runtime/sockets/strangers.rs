@@ -1,17 +1,18 @@
-//! Strangers: connections whose other end has proven nothing yet.
+//! Admission control for unauthenticated connections.
 //!
-//! Anybody can open connections. All listeners of a node bound them alike, so that strangers keep
-//! away nobody who has a right to be served:
+//! Anyone can open a connection. All listeners of a node apply the same rules, so that
+//! unauthenticated connections cannot lock out legitimate peers:
 //!
-//! - A newcomer always gets a place. When none is free, the oldest stranger goes of the address that
-//!   holds most of them. So one address with many connections only replaces its own.
-//! - An address may hold [`Rules::count_per_address`] places. An IPv6 address counts as its network
-//!   of 64 bits, which one machine may own as a whole.
-//! - Known addresses have as many places again, which no others can take.
-//! - A stranger has [`Rules::patience`] to prove itself. Where more than half of the places are taken,
-//!   one that sends nothing at all goes after [`Rules::silence_max`].
+//! - A new connection is always admitted. If the listener is full, the oldest connection from the
+//!   address with the most connections is evicted. An address with many connections therefore only
+//!   evicts its own.
+//! - One address may have [`Rules::count_per_address`] connections. An IPv6 address counts as its
+//!   /64 network, because a single machine may own all of it.
+//! - Known addresses have a separate pool of the same size, which other addresses cannot use.
+//! - A connection must authenticate within [`Rules::patience`]. If the listener is more than half
+//!   full, a connection that has sent nothing is evicted after [`Rules::silence_max`].
 //!
-//! This type has neither sockets nor a clock: its owner closes the connections that it returns.
+//! This type has no sockets and no clock: the caller closes the connections that it returns.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,32 +20,32 @@ use std::net::IpAddr;
 use std::ops::Add;
 use std::time::Duration;
 
-/// Shortest interval between two reports of strangers that were turned away.
+/// Minimum interval between two reports of evicted connections.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The bounds of a listener.
+/// The limits of a listener.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rules {
-    /// Most strangers from unknown addresses, and most from known ones.
+    /// Maximum number of connections in each of the two pools (unknown and known addresses).
     pub(crate) count_max: usize,
-    /// Most strangers from one address.
+    /// Maximum number of connections from one address.
     pub(crate) count_per_address: usize,
-    /// Time for the first bytes, when places are rare.
+    /// Timeout for the first bytes when the listener is more than half full.
     pub(crate) silence_max: Duration,
-    /// Time to prove itself.
+    /// Timeout for authentication.
     pub(crate) patience: Duration,
 }
 
 /// The source of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Origin {
-    /// `None` for a process of this machine that has no IP address.
+    /// `None` for a local process that has no IP address.
     pub(crate) address: Option<IpAddr>,
-    /// Whether it is the address of one that has a right to be served.
+    /// True if the address belongs to a legitimate peer.
     pub(crate) is_known: bool,
 }
 
-/// The addresses that count as one.
+/// A group of addresses that count as one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Network(u128);
 
@@ -62,20 +63,20 @@ impl Network {
 struct UnidentifiedPeer<T> {
     network: Network,
     is_known: bool,
-    /// Numbers grow with each stranger.
+    /// Sequence number, in order of admission.
     number: u64,
     since: T,
 }
 
-/// The strangers of a listener, by a key that their owner chooses.
+/// The unauthenticated connections of a listener, identified by a key that the caller chooses.
 #[derive(Debug)]
 pub(crate) struct UnidentifiedPeers<K, T> {
     pub(crate) rules: Rules,
     all: BTreeMap<K, UnidentifiedPeer<T>>,
     by_age: BTreeMap<u64, K>,
-    /// Those that have sent nothing, by age.
+    /// The connections that have sent nothing, oldest first.
     silent: BTreeMap<u64, K>,
-    /// Places of unknown addresses, then those of known ones.
+    /// The pool for unknown addresses, then the pool for known addresses.
     places: [Places<K>; 2],
     next_number: u64,
     turned_away_count: u64,
@@ -83,13 +84,14 @@ pub(crate) struct UnidentifiedPeers<K, T> {
     may_report_at: Option<T>,
 }
 
-/// Strangers by network.
+/// A pool of connections, grouped by network.
 #[derive(Debug)]
 struct Places<K> {
     len: usize,
     by_network: BTreeMap<Network, BTreeMap<u64, K>>,
-    /// The number of strangers of each network, and the number of its oldest one: the last entry has
-    /// most, and of several such the oldest.
+    /// For each network, its connection count and the sequence number of its oldest connection. The
+    /// last entry is the network with the most connections; ties go to the one with the oldest
+    /// connection.
     fullest: BTreeSet<(usize, Reverse<u64>, Network)>,
 }
 
@@ -113,12 +115,12 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers
         self.all.len()
     }
 
-    /// Number of strangers that had to go, ever.
+    /// Returns the total number of evicted connections.
     pub(crate) const fn turned_away_count(&self) -> u64 {
         self.turned_away_count
     }
 
-    /// Gives a newcomer a place. Returns the strangers that have to go for it.
+    /// Admits a new connection. Returns the connections evicted to make space for it.
     pub(crate) fn admit(&mut self, now: T, key: K, origin: Origin) -> Vec<K> {
         let network = Network::of(origin.address);
         let mut gone = Vec::new();
@@ -131,14 +133,15 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers
         self.next_number += 1;
         let before =
             self.all.insert(key, UnidentifiedPeer { network, is_known, number, since: now });
-        assert!(before.is_none(), "a stranger comes once");
+        assert!(before.is_none(), "a connection is admitted only once");
         self.by_age.insert(number, key);
         self.silent.insert(number, key);
         self.places[usize::from(is_known)].change(network, |its| its.insert(number, key).is_none());
         gone
     }
 
-    /// The stranger that has to go before one more of this network has a place.
+    /// Returns the connection to evict before another one from this network can be admitted, if
+    /// any.
     fn in_the_way(&self, network: Network, is_known: bool) -> Option<K> {
         let places = &self.places[usize::from(is_known)];
         let own = places.by_network.get(&network);
@@ -156,7 +159,8 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers
         places.by_network[&network].first_key_value().map(|(_, key)| *key)
     }
 
-    /// Removes the oldest stranger of the fullest unknown address, and returns it.
+    /// Evicts and returns the oldest connection from the unknown address that has the most
+    /// connections.
     pub(crate) fn give_up(&mut self) -> Option<K> {
         let places = &self.places[0];
         let (_, _, fullest) = places.fullest.last()?;
@@ -167,14 +171,14 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers
         Some(key)
     }
 
-    /// Notes that a stranger has sent something.
+    /// Records that a connection has sent data.
     pub(crate) fn on_heard(&mut self, key: K) {
         if let Some(stranger) = self.all.get(&key) {
             self.silent.remove(&stranger.number);
         }
     }
 
-    /// Removes one that has proven itself, or is gone. Returns whether it was a stranger.
+    /// Removes a connection that has authenticated or closed. Returns whether it was present.
     pub(crate) fn remove(&mut self, key: K) -> bool {
         let Some(UnidentifiedPeer { network, is_known, number, .. }) = self.all.remove(&key) else {
             return false;
@@ -185,7 +189,8 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers
         true
     }
 
-    /// The time of the next call of [`UnidentifiedPeers::expire`], if nothing happens before.
+    /// Returns the time at which [`UnidentifiedPeers::expire`] must next be called, unless the set
+    /// changes first.
     pub(crate) fn due_at(&self) -> Option<T> {
         let since = |key: &K| self.all[key].since;
         let late = self.by_age.values().next().map(|key| since(key) + self.rules.patience);
@@ -198,14 +203,14 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers
         self.len() > self.rules.count_max / 2
     }
 
-    /// Removes and returns the strangers whose time is over.
+    /// Removes and returns the connections that have timed out.
     pub(crate) fn expire(&mut self, now: T) -> Vec<K> {
         let mut gone = Vec::new();
         while self.due_at().is_some_and(|at| at <= now) {
             let oldest = self.by_age.values().next().copied();
             let is_late = |key: &K| self.all[key].since + self.rules.patience <= now;
             let key = oldest.filter(is_late).or_else(|| self.silent.values().next().copied());
-            let key = key.expect("a peer is due");
+            let key = key.expect("a connection is due to expire");
             self.remove(key);
             gone.push(key);
         }
@@ -213,13 +218,13 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers
         gone
     }
 
-    /// Counts strangers that had to go.
+    /// Counts evicted connections.
     pub(crate) fn turn_away(&mut self, count: usize) {
         self.turned_away_count += count as u64;
         self.unreported_count += count as u64;
     }
 
-    /// The number of strangers that had to go since the last report, when it is time for one.
+    /// Returns the number of evictions since the last report, if a report is due.
     pub(crate) fn report(&mut self, now: T) -> Option<u64> {
         if self.unreported_count == 0 || self.may_report_at.is_some_and(|at| now < at) {
             return None;
@@ -230,17 +235,18 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers
 }
 
 impl<K> Places<K> {
-    /// Changes the strangers of a network by one, which `change` confirms.
+    /// Adds or removes one connection of a network. `change` must return true to confirm that it
+    /// did.
     fn change(&mut self, network: Network, change: impl FnOnce(&mut BTreeMap<u64, K>) -> bool) {
-        let strangers = self.by_network.entry(network).or_default();
+        let peers = self.by_network.entry(network).or_default();
         let entry = |its: &BTreeMap<u64, K>| {
             its.first_key_value().map(|(oldest, _)| (its.len(), Reverse(*oldest), network))
         };
-        let (before, len) = (entry(strangers), strangers.len());
-        let has_changed = change(strangers);
-        assert!(has_changed, "each stranger has one place");
-        let after = entry(strangers);
-        self.len = self.len + strangers.len() - len;
+        let (before, len) = (entry(peers), peers.len());
+        let has_changed = change(peers);
+        assert!(has_changed, "each connection is in the pool exactly once");
+        let after = entry(peers);
+        self.len = self.len + peers.len() - len;
         if let Some(before) = before {
             self.fullest.remove(&before);
         }
@@ -270,7 +276,7 @@ mod tests {
 
     const NOBODY: [u32; 0] = [];
 
-    fn strangers() -> UnidentifiedPeers<u32, Instant> {
+    fn peers() -> UnidentifiedPeers<u32, Instant> {
         UnidentifiedPeers::new(RULES)
     }
 
@@ -284,73 +290,73 @@ mod tests {
 
     #[test]
     fn full_room_loses_oldest_of_fullest_address() {
-        let mut strangers = strangers();
+        let mut peers = peers();
         for (key, address) in [(1, "10.0.0.2"), (2, "10.0.0.1"), (3, "10.0.0.1"), (4, "10.0.0.3")] {
-            assert_eq!(strangers.admit(at(0), key, from(address)), NOBODY);
+            assert_eq!(peers.admit(at(0), key, from(address)), NOBODY);
         }
-        assert_eq!(strangers.admit(at(0), 5, from("10.0.0.4")), [2]);
-        // All have one: the oldest of all goes.
-        assert_eq!(strangers.admit(at(0), 6, from("10.0.0.5")), [1]);
-        // Nobody goes for an address that holds as many as any other, but its own.
-        assert_eq!(strangers.admit(at(0), 7, from("10.0.0.3")), [4]);
-        assert_eq!((strangers.len(), strangers.turned_away_count()), (4, 3));
+        assert_eq!(peers.admit(at(0), 5, from("10.0.0.4")), [2]);
+        // Every address has one connection, so the oldest overall is evicted.
+        assert_eq!(peers.admit(at(0), 6, from("10.0.0.5")), [1]);
+        // An address that has as many connections as any other evicts only its own.
+        assert_eq!(peers.admit(at(0), 7, from("10.0.0.3")), [4]);
+        assert_eq!((peers.len(), peers.turned_away_count()), (4, 3));
     }
 
     #[test]
     fn address_at_its_bound_replaces_its_own() {
-        let mut strangers = strangers();
+        let mut peers = peers();
         for key in 0..3 {
             let address = format!("2001:db8::{key}");
-            assert_eq!(strangers.admit(at(0), key, from(&address)), NOBODY);
+            assert_eq!(peers.admit(at(0), key, from(&address)), NOBODY);
         }
-        assert_eq!(strangers.admit(at(0), 3, from("2001:db8::ffff:1")), [0]);
-        assert_eq!(strangers.admit(at(0), 4, from("2001:db8:0:1::1")), NOBODY);
-        // The same IPv4 address, as a socket for both families shows it.
+        assert_eq!(peers.admit(at(0), 3, from("2001:db8::ffff:1")), [0]);
+        assert_eq!(peers.admit(at(0), 4, from("2001:db8:0:1::1")), NOBODY);
+        // The same IPv4 address, as reported by a dual-stack socket.
         for (key, address) in [(5, "::ffff:10.0.0.1"), (6, "10.0.0.1"), (7, "10.0.0.1")] {
-            strangers.admit(at(0), key, from(address));
+            peers.admit(at(0), key, from(address));
         }
-        assert_eq!(strangers.len(), 4);
+        assert_eq!(peers.len(), 4);
     }
 
     #[test]
     fn known_addresses_keep_their_places() {
-        let mut strangers = strangers();
+        let mut peers = peers();
         let known = Origin { is_known: true, ..from("10.0.0.9") };
-        assert_eq!(strangers.admit(at(0), 0, known), NOBODY);
+        assert_eq!(peers.admit(at(0), 0, known), NOBODY);
         for key in 1..100 {
-            strangers.admit(at(0), key, from(&format!("10.0.1.{key}")));
+            peers.admit(at(0), key, from(&format!("10.0.1.{key}")));
         }
-        assert_eq!(strangers.len(), 1 + RULES.count_max);
-        assert!(strangers.remove(0));
-        assert!(!strangers.remove(0));
+        assert_eq!(peers.len(), 1 + RULES.count_max);
+        assert!(peers.remove(0));
+        assert!(!peers.remove(0));
     }
 
     #[test]
     fn silence_is_cut_short_only_in_a_crowd() {
-        let mut strangers = strangers();
-        strangers.admit(at(0), 1, from("10.0.0.1"));
-        strangers.admit(at(0), 2, from("10.0.0.1"));
-        assert_eq!(strangers.due_at(), Some(at(3_000)));
-        strangers.admit(at(100), 3, from("10.0.0.2"));
-        strangers.on_heard(2);
-        assert_eq!(strangers.due_at(), Some(at(300)));
-        assert_eq!(strangers.expire(at(299)), NOBODY);
-        assert_eq!(strangers.expire(at(500)), [1]);
-        assert_eq!(strangers.expire(at(2_999)), NOBODY);
-        assert_eq!(strangers.expire(at(3_100)), [2, 3]);
-        assert_eq!(strangers.due_at(), None);
+        let mut peers = peers();
+        peers.admit(at(0), 1, from("10.0.0.1"));
+        peers.admit(at(0), 2, from("10.0.0.1"));
+        assert_eq!(peers.due_at(), Some(at(3_000)));
+        peers.admit(at(100), 3, from("10.0.0.2"));
+        peers.on_heard(2);
+        assert_eq!(peers.due_at(), Some(at(300)));
+        assert_eq!(peers.expire(at(299)), NOBODY);
+        assert_eq!(peers.expire(at(500)), [1]);
+        assert_eq!(peers.expire(at(2_999)), NOBODY);
+        assert_eq!(peers.expire(at(3_100)), [2, 3]);
+        assert_eq!(peers.due_at(), None);
     }
 
     #[test]
     fn turned_away_strangers_are_reported_together() {
-        let mut strangers = strangers();
-        assert_eq!(strangers.report(at(0)), None);
+        let mut peers = peers();
+        assert_eq!(peers.report(at(0)), None);
         for key in 0..10 {
-            strangers.admit(at(0), key, from("10.0.0.1"));
+            peers.admit(at(0), key, from("10.0.0.1"));
         }
-        assert_eq!(strangers.report(at(0)), Some(7));
-        strangers.admit(at(1), 10, from("10.0.0.1"));
-        assert_eq!(strangers.report(at(9_999)), None);
-        assert_eq!(strangers.report(at(10_000)), Some(1));
+        assert_eq!(peers.report(at(0)), Some(7));
+        peers.admit(at(1), 10, from("10.0.0.1"));
+        assert_eq!(peers.report(at(9_999)), None);
+        assert_eq!(peers.report(at(10_000)), Some(1));
     }
 }

@@ -1,19 +1,19 @@
-//! Who may read the admin port, and who may give orders there.
+//! Access control for the admin port.
 //!
-//! | request | answered |
+//! | request | allowed |
 //! |---|---|
-//! | `/healthz`, `/readyz` | always: supervisors have no password |
-//! | others, where clients need a password | with the password of a user who may do that |
-//! | others, where clients need none | to clients of the same machine, as protected mode says |
+//! | `/healthz`, `/readyz` | always, because supervisors have no password |
+//! | others, if clients need a password | with the password of a user who has the permission |
+//! | others, if clients need no password | from the local machine, subject to protected mode |
 //!
-//! # Web pages
+//! # Browsers
 //!
-//! A browser sends requests for any page to any address, also to ports of its own machine. It names the
-//! page's site in `Origin` and `Sec-Fetch-Site`, so requests for other sites are refused. A site can also let its own name
-//! point to this node (DNS rebinding); then `Host` has that name. Where no password protects the node,
-//! `Host` must therefore be a name that no stranger can own: an IP address, a name without a dot (a
-//! service of Kubernetes or Compose), one below a domain that exists in private networks only, or a name
-//! from the node's options.
+//! Any web page can make a browser send requests to any address, including ports on localhost. The
+//! browser names the page's site in `Origin` and `Sec-Fetch-Site`, so cross-site requests are
+//! rejected. A site can also point its own name at this node (DNS rebinding), in which case `Host`
+//! carries that name. If the node has no password, `Host` must therefore be a name that an attacker
+//! cannot own: an IP address, a name without a dot (a Kubernetes or Compose service), a name under
+//! a private-use domain, or a name from the node's configuration.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -25,14 +25,14 @@ use crate::api::handle::Handle;
 use crate::config::{ClientCertificates, Config};
 use crate::runtime::state::CoreState;
 
-/// Domains that nobody can register, and that of services in Kubernetes.
+/// Domains that cannot be registered publicly, and the Kubernetes service domain.
 const PRIVATE_DOMAINS: [&str; 5] = [".localhost", ".local", ".internal", ".home.arpa", ".svc"];
 
-/// The reason why a request is refused.
+/// The reason for rejecting a request.
 pub(super) struct Refusal {
     pub(super) status: u16,
     pub(super) text: String,
-    /// Whether a password was wrong, so that the answer has to be delayed.
+    /// True if the password was wrong, in which case the response must be delayed.
     pub(super) is_guess: bool,
 }
 
@@ -42,8 +42,8 @@ impl Refusal {
     }
 }
 
-/// Checks that a client may send a request. A GET takes a user who may send `INFO`, a POST one who may
-/// send `SHUTDOWN`, if the port asks for users.
+/// Authorizes a request. If the port requires authentication, GET needs a user with permission for
+/// `INFO`, and POST needs one with permission for `SHUTDOWN`.
 pub(super) fn check(
     request: &HttpRequest,
     handle: &Handle,
@@ -54,22 +54,22 @@ pub(super) fn check(
     }
     let (node, host) = (handle.node(), request.host.as_deref());
     let is_foreign = |origin: &str| origin.split_once("://").map(|(_, site)| site) != host;
-    // A link on any site may lead to the status page, so only orders are judged by this header.
+    // Any site may link to the status page, so this header is checked only for POST requests.
     let is_foreign_order = request.method == Method::Post
         && request.fetch_site.as_deref().is_some_and(|it| !matches!(it, "same-origin" | "none"));
     if request.origin.as_deref().is_some_and(is_foreign) || is_foreign_order {
-        return Err(Refusal::new(403, "a web page of another site may not ask this node\n"));
+        return Err(Refusal::new(403, "cross-site requests are not allowed\n"));
     }
     let is_open = node.server().users.are_open();
     if is_open {
         if !client.ip().to_canonical().is_loopback() && is_protected(handle) {
-            let text = "this node has no password, and so answers its own machine only, but for /healthz and \
-                        /readyz: set one (--password, GRIDKV_PASSWORD), or say --protected-mode no\n";
+            let text = "this node has no password, so it accepts only local requests, except for /healthz and \
+                        /readyz; set a password (--password, GRIDKV_PASSWORD) or use --protected-mode no\n";
             return Err(Refusal::new(403, text));
         }
         if !host.is_none_or(|host| is_own_name(host, &node.config)) {
-            let text = "this node has no password, and so answers to no public name: ask it by its IP address, set \
-                        a password, or give it the name with --announce\n";
+            let text = "this node has no password, so it rejects public host names; use its IP address, set \
+                        a password, or configure the name with --announce\n";
             return Err(Refusal::new(403, text));
         }
     }
@@ -80,24 +80,25 @@ fn asks_for_users(handle: &Handle) -> bool {
     handle.node().config.admin_auth.unwrap_or_else(|| !handle.node().server().users.are_open())
 }
 
-/// The user of a request that has passed [`check`], for the log; `None` where the port checks no passwords.
+/// Returns the user of a request that passed [`check`], for logging. Returns `None` if the port
+/// does not require authentication.
 pub(super) fn user_of(request: &HttpRequest, handle: &Handle) -> Option<String> {
     let (name, _) = request.credentials.as_ref().filter(|_| asks_for_users(handle))?;
     Some(name.escape_ascii().to_string())
 }
 
-/// Whether only clients of this machine are served while no password is needed.
+/// Returns true if protected mode applies: without a password, only local clients are served.
 fn is_protected(handle: &Handle) -> bool {
     let config = &handle.node().config;
     let are_known =
         config.admin_tls && config.tls.client_certificates == ClientCertificates::Required;
-    // The setting may have changed since the start. A core that has stopped cannot tell.
+    // The setting can change at run time. If the core has stopped, assume that it is enabled.
     !are_known
         && block_on(handle.on_core(0, |state: &mut CoreState| state.settings.is_protected))
             .unwrap_or(true)
 }
 
-/// Whether a `Host` header has a name that belongs to this node, and to no web site.
+/// Returns true if a `Host` header names this node and cannot belong to a public web site.
 fn is_own_name(host: &str, config: &Config) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
@@ -115,12 +116,12 @@ fn is_own_name(host: &str, config: &Config) -> bool {
 fn check_user(request: &HttpRequest, handle: &Handle) -> Result<(), Refusal> {
     let (name, password) = match &request.credentials {
         Some((name, password)) => (&name[..], &password[..]),
-        // If the default user needs no password, none is needed here.
+        // Without credentials, try the default user, which may not require a password.
         None => (&b"default"[..], &b""[..]),
     };
     let Some(user) = handle.node().server().users.authenticate(name, password) else {
-        let text = "a user and a password of the node are needed: GRIDKV_PASSWORD has the password for the \
-                    commands of gridkv, and --admin USER@ADDR the user\n";
+        let text = "authentication required; with the gridkv command, set the password in \
+                    GRIDKV_PASSWORD and the user with --admin USER@ADDR\n";
         let is_guess = request.credentials.is_some();
         return Err(Refusal { is_guess, ..Refusal::new(401, text) });
     };
@@ -128,7 +129,7 @@ fn check_user(request: &HttpRequest, handle: &Handle) -> Result<(), Refusal> {
     let command = command_of(word, || None).expect("the command is in the table");
     user.check(command, &[word]).map_err(|_| {
         let word = String::from_utf8_lossy(word);
-        Refusal::new(403, format!("this takes a user who may send {word}\n"))
+        Refusal::new(403, format!("this request requires a user with permission to run {word}\n"))
     })
 }
 
@@ -136,7 +137,7 @@ fn check_user(request: &HttpRequest, handle: &Handle) -> Result<(), Refusal> {
 mod tests {
     use super::*;
 
-    /// Host may not be a name that strangers can own.
+    /// `Host` must not be a name that an attacker can own.
     #[test]
     fn foreign_host_name_is_refused() {
         let mut config = Config::default();

@@ -1,4 +1,4 @@
-//! Arbitrary bytes as requests to the admin port, guided by coverage: see `tests/fuzz.sh`.
+//! Coverage-guided fuzzing of the admin port's request parser. See `tests/fuzz.sh`.
 
 use super::read_request;
 

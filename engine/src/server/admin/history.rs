@@ -1,7 +1,7 @@
-//! The last minutes of a node, for its status page.
+//! The last few minutes of a node's metrics, for the status page.
 //!
-//! A thread takes a sample every [`STEP`], whether the page is open or not: an operator who opens it because something
-//! has gone wrong wants to see when it began.
+//! A thread takes a sample every [`STEP`] even while no page is open, so an operator who opens the
+//! page during an incident can see when it started.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -21,28 +21,29 @@ use crate::telemetry::requests::latencies::{Taken, Times};
 
 /// Interval between samples.
 const STEP: Duration = Duration::from_secs(2);
-/// Number of samples after which the other members are asked how they are.
+/// Number of samples between requests for the other members' reports.
 const REPORT_STEPS: u64 = 3;
-/// Number of samples that are kept: five minutes.
+/// Number of samples retained: five minutes.
 const SAMPLE_COUNT: usize = 150;
 
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Sample {
-    /// Its number since the start.
+    /// Sequence number, counted from startup.
     number: u64,
-    /// Milliseconds since 1970.
+    /// Unix time in milliseconds.
     at: u64,
-    /// Requests per second: those that read, those that write, and all others.
+    /// Requests per second for reads, writes and all other commands.
     rates: [f64; 3],
-    /// Latencies of the same groups in microseconds, at the 50th, 99th and 99.9th percentile; `None` without requests.
+    /// p50, p99 and p99.9 latency of the same groups, in microseconds. `None` for a group without
+    /// requests.
     latencies: [Option<[f64; 3]>; 3],
-    /// How busy each core was, 0 to 1.
+    /// Utilization of each core, from 0 to 1.
     busy: Vec<f64>,
     keys: u64,
     clients: u64,
     memory_bytes: u64,
     disk_bytes: u64,
-    /// The members by name, with their states.
+    /// Name and state of each member.
     members: Vec<(String, &'static str)>,
 }
 
@@ -53,13 +54,13 @@ struct Kept {
     is_over: bool,
 }
 
-/// The samples of the last minutes.
+/// The most recent samples.
 #[derive(Clone, Debug, Default)]
 pub(super) struct History(Arc<(Mutex<Kept>, Condvar)>);
 
 impl History {
     fn kept(&self) -> MutexGuard<'_, Kept> {
-        // A thread that has panicked with the lock has either added its sample or not.
+        // Poisoning is harmless: a panic under the lock leaves a sample either added or not.
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -68,7 +69,7 @@ impl History {
         let mut before = block_on(taken(handle)).unwrap_or_default();
         let mut verdicts = Verdicts::new(Instant::now());
         while self.pause(STEP) {
-            // A core that has stopped or hangs gives no samples, which the page shows.
+            // A stopped or hung core yields no sample, and the page shows the gap.
             if let Ok((mut sample, now)) = block_on(look(handle, &before)) {
                 before = now;
                 handle.node().reports().set_times(sample.p99());
@@ -84,7 +85,7 @@ impl History {
                 self.0.1.notify_all();
                 let is_due = sample_number.is_multiple_of(REPORT_STEPS);
                 if is_due && handle.is_replicated() {
-                    // Without a cluster yet, there is nobody to ask.
+                    // This fails if the node has not joined a cluster yet.
                     let _ = block_on(crate::peers::reports::ask_others(handle));
                 }
             }
@@ -94,14 +95,14 @@ impl History {
         }
     }
 
-    /// Waits for `time`. Returns `false` once the history has ended.
+    /// Waits for `time`. Returns `false` if recording has stopped.
     fn pause(&self, time: Duration) -> bool {
         let waited = self.0.1.wait_timeout_while(self.kept(), time, |kept| !kept.is_over);
         !waited.unwrap_or_else(PoisonError::into_inner).0.is_over
     }
 
-    /// The samples from `number` on, as soon as there are some or a while has passed; `None` once the
-    /// history has ended.
+    /// Returns the samples from `number` on, waiting up to two intervals for one to arrive. Returns
+    /// `None` if recording has stopped.
     pub(super) fn since(&self, number: u64) -> Option<Vec<Sample>> {
         let is_none = |kept: &mut Kept| !kept.is_over && kept.next_number <= number;
         let waited = self.0.1.wait_timeout_while(self.kept(), 2 * STEP, is_none);
@@ -117,19 +118,19 @@ impl History {
 }
 
 impl Sample {
-    /// The number of the next sample.
+    /// Returns the sequence number of the next sample.
     pub(super) const fn next(&self) -> u64 {
         self.number + 1
     }
 
-    /// The 99th percentile of the times of reads and writes, in microseconds; 0 if there were none.
+    /// Returns the p99 read and write latency in microseconds, or 0 if there were no requests.
     fn p99(&self) -> [u32; 2] {
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it saturates")]
         [0, 1].map(|at| self.latencies[at].map_or(0, |it| it[1].ceil() as u32))
     }
 }
 
-/// Takes a sample. `before` holds the requests up to the last one.
+/// Takes a sample. `before` holds the cumulative latency histograms at the previous sample.
 async fn look(handle: &Handle, before: &Taken) -> Result<(Sample, Taken), Error> {
     let (now, totals) = (taken(handle).await?, Totals::collect(handle).await?);
     let mut rates = [0.0; 3];
@@ -158,7 +159,7 @@ async fn look(handle: &Handle, before: &Taken) -> Result<(Sample, Taken), Error>
     Ok((sample, now))
 }
 
-/// The difference between two samples; all of `now` if the counters were reset in between.
+/// Returns the difference between two histograms, or all of `now` if they were reset in between.
 fn since(now: &Times, before: &Times) -> Times {
     let mut since = now.clone();
     if since.histogram.subtract(&before.histogram).is_err() {
@@ -167,12 +168,12 @@ fn since(now: &Times, before: &Times) -> Times {
     since
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a rate needs no more digits")]
+#[expect(clippy::cast_precision_loss, reason = "f64 is precise enough")]
 fn count(times: &Times) -> f64 {
     times.histogram.len() as f64
 }
 
-#[expect(clippy::cast_precision_loss, reason = "a time needs no more digits")]
+#[expect(clippy::cast_precision_loss, reason = "f64 is precise enough")]
 fn quantiles(times: &Times) -> [f64; 3] {
     [0.5, 0.99, 0.999].map(|it| times.histogram.value_at_quantile(it) as f64 / 1_000.0)
 }

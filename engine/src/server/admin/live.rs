@@ -1,4 +1,4 @@
-//! The status page, and its events: server-sent events (WHATWG HTML, section 9.2), one for each sample of the node.
+//! The status page and its stream of server-sent events (WHATWG HTML, section 9.2), one per sample.
 
 use std::io::{self, Write};
 
@@ -14,17 +14,17 @@ use crate::server::driver::ServerCore;
 use crate::telemetry::requests::redaction::name_and_keys;
 use crate::telemetry::requests::slowlog::{LogKind, SlowEntry};
 
-/// The page, with its style and its script, so that nothing else is fetched.
+/// Returns the page with its style and script inlined, so the browser fetches nothing else.
 pub(super) fn page() -> String {
     include_str!("page.html")
         .replace("/* style */", include_str!("page.css"))
         .replace("/* script */", include_str!("page.js"))
 }
 
-/// Number of slow requests and keys that are shown.
+/// Number of slow requests and keys shown.
 const ROW_COUNT: usize = 10;
 
-/// One event of the page's stream: the present state, and the new samples.
+/// One event of the stream: the current state and the new samples.
 #[derive(Serialize)]
 struct Event {
     overview: Overview,
@@ -38,7 +38,7 @@ struct Event {
 
 #[derive(Serialize)]
 struct Slow {
-    /// Milliseconds since 1970.
+    /// Unix time in milliseconds.
     at: u64,
     micros: u64,
     words: Vec<String>,

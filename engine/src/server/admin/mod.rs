@@ -1,16 +1,17 @@
-//! The admin port: a status page for people, `/metrics` for Prometheus, `/healthz` and `/readyz` for supervisors.
+//! The admin HTTP port: a status page, `/metrics` for Prometheus, and `/healthz` and `/readyz` for
+//! supervisors.
 //!
-//! The port has its own threads, one for each request and a few at a time, which call the cores
-//! like any embedding program. A connection serves one request.
+//! Each request is served on its own thread, which calls the cores like any embedding application.
+//! A connection serves one request. Before it is served, a connection passes through these modules:
 //!
-//! - [`newcomers`]: connections whose request has not arrived. One thread watches them all.
-//! - [`unidentified`]: connections without a whole request. They are bounded in number and in time, and so is
-//!   what a probe costs.
-//! - [`access`]: who may ask for what.
+//! - [`newcomers`]: a single thread watches all connections whose request has not arrived yet.
+//! - [`unidentified`]: limits the number and lifetime of connections without a complete request,
+//!   which also bounds the cost of a probe.
+//! - [`access`]: authentication and authorization.
 //!
-//! Only then a request takes one of the [`SERVED_COUNT_MAX`] places. A client that does not read its answer
-//! is given up after [`LIMIT`]. If the process runs out of descriptors, the next accept is tried a little
-//! later.
+//! Only then does a request take one of the [`SERVED_COUNT_MAX`] slots. A client that does not read
+//! its response is disconnected after [`LIMIT`]. If the process runs out of file descriptors,
+//! `accept` is retried after a short delay.
 
 mod access;
 #[cfg(test)]
@@ -49,37 +50,37 @@ use crate::runtime::sockets::listen::listen;
 use crate::runtime::sockets::tls::Identity;
 use crate::runtime::sockets::tls::identify;
 
-/// Time limit for each write, and for a whole answer.
+/// Timeouts for a single write and for a complete response.
 const LIMIT: Duration = Duration::from_secs(1);
 const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 const PIECE_BYTES: usize = 64 << 10;
 
-/// How much the port's threads give way to the cores, which serve clients: some hundred strangers a second would
-/// otherwise delay them.
+/// Nice value of the admin threads. At the priority of the cores, a few hundred unauthenticated
+/// connections per second would delay client requests.
 const NICE: i32 = 10;
 
-/// Most connections accepted before the others are looked at again.
+/// Maximum number of connections accepted before pending connections are polled again.
 const TURN_COUNT_MAX: usize = 64;
 
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Delay of the answer to a wrong password.
+/// Delay before responding to a wrong password.
 const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(300);
 
-/// Longest head of a request in bytes, and its largest number of headers.
+/// Maximum size of a request head in bytes, and maximum number of headers.
 const HEAD_BYTES_MAX: usize = 8 << 10;
 const HEADER_COUNT_MAX: usize = 64;
 
-/// The pages that tell supervisors whether the node lives, and whether it serves.
+/// Paths of the liveness and readiness probes.
 const PROBES: [&str; 3] = ["/healthz", "/readyz", "/readyz/writes"];
 
-/// Number of requests served at a time, without probes; further ones are refused.
+/// Maximum number of concurrent requests, excluding probes. Further requests are rejected.
 const SERVED_COUNT_MAX: usize = 16;
 
-/// Number of probes that are answered at a time.
+/// Maximum number of concurrent probes.
 const PROBE_COUNT_MAX: usize = 64;
 
-/// Number of these requests that may be status pages, which stay open.
+/// Maximum number of concurrent requests that are status page streams, which stay open.
 const PAGE_COUNT_MAX: usize = 8;
 
 /// The admin server. Stops when dropped.
@@ -103,11 +104,11 @@ struct Service {
 }
 
 impl Admin {
-    /// Starts to serve `address`.
+    /// Starts serving on `address`.
     ///
     /// # Errors
     ///
-    /// When the address is in use or the server cannot listen on it.
+    /// Fails if the address is in use or cannot be listened on.
     pub(crate) fn start(address: SocketAddr, handle: Handle) -> Result<Self, OpenError> {
         let config = &handle.node().config;
         let tls = config.admin_tls.then(|| identify(&config.tls)).transpose();
@@ -145,7 +146,7 @@ impl Admin {
         Ok(admin)
     }
 
-    /// The address that it listens on, with the port that was chosen.
+    /// Returns the listening address, including the assigned port.
     pub(crate) fn address(&self) -> Option<SocketAddr> {
         self.address
     }
@@ -154,24 +155,25 @@ impl Admin {
 impl Drop for Admin {
     fn drop(&mut self) {
         self.is_stopping.store(true, Ordering::Release);
-        // Ends the accept that the thread waits in.
+        // Wakes the thread that is waiting for connections.
         let _ = rustix::net::shutdown(&*self.listener, rustix::net::Shutdown::Both);
         self.history.end();
         for thread in self.threads.drain(..) {
-            // A panic there has been reported by that thread.
+            // A thread that panicked has already reported its panic.
             let _ = thread.join();
         }
     }
 }
 
-/// Accepts connections until told to stop, and ends those that are late.
+/// Accepts connections until `is_stopping` is set, and closes those that miss their deadline.
 fn accept(
     listener: &TcpListener,
     mut newcomers: Newcomers,
     service: &Arc<Service>,
     is_stopping: &AtomicBool,
 ) {
-    // The threads of connections inherit it. Where it is refused, they have the priority of cores.
+    // Connection threads inherit the nice value. If the call fails, they run at the same priority
+    // as the cores.
     let _ = rustix::process::nice(NICE);
     while !is_stopping.load(Ordering::Acquire) {
         let due = service.unidentified.expire().map(|due| due.max(Duration::from_millis(1)));
@@ -186,7 +188,7 @@ fn accept(
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "the admin port could not wait for clients");
+                tracing::warn!(%error, "admin port: polling for connections failed");
                 std::thread::sleep(ACCEPT_PAUSE);
             }
         }
@@ -198,16 +200,17 @@ fn accept(
                     };
                     let newcomer = Newcomer { stream, client, number };
                     if service.tls.is_some() {
-                        // What arrives through TLS is only seen by who reads it.
+                        // An encrypted request cannot be peeked at, so it gets a thread
+                        // immediately.
                         start(newcomer, service);
                     } else if let Err(error) = newcomers.add(newcomer) {
-                        tracing::warn!(%error, "the admin port could not watch a client");
+                        tracing::warn!(%error, "admin port: cannot register a connection with epoll");
                         service.unidentified.leave(number);
                     }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) if !is_stopping.load(Ordering::Acquire) => {
-                    tracing::warn!(%error, "the admin port could not accept: out of descriptors?");
+                    tracing::warn!(%error, "admin port: accept failed; check the open file limit");
                     std::thread::sleep(ACCEPT_PAUSE);
                     break;
                 }
@@ -228,7 +231,7 @@ fn start(newcomer: Newcomer, service: &Arc<Service>) {
         });
         own.unidentified.leave(number);
         if let Err(error) = served {
-            tracing::debug!(%error, "a client of the admin port was given up");
+            tracing::debug!(%error, "admin port: closing a connection after an error");
         }
     });
     if started.is_err() {
@@ -236,7 +239,8 @@ fn start(newcomer: Newcomer, service: &Arc<Service>) {
     }
 }
 
-/// Answers the one request of a connection. The listener ends the connection when the request takes too long.
+/// Serves the single request of a connection. The accept thread closes the connection if the
+/// request takes too long to arrive.
 fn serve(
     mut stream: impl Read + Write,
     number: u64,
@@ -244,11 +248,12 @@ fn serve(
     service: &Service,
 ) -> io::Result<()> {
     let Some(request) = read_request(&mut stream)? else {
-        let text = "a GET or POST request of HTTP/1 is needed\n";
+        let text = "expected an HTTP/1 GET or POST request\n";
         return respond(&mut stream, TEXT, 400, text);
     };
     if request.is_probe() {
-        // Who has sent a whole request is no stranger any more, however long a busy node takes for its answer.
+        // The request is complete, so the deadline no longer applies, however long a busy node
+        // takes to respond.
         if !service.unidentified.leave(number) {
             return Err(io::ErrorKind::TimedOut.into());
         }
@@ -256,7 +261,7 @@ fn serve(
         {
             page(&request.target, &service.handle)
         } else {
-            (503, "too many probes are being answered\n".to_owned())
+            (503, "too many concurrent probes\n".to_owned())
         };
         let served = respond(&mut stream, TEXT, status, &text);
         service.probe_count.fetch_sub(1, Ordering::AcqRel);
@@ -279,13 +284,13 @@ fn serve(
     let served = if served_count < SERVED_COUNT_MAX {
         serve_allowed(&mut stream, &request, client, service)
     } else {
-        respond(&mut stream, TEXT, 503, "too many requests are being served: try again\n")
+        respond(&mut stream, TEXT, 503, "too many concurrent requests; try again\n")
     };
     service.served_count.fetch_sub(1, Ordering::AcqRel);
     served
 }
 
-/// Answers a request of a client that may send it.
+/// Serves an authorized request.
 fn serve_allowed(
     stream: &mut (impl Read + Write),
     request: &HttpRequest,
@@ -300,7 +305,7 @@ fn serve_allowed(
             let order = order.decode_utf8_lossy().escape_debug().to_string();
             let user = access::user_of(request, &service.handle);
             let user = user.map(|name| format!("{name} at ")).unwrap_or_default();
-            let told = format!("{user}{} has ordered {order}: {}", client.ip(), body.trim_end());
+            let told = format!("{user}{} requested {order}: {}", client.ip(), body.trim_end());
             service.handle.node().events().note(told);
             (status, body)
         }
@@ -311,7 +316,7 @@ fn serve_allowed(
             let streamed = if page_count < PAGE_COUNT_MAX {
                 live::stream(stream, &service.handle, &service.history)
             } else {
-                // The browser tries again after a while.
+                // The browser reconnects after a delay.
                 respond(stream, TEXT, 503, "")
             };
             service.page_count.fetch_sub(1, Ordering::AcqRel);
@@ -323,11 +328,12 @@ fn serve_allowed(
 }
 
 const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
-/// The page fetches nothing but its events.
+/// Content type of the status page. Its security policy allows no fetches other than the event
+/// stream.
 const PAGE: &str = "text/html; charset=utf-8\r\nContent-Security-Policy: default-src 'none'; \
                     style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; img-src data:";
 
-/// Sends an answer of this type.
+/// Sends a response with the content type `kind`.
 fn respond(stream: &mut impl Write, kind: &str, status: u16, body: &str) -> io::Result<()> {
     let reason = match status {
         200 => "OK",
@@ -353,7 +359,7 @@ fn respond(stream: &mut impl Write, kind: &str, status: u16, body: &str) -> io::
     stream.flush()
 }
 
-/// The method of a request: GET to read, POST to change something.
+/// The method of a request: GET reads, POST modifies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Method {
     Get,
@@ -364,22 +370,23 @@ struct HttpRequest {
     method: Method,
     target: String,
     credentials: Option<(Vec<u8>, Vec<u8>)>,
-    /// The address that the client has asked for.
+    /// The `Host` header: the address that the client requested.
     host: Option<String>,
-    /// The web site whose page sends the request.
+    /// The `Origin` header: the site whose page sent the request.
     origin: Option<String>,
-    /// How the browser says that this site relates to the node: `same-origin`, `cross-site` and others.
+    /// The `Sec-Fetch-Site` header: how that site relates to the node, such as `same-origin` or
+    /// `cross-site`.
     fetch_site: Option<String>,
 }
 
 impl HttpRequest {
-    /// Whether a supervisor asks if the node lives.
+    /// Returns true for a liveness or readiness probe.
     fn is_probe(&self) -> bool {
         self.method == Method::Get && PROBES.contains(&self.target.as_str())
     }
 }
 
-/// The user name and the password of an `Authorization` header (RFC 7617).
+/// Parses the user name and password of an `Authorization` header (RFC 7617).
 fn credentials(header: &httparse::Header<'_>) -> Option<(Vec<u8>, Vec<u8>)> {
     if !header.name.eq_ignore_ascii_case("authorization") {
         return None;
@@ -391,14 +398,14 @@ fn credentials(header: &httparse::Header<'_>) -> Option<(Vec<u8>, Vec<u8>)> {
     is_basic.then(|| (plain[..colon].to_vec(), plain[colon + 1..].to_vec()))
 }
 
-/// Whether more bytes can make this the head of a request.
+/// Returns true if `head` is a valid but incomplete request head.
 fn is_partial(head: &[u8]) -> bool {
     let mut headers = [httparse::EMPTY_HEADER; HEADER_COUNT_MAX];
     let parsed = httparse::Request::new(&mut headers).parse(head);
     matches!(parsed, Ok(httparse::Status::Partial))
 }
 
-/// Reads the head of a request; `None` when it is neither a GET nor a POST of HTTP/1.
+/// Reads a request head. Returns `None` unless it is an HTTP/1 GET or POST.
 fn read_request(stream: &mut impl Read) -> io::Result<Option<HttpRequest>> {
     let mut head = Vec::new();
     let mut chunk = [0; 1_024];
@@ -440,7 +447,7 @@ fn page(target: &str, handle: &Handle) -> (u16, String) {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     match path {
         "/" => (200, live::page()),
-        // Its events follow.
+        // The caller streams the events.
         "/live" => (200, String::new()),
         "/metrics" => metrics(handle, query),
         "/status" => status(handle),
@@ -449,12 +456,12 @@ fn page(target: &str, handle: &Handle) -> (u16, String) {
         "/readyz/writes" => readiness(handle, Health::takes_writes),
         _ => (
             404,
-            "not found: /, /metrics, /status, /healthz and /readyz are served here\n".to_owned(),
+            "not found; available paths: /, /metrics, /status, /healthz, /readyz\n".to_owned(),
         ),
     }
 }
 
-/// Carries out an operator's order, as sent by `gridkv drain`, `leave`, `remove` and others.
+/// Executes an operator command sent by `gridkv drain`, `leave`, `remove` and similar subcommands.
 fn order(target: &str, handle: &Handle) -> (u16, String) {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let value = |name: &str| {
@@ -466,7 +473,9 @@ fn order(target: &str, handle: &Handle) -> (u16, String) {
     let is_set = |name| value(name).is_some_and(|it| it == "true");
     let (is_forced, accepts_loss) = (is_set("force"), is_set("accept_loss"));
     if path == "/snapshot" {
-        let Some(name) = value("name") else { return (400, "name=NAME is needed\n".to_owned()) };
+        let Some(name) = value("name") else {
+            return (400, "missing parameter name=NAME\n".to_owned());
+        };
         return match crate::peers::backup::snapshot_cluster(handle, &name) {
             Ok(taken) => (200, taken + "\n"),
             Err(why) => (409, why + "\n"),
@@ -475,8 +484,10 @@ fn order(target: &str, handle: &Handle) -> (u16, String) {
     if path == "/drain" {
         let is_draining = value("undo").is_none_or(|it| it != "true");
         return match block_on(handle.drain(is_draining)) {
-            Ok(()) if is_draining => (200, "clients are told to ask other nodes\n".to_owned()),
-            Ok(()) => (200, "clients are welcome again\n".to_owned()),
+            Ok(()) if is_draining => {
+                (200, "draining: clients are directed to other nodes\n".to_owned())
+            }
+            Ok(()) => (200, "no longer draining: clients are served again\n".to_owned()),
             Err(error) => (503, format!("{error}\n")),
         };
     }
@@ -489,18 +500,18 @@ fn order(target: &str, handle: &Handle) -> (u16, String) {
             let number = |name| value(name).map_or(Some(0), |text| text.parse::<u8>().ok());
             match (number("count"), number("min_copies")) {
                 (Some(count), Some(least)) => Order::Replicas(count, least),
-                _ => return (400, "count=N is needed, and perhaps min_copies=M\n".to_owned()),
+                _ => return (400, "expected count=N and optionally min_copies=M\n".to_owned()),
             }
         }
         ("/repair", _) => return repair(handle, value("id")),
         ("/recover", _) => Order::AcceptLoss,
         ("/remove" | "/revoke" | "/cancel", None) => {
-            return (400, "member=NAME is needed\n".to_owned());
+            return (400, "missing parameter member=NAME\n".to_owned());
         }
         _ => {
-            let known = "/drain, /leave, /remove, /revoke, /cancel, /replicas, /repair, /recover and \
-                         /snapshot are done here";
-            return (404, format!("not found: {known}\n"));
+            let known = "/drain, /leave, /remove, /revoke, /cancel, /replicas, /repair, /recover, \
+                         /snapshot";
+            return (404, format!("not found; available operations: {known}\n"));
         }
     };
     match block_on(crate::peers::changes::order(handle, order)) {
@@ -510,10 +521,10 @@ fn order(target: &str, handle: &Handle) -> (u16, String) {
     }
 }
 
-/// Starts a repair, or continues the one with this `id`. Returns its state as one JSON object.
+/// Starts a repair, or resumes the one with this `id`. Returns its status as a JSON object.
 fn repair(handle: &Handle, id: Option<String>) -> (u16, String) {
     if !handle.is_replicated() {
-        return (409, "this node is in no cluster\n".to_owned());
+        return (409, "this node is not part of a cluster\n".to_owned());
     }
     let Ok(id) = id.map_or_else(|| Ok(wall_time().as_millis()), |id| id.parse()) else {
         return (400, "id must be a number\n".to_owned());
@@ -531,7 +542,7 @@ fn metrics(handle: &Handle, query: &str) -> (u16, String) {
     }
 }
 
-/// The node's health, members, shards and lags, as one JSON object.
+/// Returns the node's health, members, shards and replication lag as a JSON object.
 fn status(handle: &Handle) -> (u16, String) {
     match block_on(Overview::collect(handle)) {
         Ok(overview) => match serde_json::to_string(&overview) {
@@ -542,7 +553,7 @@ fn status(handle: &Handle) -> (u16, String) {
     }
 }
 
-/// The node is alive if every core runs.
+/// Serves the liveness probe. The node is alive if every core is running.
 fn health(handle: &Handle) -> (u16, String) {
     let stopped = handle.stopped_cores();
     if stopped.is_empty() {
@@ -552,7 +563,8 @@ fn health(handle: &Handle) -> (u16, String) {
     }
 }
 
-/// The node is ready: see [`Health::is_ready`], and for clients that write [`Health::takes_writes`].
+/// Serves a readiness probe: see [`Health::is_ready`], and [`Health::takes_writes`] for clients
+/// that write.
 fn readiness(handle: &Handle, is_ready: fn(&Health) -> bool) -> (u16, String) {
     match block_on(handle.health()) {
         Ok(health) if is_ready(&health) => match &health.writes_refused {
@@ -560,7 +572,7 @@ fn readiness(handle: &Handle, is_ready: fn(&Health) -> bool) -> (u16, String) {
             None => (200, "ready\n".to_owned()),
         },
         Ok(health) if health.reasons().is_empty() => {
-            (503, "the other members are about to hear of this node\n".to_owned())
+            (503, "waiting for the other members to learn about this node\n".to_owned())
         }
         Ok(health) => (503, health.reasons().join("\n") + "\n"),
         Err(error) => (503, format!("{error}\n")),

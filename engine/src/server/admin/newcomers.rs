@@ -1,8 +1,8 @@
-//! Connections to the admin port whose request is not there yet.
+//! Admin port connections whose request has not arrived yet.
 //!
-//! One thread watches all of them. A connection gets a thread of its own once its request can be read to the end, so
-//! those that send nothing, or a little now and then, cost the node almost nothing: the kernel tells of a connection
-//! once for each time that something has arrived (epoll, edge-triggered), and not of all that wait.
+//! A single thread watches all of them. A connection gets its own thread only once its request can
+//! be read completely, so idle and slow clients cost almost nothing. Epoll is edge-triggered: it
+//! reports a connection once per arrival of data, and does not report the others.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,60 +17,61 @@ use rustix::net::RecvFlags;
 
 use super::{HEAD_BYTES_MAX, is_partial};
 
-/// Stands for the listener where others have their number.
+/// Epoll token of the listener. Connections use their ID.
 const LISTENER: u64 = u64::MAX;
 
-/// Most events taken in at a time.
+/// Maximum number of events per `epoll_wait`.
 const EVENT_COUNT_MAX: usize = 64;
 
-/// A connection that the listener has let in.
+/// An accepted connection.
 pub(super) struct Newcomer {
     pub(super) stream: TcpStream,
     pub(super) client: SocketAddr,
-    /// Its number at the listener.
+    /// The ID assigned when the connection was admitted.
     pub(super) number: u64,
 }
 
-/// All newcomers of a listener.
+/// The pending connections of a listener.
 pub(super) struct Newcomers {
     epoll: OwnedFd,
     waiting: BTreeMap<u64, Newcomer>,
 }
 
-/// What has arrived of a request.
+/// How much of a request has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Arrived {
-    /// All of it, or what is no request.
+    /// A complete request, or bytes that cannot become one.
     Whole,
     Part,
-    /// Nothing, and nothing will.
+    /// The connection was closed or failed.
     End,
 }
 
-/// Connections that are no newcomers any more.
+/// Connections that are no longer pending.
 #[derive(Default)]
 pub(super) struct Settled {
-    /// Their request can be read without waiting.
+    /// Connections whose request can be read without blocking.
     pub(super) ready: Vec<Newcomer>,
-    /// They have ended before it was whole.
+    /// Connections that closed before their request was complete.
     pub(super) gone: Vec<Newcomer>,
 }
 
 impl Newcomers {
     /// # Errors
     ///
-    /// When the process is out of descriptors or memory.
+    /// Fails if the process is out of file descriptors or memory.
     pub(super) fn new(listener: &TcpListener) -> io::Result<Self> {
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
         epoll::add(&epoll, listener, EventData::new_u64(LISTENER), EventFlags::IN)?;
         Ok(Self { epoll, waiting: BTreeMap::new() })
     }
 
-    /// Watches one more. If its request is there already, the next [`Self::wait`] returns it.
+    /// Starts watching a connection. If its request has already arrived, the next [`Self::wait`]
+    /// returns it.
     ///
     /// # Errors
     ///
-    /// When the kernel cannot watch more.
+    /// Fails if epoll cannot register another descriptor.
     pub(super) fn add(&mut self, newcomer: Newcomer) -> io::Result<()> {
         let flags = EventFlags::IN | EventFlags::RDHUP | EventFlags::ET;
         epoll::add(&self.epoll, &newcomer.stream, EventData::new_u64(newcomer.number), flags)?;
@@ -78,11 +79,12 @@ impl Newcomers {
         Ok(())
     }
 
-    /// Waits until somebody has connected, `due` is over, or a newcomer's request has arrived or will not.
+    /// Waits until a client connects, `due` elapses, or a pending connection completes its request
+    /// or closes.
     ///
     /// # Errors
     ///
-    /// The error of the kernel.
+    /// Returns the error from epoll.
     pub(super) fn wait(&mut self, due: Option<Duration>) -> io::Result<Settled> {
         let limit = due.map(|it| Timespec::try_from(it).expect("the timeout fits a timespec"));
         let mut events: Vec<Event> = Vec::with_capacity(EVENT_COUNT_MAX);
@@ -100,7 +102,8 @@ impl Newcomers {
                 Arrived::Part if !flags.intersects(end) => continue,
                 Arrived::Part | Arrived::End => &mut settled.gone,
             };
-            // The listener has the same socket, so closing it here would not end the watch.
+            // The accept thread holds a duplicate of the socket, so closing this descriptor would
+            // not deregister it.
             epoll::delete(&self.epoll, &newcomer.stream)?;
             others.extend(self.waiting.remove(&number));
         }
@@ -138,7 +141,7 @@ mod tests {
             newcomers.add(Newcomer { stream, client, number }).unwrap();
         }
         let whole = b"GET /healthz HTTP/1.1\r\n\r\n";
-        // Silent, half-done, whole, none at all, and gone.
+        // Idle, partial request, complete request, invalid request, and closed.
         for (end, bytes) in ends.iter_mut().zip([&b""[..], &whole[..9], whole, b"\x00\x01", b""]) {
             end.write_all(bytes).unwrap();
         }

@@ -1,4 +1,4 @@
-//! An overview of a node in one object, for `gridkv status` and the status page.
+//! A summary of a node in one object, for `gridkv status` and the status page.
 
 use gridkv_cluster::wire::call::Report;
 use gridkv_core::error::Error;
@@ -12,45 +12,45 @@ use crate::telemetry::metrics::Totals;
 
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Overview {
-    /// `ok`, `degraded` or `down`.
+    /// Returns `ok`, `degraded` or `down`.
     verdict: &'static str,
-    /// The reasons why it is not `ok`.
+    /// The reasons for a verdict other than `ok`.
     reasons: Vec<String>,
     version: &'static str,
     uptime_seconds: u64,
     storage: String,
     live_keys: u64,
     clients: u64,
-    /// Memory that the node accounts for, and the limit for records.
+    /// Memory accounted for by the node, and the memory limit for records.
     memory_bytes: u64,
     memory_limit: Option<u64>,
-    /// Bytes of the files of the logs, and the bytes of live records in them; `None` without logs.
+    /// Size of the WAL files and of the live records in them, in bytes. `None` without a WAL.
     disk_bytes: Option<u64>,
     disk_live_bytes: Option<u64>,
     commands_per_second: f64,
     input_bytes_per_second: f64,
     output_bytes_per_second: f64,
     cores: usize,
-    /// Number of busy cores, on average.
+    /// Average number of busy cores.
     busy_cores: f64,
-    /// What all members do together; `None` for a node without a cluster.
+    /// Cluster-wide totals. `None` for a standalone node.
     together: Option<Together>,
-    /// The latest events, the last one first.
+    /// Recent events, newest first.
     events: Vec<Event>,
     #[serde(flatten)]
     pub(crate) status: Status,
 }
 
-/// What the members of a cluster do together, as far as they have told this node.
+/// Cluster-wide totals, computed from the latest reports this node has received.
 #[derive(Clone, Debug, Serialize)]
 struct Together {
     commands_per_second: u64,
-    /// The 99th percentile of the times of reads and of writes at the slowest member, in microseconds; 0 if there were
-    /// none.
+    /// p99 read and write latency of the slowest member, in microseconds, or 0 if there were no
+    /// requests.
     p99_us: [u32; 2],
-    /// The least free space on the disk of a member, in bytes.
+    /// The smallest free disk space of any member, in bytes.
     free_bytes: Option<u64>,
-    /// Copies of the key that has the fewest, and how many it should have.
+    /// The lowest replica count of any key, and the replication factor.
     copies: Option<(usize, usize)>,
 }
 

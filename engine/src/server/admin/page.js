@@ -1,9 +1,9 @@
 "use strict";
-// Shows what the node tells in its events.
+// Renders the node's server-sent events.
 (() => {
   const SVG = "http://www.w3.org/2000/svg";
   const COLORS = ["--one", "--two", "--three", "--four", "--five", "--six"].map((name) => `var(${name})`);
-  // Lines differ in their dashes, too.
+  // Lines differ in dash pattern as well as in color.
   const DASHES = ["", "6 3", "2 2", "8 3 2 3"];
   const SAMPLE_COUNT = 150;
   const [WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM] = [480, 170, 52, 8, 10, 22];
@@ -42,7 +42,7 @@
   const percent = (part) => `${digits(part * 100)} %`;
   const clock = (millis) => new Date(millis).toLocaleTimeString();
 
-  // A line chart over the samples. Pointer and arrow keys read its values.
+  // A line chart of the samples. The pointer or the arrow keys select a sample.
   const chart = (id, title, show, series, isLogarithmic) => {
     const figure = find(id);
     const svg = shape("svg", { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, tabindex: 0, role: "img" });
@@ -53,7 +53,7 @@
     const draw = () => {
       const lines = series(samples);
       const values = lines.flatMap((line) => line.values).filter((value) => value !== null);
-      // Round ends: 1, 2 or 5 times a power of ten; powers of ten on a logarithmic scale.
+      // Round the axis limits to 1, 2 or 5 times a power of ten, or to a power of ten on a log scale.
       const highest = Math.max(...values, isLogarithmic ? 10 : 0) || 1;
       const power = 10 ** Math.floor(Math.log10(highest));
       const most = isLogarithmic ? 10 ** Math.ceil(Math.log10(highest)) : [1, 2, 5, 10].find((it) => it * power >= highest) * power;
@@ -121,13 +121,13 @@
   const quantiles = (family) => all(...["p50", "p99", "p99.9"].map((name, index) => line(name, (it) => it.latencies[family] && it.latencies[family][index])));
   const cores = (samples) => (samples.length === 0 ? [] : samples[samples.length - 1].busy.slice(0, 6).map((_, core) => ({ name: `core ${core}`, values: samples.map((it) => it.busy[core] ?? null) })));
   const charts = [
-    chart("rate", "Requests a second", count, all(line("reads", (it) => it.rates[0]), line("writes", (it) => it.rates[1]), line("others", (it) => it.rates[2]))),
-    chart("reads", "Time of reads (logarithmic)", time, quantiles(0), true),
-    chart("writes", "Time of writes (logarithmic)", time, quantiles(1), true),
-    chart("load", "Busy cores", percent, cores),
+    chart("rate", "Requests per second", count, all(line("reads", (it) => it.rates[0]), line("writes", (it) => it.rates[1]), line("other", (it) => it.rates[2]))),
+    chart("reads", "Read latency (log scale)", time, quantiles(0), true),
+    chart("writes", "Write latency (log scale)", time, quantiles(1), true),
+    chart("load", "Core utilization", percent, cores),
   ];
 
-  // Columns with `#` hold numbers; those with `~` are left out on small screens.
+  // `#` marks a numeric column, and `~` a column that is hidden on small screens.
   const table = (id, heads, rows, empty) => {
     const head = element("tr");
     const kind = (name) => `${name.includes("#") ? "number" : ""} ${name.includes("~") ? "far" : ""}`;
@@ -157,11 +157,11 @@
     if (all === null) return;
     const slowest = (at) => (all.p99_us[at] > 0 ? time(all.p99_us[at]) : "–");
     const rows = [
-      ["Requests a second", count(all.commands_per_second)],
-      ["p99 of reads", slowest(0), "slowest member"],
-      ["p99 of writes", slowest(1), "slowest member"],
+      ["Requests per second", count(all.commands_per_second)],
+      ["p99 read latency", slowest(0), "slowest member"],
+      ["p99 write latency", slowest(1), "slowest member"],
     ];
-    if (all.copies) rows.push(["Copies of each key", String(all.copies[0]), `of ${all.copies[1]}`]);
+    if (all.copies) rows.push(["Replicas per key", String(all.copies[0]), `of ${all.copies[1]}`]);
     if (all.free_bytes !== null) rows.push(["Free disk", bytes(all.free_bytes), "fullest member"]);
     boxes("all", rows);
   };
@@ -169,12 +169,12 @@
     find("own").textContent = overview.node ? `This node: ${overview.node}` : "This node";
     const slowest = (family) => (last && last.latencies[family] ? time(last.latencies[family][1]) : "–");
     const rows = [
-      ["Requests a second", count(overview.commands_per_second)],
-      ["p99 of reads", slowest(0)],
-      ["p99 of writes", slowest(1)],
+      ["Requests per second", count(overview.commands_per_second)],
+      ["p99 read latency", slowest(0)],
+      ["p99 write latency", slowest(1)],
       ["Keys", count(overview.live_keys)],
       ["Clients", count(overview.clients)],
-      ["Memory", bytes(overview.memory_bytes), overview.memory_limit ? `records: up to ${bytes(overview.memory_limit)}` : ""],
+      ["Memory", bytes(overview.memory_bytes), overview.memory_limit ? `record limit: ${bytes(overview.memory_limit)}` : ""],
       ["Busy cores", digits(overview.busy_cores), `of ${overview.cores}`],
     ];
     if (overview.disk_bytes !== null) rows.push(["Disk", bytes(overview.disk_bytes), `${bytes(overview.disk_live_bytes)} in use`]);
@@ -182,7 +182,7 @@
   };
 
   const past = (name, samples) => {
-    const strip = shape("svg", { class: "past", viewBox: `0 0 ${SAMPLE_COUNT} 10`, preserveAspectRatio: "none", role: "img", "aria-label": "how it was in the last five minutes" });
+    const strip = shape("svg", { class: "past", viewBox: `0 0 ${SAMPLE_COUNT} 10`, preserveAspectRatio: "none", role: "img", "aria-label": "state over the last five minutes" });
     samples.forEach((sample, index) => {
       const known = sample.members.find((it) => it[0] === name);
       const height = known && known[1] === "alive" ? 6 : 10;
@@ -194,13 +194,13 @@
   const cluster = (overview, samples) => {
     find("cluster").hidden = overview.members.length === 0;
     const changes = [];
-    if (overview.moving > 0) changes.push(`${overview.moving} of 16384 slots are on their way to other members.`);
+    if (overview.moving > 0) changes.push(`${overview.moving} of 16384 slots are migrating to other members.`);
     for (const name of overview.leaving) changes.push(`${name} is leaving.`);
-    if (overview.lacking > 0) changes.push(`${overview.lacking} parts of this node's copies may lack writes: it fetches them.`);
+    if (overview.lacking > 0) changes.push(`${overview.lacking} ranges of this node's replicas may be missing writes and are being recovered.`);
     find("changes").textContent = changes.join(" ");
     const color = new Map(overview.members.filter((it) => it.node > 0).map((it, index) => [it.node, COLORS[index % COLORS.length]]));
     const sync = new Map(overview.compared.map((it) => [it.id, it.sync]));
-    table("members", ["Member", "State", "Last five minutes", "~Keys", "~#Clock", "Copies", "~Address", "~Zone"], overview.members.map((it) => {
+    table("members", ["Member", "State", "Last five minutes", "~Keys", "~#Clock skew", "Replica sync", "~Address", "~Zone"], overview.members.map((it) => {
       const name = element("span", `${it.id}${it.is_self ? " (this node)" : ""}`);
       const mark = shape("svg", { viewBox: "0 0 10 10", width: 10, height: 10, "aria-hidden": true });
       mark.append(shape("rect", { width: 10, height: 10, fill: color.get(it.node) ?? "none" }));
@@ -208,7 +208,7 @@
       const state = it.silent_seconds === null || it.state === "alive" ? it.state : `${it.state} for ${span(it.silent_seconds)}`;
       return [name, state, past(it.id, samples), percent(it.share), it.clock_skew_ms === null ? "–" : `${it.clock_skew_ms} ms`, sync.get(it.id) ?? "–", it.address, it.zone || "–"];
     }), "No members are known yet.");
-    // How much of all keys each zone has a copy of, by member.
+    // The share of all keys that each zone replicates, broken down by member.
     const zones = new Map();
     for (const it of overview.members.filter((it) => it.node > 0)) zones.set(it.zone, [...(zones.get(it.zone) ?? []), it]);
     const widest = Math.max(1, ...[...zones.values()].map((all) => all.reduce((sum, it) => sum + it.share, 0)));
@@ -233,19 +233,19 @@
     const verdict = find("verdict");
     verdict.className = overview.verdict;
     verdict.querySelector(".sign").textContent = SIGNS[overview.verdict];
-    const words = { ok: "All is well", degraded: "Degraded", down: "Down" };
+    const words = { ok: "Healthy", degraded: "Degraded", down: "Down" };
     verdict.querySelector("h1").textContent = words[overview.verdict];
     find("reasons").textContent = overview.reasons.join("; ");
-    find("node").textContent = `${overview.node || "one node"}${overview.cluster ? ` of ${overview.cluster}` : ""} · GridKV ${overview.version} · up ${span(overview.uptime_seconds)}`;
+    find("node").textContent = `${overview.node || "standalone node"}${overview.cluster ? ` of ${overview.cluster}` : ""} · GridKV ${overview.version} · up ${span(overview.uptime_seconds)}`;
     document.title = `${SIGNS[overview.verdict]} ${overview.node || "GridKV"}`;
     together(overview.together);
     figures(overview, samples[samples.length - 1]);
     charts.forEach((draw) => draw(samples));
     cluster(overview, samples);
-    table("events", ["When", "What"], overview.events.slice(0, 15).map((it) => [new Date(it.at).toLocaleString(), element("span", it.text, { class: it.is_alarming ? "alarming" : "" })]), "Nothing of note since the start.");
-    table("hot", ["Key", "#Requests a second"], event.hot.map(([key, rate]) => [key, count(rate)]), "No requests of late.");
-    table("big", ["Key", "#Size"], event.big.map(([key, size]) => [key, bytes(size)]), "None of 1 KiB or more was asked for.");
-    table("slow", ["When", "#Took", "Request", "Client"], event.slow.map((it) => [clock(it.at), time(it.micros), it.words.join(" "), it.client]), "None.");
+    table("events", ["Time", "Event"], overview.events.slice(0, 15).map((it) => [new Date(it.at).toLocaleString(), element("span", it.text, { class: it.is_alarming ? "alarming" : "" })]), "No events since startup.");
+    table("hot", ["Key", "#Requests per second"], event.hot.map(([key, rate]) => [key, count(rate)]), "No recent requests.");
+    table("big", ["Key", "#Size"], event.big.map(([key, size]) => [key, bytes(size)]), "No key of 1 KiB or more has been accessed.");
+    table("slow", ["Time", "#Duration", "Request", "Client"], event.slow.map((it) => [clock(it.at), time(it.micros), it.words.join(" "), it.client]), "None.");
     find("config").textContent = event.config;
   };
 
@@ -258,6 +258,6 @@
   };
   source.onerror = () => {
     find("lost").hidden = false;
-    find("lost").textContent = heard ? `The node does not answer since ${clock(heard)}: what follows was so then.` : "The node does not answer.";
+    find("lost").textContent = heard ? `The node has been unreachable since ${clock(heard)}. The data below is from that time.` : "The node is unreachable.";
   };
 })();

@@ -1,8 +1,9 @@
-//! The connections of the admin port that have not sent a whole request, or wait for a probe's answer.
+//! Admin port connections that have not sent a complete request, or are waiting for the response to
+//! a probe.
 //!
-//! They are [strangers](crate::runtime::sockets::strangers), and have no places in common with those that are served. A
-//! supervisor's probe, which arrives as a whole, has places of its own even here. So it is answered while
-//! slow clients hold all that they can get.
+//! They count as [unauthenticated](crate::runtime::sockets::strangers), and do not share slots with
+//! the connections being served. A health probe, which arrives in one piece, has reserved slots, so
+//! it is answered even while slow clients occupy all others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -21,22 +22,24 @@ const RULES: Rules = Rules {
     patience: Duration::from_secs(2),
 };
 
-/// The strangers of the admin port. Their threads wait for their sockets, so those are shut down to end
-/// them.
+/// The unauthenticated connections of the admin port. Their threads block on their sockets, so a
+/// connection is evicted by shutting its socket down.
 pub(super) struct UnidentifiedClients {
     waiting: Mutex<Waiting>,
     has_changed: Condvar,
 }
 
 struct Waiting {
-    strangers: UnidentifiedPeers<u64, Instant>,
+    unauthenticated: UnidentifiedPeers<u64, Instant>,
     sockets: BTreeMap<u64, TcpStream>,
-    /// Those whose probe was handed to a thread. Once that has read it, the socket shows it no more.
+    /// Connections whose probe was passed to a thread. Once the thread has read the probe, peeking
+    /// at the socket no longer finds it.
     probes: BTreeSet<u64>,
     next: u64,
 }
 
-/// Whether a whole request for the node's health has arrived. It stays readable. With TLS, none is seen.
+/// Returns true if a complete probe request has arrived, without consuming it. Always false with
+/// TLS.
 fn has_probe(stream: &TcpStream) -> bool {
     let mut head = [0; 1_024];
     let flags = RecvFlags::PEEK | RecvFlags::DONTWAIT;
@@ -46,13 +49,14 @@ fn has_probe(stream: &TcpStream) -> bool {
 }
 
 impl Waiting {
-    /// Gives places of their own to strangers whose probe has arrived meanwhile. Returns those that have to go.
-    fn without_probes(&mut self, now: Instant, strangers: Vec<u64>) -> Vec<u64> {
+    /// Moves connections whose probe has arrived in the meantime to the reserved slots. Returns the
+    /// connections that must be closed.
+    fn without_probes(&mut self, now: Instant, unauthenticated: Vec<u64>) -> Vec<u64> {
         let mut gone = Vec::new();
-        for number in strangers {
+        for number in unauthenticated {
             if self.probes.contains(&number) || self.sockets.get(&number).is_some_and(has_probe) {
                 let origin = Origin { address: None, is_known: true };
-                gone.extend(self.strangers.admit(now, number, origin));
+                gone.extend(self.unauthenticated.admit(now, number, origin));
             } else {
                 gone.push(number);
             }
@@ -63,9 +67,9 @@ impl Waiting {
 
 impl UnidentifiedClients {
     pub(super) fn new() -> Self {
-        let strangers = UnidentifiedPeers::new(RULES);
+        let unauthenticated = UnidentifiedPeers::new(RULES);
         let waiting =
-            Waiting { strangers, sockets: BTreeMap::new(), probes: BTreeSet::new(), next: 0 };
+            Waiting { unauthenticated, sockets: BTreeMap::new(), probes: BTreeSet::new(), next: 0 };
         Self { waiting: Mutex::new(waiting), has_changed: Condvar::new() }
     }
 
@@ -73,7 +77,7 @@ impl UnidentifiedClients {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lets a connection in. Returns its number; `None` when no descriptor is left for it.
+    /// Admits a connection and returns its ID, or `None` if the socket cannot be duplicated.
     pub(super) fn admit(&self, stream: &TcpStream, client: SocketAddr) -> Option<u64> {
         let socket = stream.try_clone().ok()?;
         let mut waiting = self.lock();
@@ -81,63 +85,62 @@ impl UnidentifiedClients {
         waiting.next += 1;
         let now = Instant::now();
         let origin = Origin { address: Some(client.ip()), is_known: has_probe(stream) };
-        let gone = waiting.strangers.admit(now, number, origin);
+        let gone = waiting.unauthenticated.admit(now, number, origin);
         waiting.sockets.insert(number, socket);
         let gone = waiting.without_probes(now, gone);
         self.turn_out(&mut waiting, now, gone);
         Some(number)
     }
 
-    /// Notes that a whole request has arrived, before a thread reads it. On a busy machine that thread may be slow.
+    /// Records that a complete request has arrived, before a thread reads it. On a busy machine
+    /// that thread may be slow to start.
     pub(super) fn on_request(&self, number: u64) {
         let mut waiting = self.lock();
-        waiting.strangers.on_heard(number);
+        waiting.unauthenticated.on_heard(number);
         if waiting.sockets.get(&number).is_some_and(has_probe) {
             waiting.probes.insert(number);
         }
     }
 
-    /// Ends the connections whose time is over. Returns the time until the next one's.
+    /// Closes the connections whose deadline has passed. Returns the time until the next deadline.
     pub(super) fn expire(&self) -> Option<Duration> {
         let mut waiting = self.lock();
         let now = Instant::now();
-        let late = waiting.strangers.expire(now);
-        // On a busy machine a probe may wait that long for its thread.
+        let late = waiting.unauthenticated.expire(now);
+        // On a busy machine a probe may reach its deadline while waiting for its thread.
         let late = waiting.without_probes(now, late);
         self.turn_out(&mut waiting, now, late);
-        waiting.strangers.due_at().map(|at| at.saturating_duration_since(now))
+        waiting.unauthenticated.due_at().map(|at| at.saturating_duration_since(now))
     }
 
     fn turn_out(&self, waiting: &mut Waiting, now: Instant, gone: Vec<u64>) {
         for number in &gone {
             if let Some(socket) = waiting.sockets.remove(number) {
-                // Fails when the client is gone.
+                // This fails if the client has already disconnected.
                 let _ = socket.shutdown(Shutdown::Both);
             }
         }
         if !gone.is_empty() {
             self.has_changed.notify_all();
         }
-        if let Some(count) = waiting.strangers.report(now) {
-            tracing::warn!(
-                count,
-                "connections to the admin port were closed: they sent no request"
-            );
+        if let Some(count) = waiting.unauthenticated.report(now) {
+            tracing::warn!(count, "admin port: closed connections that sent no request");
         }
     }
 
-    /// Lets a connection out, which is served or has ended. Returns whether it was still let in.
+    /// Stops tracking a connection that is being served or has closed. Returns false if it had
+    /// already been evicted.
     pub(super) fn leave(&self, number: u64) -> bool {
         let mut waiting = self.lock();
         waiting.sockets.remove(&number);
         waiting.probes.remove(&number);
-        waiting.strangers.remove(number)
+        waiting.unauthenticated.remove(number)
     }
 
-    /// Waits for `delay`, or until the connection has to go.
+    /// Waits for `delay`, or until the connection is evicted.
     pub(super) fn delay(&self, number: u64, delay: Duration) {
         let is_in = |waiting: &mut Waiting| waiting.sockets.contains_key(&number);
-        // Nothing depends on how the wait has ended.
+        // The outcome of the wait does not matter.
         drop(self.has_changed.wait_timeout_while(self.lock(), delay, is_in));
     }
 }
@@ -149,7 +152,8 @@ mod tests {
 
     use super::*;
 
-    /// The thread of a request has read it, and gets no processor while strangers take all places.
+    /// The thread has read the request but is descheduled while unauthenticated connections fill
+    /// all slots.
     #[test]
     fn probe_that_was_read_keeps_its_place() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();

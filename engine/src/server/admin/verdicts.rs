@@ -1,4 +1,4 @@
-//! The verdict on a node over time: it is told whenever it changes, and when there is another reason for it.
+//! Logs an event when a node's health verdict changes or gains a new kind of reason.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use crate::api::health::{Health, HealthVerdict};
 use crate::peers::events::Events;
 
-/// What was told last.
+/// The most recently logged state.
 pub(super) struct Verdicts {
     verdict: HealthVerdict,
-    /// The kinds of the reasons that were told since the verdict was `ok`.
+    /// The kinds of reasons logged since the verdict was last `ok`.
     kinds: BTreeSet<String>,
     since: Instant,
 }
@@ -41,7 +41,7 @@ impl Verdicts {
     }
 }
 
-/// A reason without its numbers, which change all the time, and without how long it has been so.
+/// Strips the numbers and the duration from a reason, because they change constantly.
 fn kind_of(reason: &str) -> String {
     let (reason, _) = reason.split_once(" for ").unwrap_or((reason, ""));
     reason.chars().filter(|it| !it.is_ascii_digit()).collect()

@@ -1,4 +1,4 @@
-//! `ACL`: the users of the node.
+//! `ACL`: management of the node's users.
 
 use gridkv_core::acl::DEFAULT;
 use gridkv_core::acl::denied::Reason;
@@ -16,7 +16,8 @@ fn texts(words: &[&[u8]]) -> Vec<String> {
     words.iter().map(|word| text(word)).collect()
 }
 
-/// Names and rules are kept as text. With other bytes in place of the invalid ones they would mean something else.
+/// Converts arguments to text, rejecting invalid UTF-8. Lossy conversion would change the meaning
+/// of names and rules.
 fn exact_texts<'w>(words: &[&'w [u8]]) -> Result<Vec<&'w str>> {
     let exact = |word: &&'w [u8]| std::str::from_utf8(word).ok();
     let texts = words.iter().map(exact).collect::<Option<_>>();
@@ -32,7 +33,7 @@ pub(super) fn set_user(call: &mut SessionCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// `ACL DELUSER name [name ...]`: also disconnects their clients.
+/// `ACL DELUSER name [name ...]`. Also disconnects the users' clients.
 pub(super) fn delete_user(call: &mut SessionCall<'_, '_>) -> Result {
     let names = texts(&call.arguments[2..]);
     if names.iter().any(|name| name == DEFAULT) {
@@ -44,7 +45,7 @@ pub(super) fn delete_user(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `ACL GETUSER name`
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn get_user(call: &mut SessionCall<'_, '_>) -> Result {
     let Some(user) = call.state.shared.users.get(&text(call.arguments[2])) else {
         call.reply.null();
@@ -79,7 +80,7 @@ fn write_selector(reply: &mut Reply<'_>, selector: &Selector) {
 }
 
 /// `ACL LIST`
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn list(call: &mut SessionCall<'_, '_>) -> Result {
     let all = call.state.shared.users.all();
     call.reply.array(all.len());
@@ -90,7 +91,7 @@ pub(super) fn list(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `ACL USERS`
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn names(call: &mut SessionCall<'_, '_>) -> Result {
     let all = call.state.shared.users.all();
     call.reply.array(all.len());
@@ -99,7 +100,7 @@ pub(super) fn names(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `ACL WHOAMI`
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn who_am_i(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.bulk(call.client.user.name.as_bytes());
     Ok(())
@@ -166,7 +167,7 @@ pub(super) fn generate_password(call: &mut SessionCall<'_, '_>) -> Result {
     let digit_count = usize::try_from(bits).expect("the number of bits is bounded").div_ceil(4);
     let mut bytes = vec![0; digit_count.div_ceil(2)];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
-        .map_err(|error| Failure::text(format!("ERR no random numbers: {error}")))?;
+        .map_err(|error| Failure::text(format!("ERR cannot get random bytes: {error}")))?;
     let digits: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     call.reply.bulk(&digits.as_bytes()[..digit_count]);
     Ok(())

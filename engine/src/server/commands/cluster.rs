@@ -1,10 +1,11 @@
-//! Commands of tools for clusters: CLUSTER INFO, NODES, MYID, SHARDS, SLOTS, those about the keys of
-//! a slot, and GRIDKV CONSISTENCY and SCOPE.
+//! Cluster commands: `CLUSTER INFO`, `NODES`, `MYID`, `SHARDS` and `SLOTS`, the commands on the
+//! keys of a slot, and `GRIDKV CONSISTENCY` and `SCOPE`.
 //!
-//! Slots are shown as they are placed ([`redis_view`](crate::peers::redis_view)). Any node serves any key all the
-//! same: no client is ever redirected.
+//! The replies show the actual slot placement ([`redis_view`](crate::peers::redis_view)). Any node
+//! still serves any key: a client is never redirected.
 //!
-//! Commands about the keys of a slot use the node's own live copies, in a cluster or not.
+//! Commands on the keys of a slot see only the live keys stored on this node, whether or not it is
+//! in a cluster.
 
 use gridkv_cluster::replication::Level;
 use gridkv_cluster::topology::endpoint::Endpoint;
@@ -24,18 +25,17 @@ use crate::api::health::HealthVerdict;
 use crate::peers::redis_view::{Node, RedisClusterView};
 use crate::peers::status::Status;
 
-/// Index places that one step of a walk over a slot's keys looks at: one to two hundred keys. At the end
-/// of a slot, the rest of a step is spent on the keys behind it.
+/// Number of index positions examined per step when scanning a slot, which covers 100 to 200 keys.
+/// At the end of the slot, the rest of the step is wasted on the keys that follow it.
 const STEP_PLACES: usize = 256;
 
-/// Bytes that a key takes in a reply, besides its own.
+/// Encoding overhead of a key in a reply, in bytes.
 const KEY_OVERHEAD_BYTES: usize = 16;
 
-/// Size in bytes of the pieces into which keys are written, so that no step copies or frees all of
-/// them.
+/// Size in bytes of the reply buffers, so that no single step copies or frees all keys.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// The state of the cluster, for a node that belongs to one, and the view for the client.
+/// Returns the cluster status and the view for the client. Fails on a standalone node.
 async fn redis_view(call: &TaskCall) -> Result<(Status, RedisClusterView), Failure> {
     check_enabled(&call.handle)?;
     let status = Status::collect(&call.handle).await?;
@@ -90,7 +90,7 @@ pub(crate) fn my_id(call: TaskCall) -> Task {
     })
 }
 
-/// `CLUSTER NODES`: each member with the slots that it leads.
+/// `CLUSTER NODES`: lists each member with the slots that it leads.
 pub(crate) fn nodes(call: TaskCall) -> Task {
     Box::pin(async move {
         let (status, redis_view) = redis_view(&call).await?;
@@ -125,7 +125,7 @@ fn range_text((first, last): &(u16, u16)) -> String {
     if first == last { format!(" {first}") } else { format!(" {first}-{last}") }
 }
 
-/// `CLUSTER SHARDS`: one shard for each master, with the nodes that keep copies of all its slots.
+/// `CLUSTER SHARDS`: one shard per master, with the nodes that replicate all of its slots.
 pub(crate) fn shards(call: TaskCall) -> Task {
     Box::pin(async move {
         let (status, redis_view) = redis_view(&call).await?;
@@ -175,7 +175,7 @@ fn write_node(reply: &mut Reply<'_>, node: &Node, role: &str) {
     reply.bulk(if node.is_heard { b"online" } else { b"fail" });
 }
 
-/// `CLUSTER SLOTS`: each run of slots with its master, then the replicas that answer.
+/// `CLUSTER SLOTS`: each slot range with its master, followed by its reachable replicas.
 pub(crate) fn slots(call: TaskCall) -> Task {
     Box::pin(async move {
         let (status, redis_view) = redis_view(&call).await?;
@@ -200,8 +200,8 @@ pub(crate) fn slots(call: TaskCall) -> Task {
     })
 }
 
-/// `READONLY`, `READWRITE`, `ASKING`: sent by clients that know of clusters, and without effect,
-/// since any node serves any key.
+/// `READONLY`, `READWRITE` and `ASKING`. Cluster-aware clients send them, but they do not affect
+/// routing because any node serves any key.
 pub(crate) fn no_effect(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
     check_enabled(&Handle::of_command(&call.state.node))?;
     call.client.scope.divide(None);
@@ -248,7 +248,7 @@ pub(crate) fn keys_in_slot(call: TaskCall) -> Task {
             found.truncate(count_max - count);
             bytes += found.iter().map(|key| KEY_OVERHEAD_BYTES + key.len()).sum::<usize>();
             if bytes > limit {
-                let why = "ERR more keys than output_limit allows: ask for fewer";
+                let why = "ERR the reply would exceed output_limit; request fewer keys";
                 return Err(Failure::text(why));
             }
             count += found.len();
@@ -258,7 +258,7 @@ pub(crate) fn keys_in_slot(call: TaskCall) -> Task {
                 pieces.push(std::mem::take(&mut piece));
             }
         }
-        // The number of keys comes first in the reply, and is known last.
+        // The key count comes first in the reply but is known only now.
         Reply::new(&mut pieces[0], call.protocol).array(count);
         call.pieces.replace(pieces);
         call.out.replace(piece);
@@ -270,8 +270,8 @@ fn slot_of_number(number: i64) -> Option<Slot> {
     u16::try_from(number).ok().and_then(Slot::new)
 }
 
-/// Walks one step over this node's live keys of the slot of `from`. Returns the results of `note`
-/// for the keys, and the position from which to go on; `None` at the slot's end.
+/// Scans one step of this node's live keys in the slot of `from`. Returns the result of `note` for
+/// each key, and the position at which to resume, or `None` at the end of the slot.
 async fn step<T: Send + 'static>(
     handle: &Handle,
     from: Token,
@@ -290,7 +290,8 @@ async fn step<T: Send + 'static>(
     handle.again_on(handle.node().layout.core_of(from), work).await
 }
 
-/// `GRIDKV CONSISTENCY [one | quorum | all | linearizable | N]`: for this connection, from now on.
+/// `GRIDKV CONSISTENCY [one | quorum | all | linearizable | N]`: gets or sets the consistency level
+/// of this connection.
 pub(crate) fn consistency(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
     let word = match call.arguments[2..] {
         [] => {
@@ -312,7 +313,8 @@ pub(crate) fn consistency(call: &mut SessionCall<'_, '_>) -> Result<(), Failure>
     Ok(())
 }
 
-/// The number of other nodes that have each write of a connection when it is answered.
+/// Returns the number of other nodes that have each write of this connection when it is
+/// acknowledged.
 fn replica_count(call: &SessionCall<'_, '_>) -> i64 {
     if !call.state.is_replicated() {
         return 0;
@@ -329,8 +331,8 @@ fn replica_count(call: &SessionCall<'_, '_>) -> i64 {
     i64::from(count.saturating_sub(1))
 }
 
-/// `WAIT numreplicas timeout`: returns at once, because a write is only answered when as many replicas have it as its
-/// level says.
+/// `WAIT numreplicas timeout`. Returns immediately, because a write is acknowledged only once it is
+/// on as many replicas as its consistency level requires.
 pub(crate) fn wait(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
     integer(call.arguments[1])?;
     integer(call.arguments[2])?;
@@ -339,7 +341,7 @@ pub(crate) fn wait(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `WAITAOF numlocal numreplicas timeout`: the same, for writes on disk.
+/// `WAITAOF numlocal numreplicas timeout`: like `WAIT`, for writes on disk.
 pub(crate) fn wait_durable(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
     for word in &call.arguments[1..] {
         integer(word)?;
@@ -353,8 +355,8 @@ pub(crate) fn wait_durable(call: &mut SessionCall<'_, '_>) -> Result<(), Failure
     Ok(())
 }
 
-/// `GRIDKV SCOPE [auto | cluster | node]`: the keys that SCAN, KEYS and DBSIZE use on this
-/// connection.
+/// `GRIDKV SCOPE [auto | cluster | node]`: gets or sets which keys `SCAN`, `KEYS` and `DBSIZE`
+/// cover on this connection.
 pub(crate) fn scope(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
     match call.arguments[2..] {
         [] => {
@@ -369,7 +371,7 @@ pub(crate) fn scope(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
         [word] if is_word(word, "auto") => call.client.scope.fix(None),
         [word] if is_word(word, "cluster") => call.client.scope.fix(Some(Scope::All)),
         [word] if is_word(word, "node") => call.client.scope.fix(Some(Scope::Led)),
-        _ => return Err(Failure::text("ERR auto, cluster or node is needed")),
+        _ => return Err(Failure::text("ERR expected auto, cluster or node")),
     }
     call.reply.ok();
     Ok(())

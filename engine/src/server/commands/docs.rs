@@ -26,25 +26,26 @@ fn subcommands(container: &str) -> impl Iterator<Item = &'static Command> {
     ALL.iter().filter(is_shown).filter(move |command| command.name.starts_with(&prefix))
 }
 
-/// Largest length of a pattern for names of commands or settings: each is compared in the same step.
+/// Maximum length of a pattern for command or setting names. All names are matched without
+/// yielding.
 const PATTERN_BYTES_MAX: usize = 1_024;
 
 pub(crate) fn checked_pattern(pattern: &[u8]) -> std::result::Result<&[u8], Failure> {
     if pattern.len() <= PATTERN_BYTES_MAX {
         return Ok(pattern);
     }
-    Err(Failure::text(format!("ERR a pattern can have {PATTERN_BYTES_MAX} bytes here")))
+    Err(Failure::text(format!("ERR the pattern exceeds {PATTERN_BYTES_MAX} bytes")))
 }
 
-/// Refuses to describe more commands in one reply than there are.
+/// Rejects a request for more commands than exist, which bounds the reply.
 fn check_count(names: &[&[u8]]) -> Result {
     if names.len() <= ALL.len() {
         return Ok(());
     }
-    Err(Failure::text(format!("ERR there are only {} commands", ALL.len())))
+    Err(Failure::text(format!("ERR too many names: only {} commands exist", ALL.len())))
 }
 
-/// The command with that name, which may be `container|subcommand`.
+/// Looks up a command by its name, which may be `container|subcommand`.
 fn named(name: &[u8]) -> Option<&'static Command> {
     let is_it = |command: &&Command| command.name.as_bytes().eq_ignore_ascii_case(name);
     ALL.iter().filter(|command| !command.has(Flag::Internal)).find(is_it)
@@ -63,7 +64,7 @@ pub(crate) fn command(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `COMMAND COUNT`
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(crate) fn command_count(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.integer(count(top_level().count()));
     Ok(())
@@ -90,8 +91,8 @@ pub(crate) fn command_info(call: &mut SessionCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// Redis' tips for a command: how clients that know of a cluster send it to several nodes, and whether its
-/// reply depends on more than the data.
+/// Returns the Redis command tips, which tell cluster-aware clients how to fan out a command and if
+/// its output is nondeterministic.
 fn tips(name: &str) -> &'static [&'static str] {
     match name {
         "dbsize" => &["request_policy:all_shards", "response_policy:agg_sum"],
@@ -126,7 +127,7 @@ fn tips(name: &str) -> &'static [&'static str] {
     }
 }
 
-/// The ten elements of a command in `COMMAND INFO`.
+/// Writes the ten-element `COMMAND INFO` entry of a command.
 fn write_info(reply: &mut Reply<'_>, command: &Command) {
     let is_counted = command.keys.last == Keys::COUNTED;
     let (first, last, step) = if command.keys.first == 0 || is_counted {
@@ -139,7 +140,7 @@ fn write_info(reply: &mut Reply<'_>, command: &Command) {
     reply.bulk(command.name.as_bytes());
     reply.integer(i64::from(command.arity));
     let flags = command.flags.iter().filter_map(|flag| flag.name());
-    // Clients ask `COMMAND GETKEYS` for these.
+    // For these commands, clients find the keys with `COMMAND GETKEYS`.
     let flags: Vec<_> = flags.chain(is_counted.then_some("movablekeys")).collect();
     reply.set(flags.len());
     flags.into_iter().for_each(|flag| reply.simple(flag));
@@ -165,7 +166,8 @@ fn write_info(reply: &mut Reply<'_>, command: &Command) {
     }
 }
 
-/// A key specification: what a command does with some of its keys, and where these are.
+/// Writes a key specification: the positions of a series of keys, and how the command accesses
+/// them.
 fn write_series(reply: &mut Reply<'_>, command: &Command, series: &KeySeries) {
     let name = |reply: &mut Reply<'_>, name: &str| reply.bulk(name.as_bytes());
     reply.map(3);
@@ -290,7 +292,7 @@ pub(crate) fn command_get_keys_and_flags(call: &mut SessionCall<'_, '_>) -> Resu
     Ok(())
 }
 
-/// The command in a request, and the keys in it.
+/// Returns the command of a request and its key arguments.
 fn keys_of<'w>(
     request: &[&'w [u8]],
 ) -> std::result::Result<(&'static Command, Vec<&'w [u8]>), Failure> {
@@ -317,7 +319,7 @@ fn keys_of<'w>(
     Ok((command, keys.into_vec()))
 }
 
-/// `CLIENT HELP` and the like, and the error for an unknown subcommand.
+/// Handles the `HELP` subcommand of a container such as `CLIENT`, and rejects unknown subcommands.
 pub(crate) fn container(call: &mut SessionCall<'_, '_>) -> Result {
     let command =
         command_of(call.arguments[0], || None).expect("a container was found by its name");

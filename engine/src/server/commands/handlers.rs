@@ -1,4 +1,5 @@
-//! The functions of the commands that need a connection, a task or the node, by the names in the table of commands.
+//! Maps command names to their handlers, for the commands that need a connection, a task or the
+//! node.
 
 use gridkv_core::commands::{Command, Run, table};
 
@@ -26,12 +27,13 @@ const fn task(run: RunTask) -> Handler {
     Handler::Task(run, Urgency::Client)
 }
 
-/// A command whose work grows with the store or with the product of its values.
+/// Creates the handler of a command whose cost grows with the size of the store or with the product
+/// of its values' sizes.
 const fn background(run: RunTask) -> Handler {
     Handler::Task(run, Urgency::Background)
 }
 
-/// Commands on several keys are here with the task that runs them in a cluster.
+/// Multi-key commands are listed with the task that runs them in a cluster.
 const BY_NAME: &[(&str, Handler)] = &[
     ("acl|cat", Session(acl::categories)),
     ("acl|deluser", Session(acl::delete_user)),
@@ -152,7 +154,7 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("watch", task(transactions::watch)),
 ];
 
-/// The handlers by the places of their commands in the table.
+/// Returns the handlers, indexed like the command table.
 pub(crate) fn by_place() -> Vec<Option<Handler>> {
     let find = |name| BY_NAME.iter().find(|(its, _)| *its == name).map(|(_, handler)| *handler);
     let of = |command: &Command| match command.run {

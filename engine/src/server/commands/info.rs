@@ -1,4 +1,4 @@
-//! INFO: figures about the node, with Redis' names where it has them.
+//! `INFO`: the node's statistics, under Redis's field names where they exist.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -60,18 +60,18 @@ pub(super) fn info(call: TaskCall) -> Task {
     })
 }
 
-/// The data for INFO: the sums over all cores, and the present settings.
+/// The inputs of `INFO`: totals over all cores and the current settings.
 struct Figures {
     totals: Totals,
     settings: Vec<(&'static str, String)>,
-    /// Latencies of commands, if a section needs them.
+    /// Command latencies, collected only if a section needs them.
     taken: Taken,
-    /// True while the node is no member of its cluster yet.
+    /// True while the node has not joined its cluster yet.
     is_loading: bool,
 }
 
 impl Figures {
-    /// The value of a setting, by its name in Redis.
+    /// Returns the value of a setting by its Redis name.
     fn setting(&self, name: &str) -> &str {
         let found = self.settings.iter().find(|(known, _)| *known == name);
         found.map_or("", |(_, value)| value.as_str())
@@ -80,7 +80,7 @@ impl Figures {
 
 type Section = (&'static str, fn(&mut String, &TaskCall, &Figures));
 
-/// Sections that are only shown if a client asks for them, or for all.
+/// Sections that are shown only if requested by name or with `all`.
 const ON_REQUEST: [&str; 2] = ["commandstats", "latencystats"];
 
 const SECTIONS: [Section; 13] = [
@@ -100,7 +100,7 @@ const SECTIONS: [Section; 13] = [
 ];
 
 fn line(report: &mut String, name: &str, value: impl std::fmt::Display) {
-    // Writing into a string does not fail.
+    // Writing to a `String` cannot fail.
     let _ = write!(report, "{name}:{value}\r\n");
 }
 
@@ -148,7 +148,7 @@ fn info_memory(report: &mut String, _: &TaskCall, figures: &Figures) {
     line(report, "used_memory_human", human(used));
     line(report, "used_memory_rss", resident_bytes());
     line(report, "used_memory_rss_human", human(resident_bytes()));
-    // The kernel knows the peak of the whole process.
+    // The kernel tracks the peak for the whole process.
     let peak = peak_resident_bytes().max(used);
     line(report, "used_memory_peak", peak);
     line(report, "used_memory_peak_human", human(peak));
@@ -162,7 +162,7 @@ fn info_memory(report: &mut String, _: &TaskCall, figures: &Figures) {
     let total = total_memory_bytes();
     line(report, "total_system_memory", total);
     line(report, "total_system_memory_human", human(total));
-    #[expect(clippy::cast_precision_loss, reason = "a ratio needs no more digits")]
+    #[expect(clippy::cast_precision_loss, reason = "f64 is precise enough")]
     let ratio = resident_bytes() as f64 / used.max(1) as f64;
     line(report, "mem_fragmentation_ratio", format!("{ratio:.2}"));
     line(report, "maxmemory", figures.setting("maxmemory"));
@@ -204,7 +204,7 @@ fn info_persistence(report: &mut String, call: &TaskCall, figures: &Figures) {
     }
 }
 
-/// Figures about the logs, which Redis does not have.
+/// Writes the write-ahead log statistics, which have no Redis equivalent.
 fn info_log(report: &mut String, log: &LogStats) {
     let counts: [(&str, u64); 17] = [
         ("disk_bytes", log.disk_bytes),
@@ -275,7 +275,8 @@ fn info_stats(report: &mut String, call: &TaskCall, figures: &Figures) {
     line(report, "forwarded_requests", counters.forwarded);
 }
 
-/// Waiting times and the longest turns of the cores' loops, by cause, which Redis does not have.
+/// Writes the waiting times and the longest event loop iterations by cause, which have no Redis
+/// equivalent.
 fn info_turns(report: &mut String, _: &TaskCall, figures: &Figures) {
     for (reason, key) in Waits::REASONS {
         let waited = figures.totals.all.counters.waits.get(key);

@@ -1,4 +1,5 @@
-//! `GRIDKV HOTKEYS` and `GRIDKV BIGKEYS`: the most requested keys, and the largest of the requested keys.
+//! `GRIDKV HOTKEYS` and `GRIDKV BIGKEYS`: the most frequently requested keys, and the largest of
+//! the requested keys.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,7 @@ use crate::telemetry::requests::hot_keys::HotKey;
 /// Default number of keys in a report.
 const COUNT: usize = 10;
 
-/// The keys with the most requests by this node's clients.
+/// Returns the keys that this node's clients request most often.
 pub(crate) async fn hot_keys(handle: &Handle, count: usize) -> Result<Vec<HotKey>, Error> {
     let hot = |runtime: &mut ServerCore| runtime.state.hot_keys.hot(runtime.state.now);
     let mut by_key: BTreeMap<Vec<u8>, f64> = BTreeMap::new();
@@ -31,8 +32,8 @@ pub(crate) async fn hot_keys(handle: &Handle, count: usize) -> Result<Vec<HotKey
     Ok(all)
 }
 
-/// The largest keys that this node's clients have requested, with the sizes of their records in bytes. For records
-/// on other nodes it is the size of the largest request or reply.
+/// Returns the largest keys that this node's clients have requested, with their record sizes in
+/// bytes. For a record on another node, the size is that of the largest request or reply.
 pub(crate) async fn big_keys(
     handle: &Handle,
     count: usize,

@@ -1,4 +1,4 @@
-//! Reports of slow work: LATENCY, SLOWLOG and COMMANDLOG, and their sections of INFO.
+//! Latency reports: `LATENCY`, `SLOWLOG`, `COMMANDLOG`, and the related `INFO` sections.
 
 use std::fmt::Write as _;
 
@@ -16,7 +16,7 @@ use crate::telemetry::requests::latencies::{Taken, Times};
 use crate::telemetry::requests::slowlog::{LogKind, SlowEntry};
 use crate::telemetry::spikes::Spikes;
 
-/// The latencies of commands, summed over all cores.
+/// Returns the command latencies, summed over all cores.
 pub(crate) async fn taken(handle: &Handle) -> Result<Taken, Error> {
     let cores = handle
         .on_all_cores(|runtime: &mut ServerCore| runtime.state.latencies.taken().clone())
@@ -65,8 +65,8 @@ pub(crate) fn histogram(call: TaskCall) -> Task {
     })
 }
 
-/// Writes how many requests took up to 1, 2, 4 ... microseconds, from the first bucket that is not
-/// empty to the one that includes all.
+/// Writes the cumulative counts of requests that took up to 1, 2, 4, ... microseconds, from the
+/// first non-empty bucket to the one that includes all requests.
 fn write_buckets(reply: &mut Reply<'_>, times: &Times) {
     let mut buckets: Vec<(u64, u64)> = Vec::new();
     for (at, exponent) in (0..).enumerate() {
@@ -152,7 +152,7 @@ pub(crate) fn doctor(call: TaskCall) -> Task {
         let threshold = call.handle.on_core(call.core, threshold).await?;
         let mut report = String::new();
         let Some(threshold) = threshold else {
-            let off = "Nothing is watched: CONFIG SET latency-monitor-threshold MILLISECONDS begins it.\n";
+            let off = "Latency monitoring is off. Enable it with CONFIG SET latency-monitor-threshold MILLISECONDS.\n";
             call.reply(|reply| reply.verbatim(*b"txt", off.as_bytes()));
             return Ok(());
         };
@@ -160,27 +160,27 @@ pub(crate) fn doctor(call: TaskCall) -> Task {
             let longest = spikes.iter().map(|it| it.took).max().unwrap_or_default();
             let _ = writeln!(
                 report,
-                "{cause}: {} s with more than {threshold:?} at a time, the longest {longest:.0?}. {}",
+                "{cause}: {} latency spikes above {threshold:?}, the longest {longest:.0?}. {}",
                 spikes.len(),
                 advice(cause)
             );
         }
         if report.is_empty() {
-            let _ = writeln!(report, "No core has done one thing for longer than {threshold:?}.");
+            let _ = writeln!(report, "No latency spike above {threshold:?} was observed.");
         }
         call.reply(|reply| reply.verbatim(*b"txt", report.as_bytes()));
         Ok(())
     })
 }
 
-/// Advice about a cause.
+/// Returns advice for a cause of latency spikes.
 fn advice(cause: &str) -> &'static str {
     match cause {
-        "command" => "SLOWLOG GET names the commands: large values, many keys at a time?",
-        "kernel" => "The machine has too few processors for its cores and the network, or swaps.",
-        "stores" => "The disk is slow to take writes: INFO persistence has its times.",
-        "tasks" => "Walks over all keys, or the service's own tasks, do much in one step.",
-        "clients" => "Requests with much data, or very many at a time.",
+        "command" => "Check SLOWLOG GET for commands with large values or many keys.",
+        "kernel" => "The machine has too few CPUs for its cores and the network, or is swapping.",
+        "stores" => "Disk writes are slow. See INFO persistence for the sync latency.",
+        "tasks" => "Key scans or application tasks do too much work without yielding.",
+        "clients" => "Requests are large, or very many arrive at once.",
         _ => "",
     }
 }
@@ -278,14 +278,14 @@ pub(crate) fn log_reset(call: TaskCall) -> Task {
     })
 }
 
-/// Writes the lines of `INFO commandstats`. Times include the time until the reply has left.
-#[expect(clippy::cast_precision_loss, reason = "an average needs no more digits")]
+/// Writes the lines of `INFO commandstats`. Durations run until the reply has been sent.
+#[expect(clippy::cast_precision_loss, reason = "f64 is precise enough")]
 pub(crate) fn write_command_stats(report: &mut String, taken: &Taken) {
     for (command, times) in taken.commands() {
         let (name, calls) = (command.name, times.histogram.len());
         let micros = times.nanos / 1_000;
         let average = times.nanos as f64 / 1_000.0 / calls.max(1) as f64;
-        // Writing into a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = write!(
             report,
             "cmdstat_{name}:calls={calls},usec={micros},usec_per_call={average:.2},rejected_calls=0,\
@@ -296,7 +296,7 @@ pub(crate) fn write_command_stats(report: &mut String, taken: &Taken) {
 }
 
 /// Writes the lines of `INFO latencystats`.
-#[expect(clippy::cast_precision_loss, reason = "times are told to three digits behind the point")]
+#[expect(clippy::cast_precision_loss, reason = "latencies are printed with three decimals")]
 pub(crate) fn write_latency_stats(report: &mut String, taken: &Taken) {
     for (command, times) in taken.commands() {
         let micros = |quantile| times.histogram.value_at_quantile(quantile) as f64 / 1_000.0;

@@ -1,4 +1,5 @@
-//! The commands that need a connection, a task or the node. Those on keys are in [`gridkv_core::commands`].
+//! The commands that need a connection, a task or the node. Commands on keys are in
+//! [`gridkv_core::commands`].
 
 mod acl;
 pub(crate) mod cluster;
@@ -37,19 +38,19 @@ use crate::runtime::executor::Urgency;
 use crate::runtime::tasks::Pieces;
 use crate::server::state::ServerState;
 
-/// A command about the connection.
+/// The handler of a command that runs synchronously on the connection.
 pub(crate) type RunSession = fn(&mut SessionCall<'_, '_>) -> Result<(), Failure>;
-/// A command in several steps.
+/// The handler of a multi-step command that runs as a task.
 pub(crate) type RunTask = fn(TaskCall) -> Pin<Box<dyn Future<Output = Result<(), Failure>>>>;
 
-/// The function of a command that a core does not run by itself.
+/// The handler of a command that the core state machine does not run itself.
 #[derive(Clone, Copy)]
 pub(crate) enum Handler {
     Session(RunSession),
     Task(RunTask, Urgency),
 }
 
-/// A command about the connection or the node, on the client's own core.
+/// The context of a connection or node command, which runs on the client's own core.
 pub(crate) struct SessionCall<'a, 'r> {
     pub(crate) client: &'a mut Client,
     pub(crate) state: &'a mut ServerState,
@@ -57,9 +58,9 @@ pub(crate) struct SessionCall<'a, 'r> {
     pub(crate) reply: Reply<'r>,
 }
 
-/// A command that runs as a task. Its reply is collected in `out`.
+/// The context of a command that runs as a task. Its reply is collected in `out`.
 pub(crate) struct TaskCall {
-    /// Where its reply goes.
+    /// The destination of the reply.
     pub(crate) reply_slot: ReplySlot,
     pub(crate) core: usize,
     pub(crate) arguments: Vec<Vec<u8>>,
@@ -68,7 +69,7 @@ pub(crate) struct TaskCall {
     pub(crate) client: Caller,
     pub(crate) handle: Handle,
     pub(crate) out: Rc<RefCell<Vec<u8>>>,
-    /// The earlier part of the reply, in large pieces.
+    /// The earlier part of a large reply, as separate buffers.
     pub(crate) pieces: Rc<RefCell<Pieces>>,
 }
 
@@ -81,7 +82,7 @@ impl TaskCall {
         self.reply(|reply| reply.ok());
     }
 
-    /// Runs the command to its reply, which may be an error.
+    /// Runs the command and returns its reply, which may be an error.
     pub(crate) async fn reply_of(self, run: RunTask) -> Pieces {
         let (out, pieces) = (Rc::clone(&self.out), Rc::clone(&self.pieces));
         let protocol = self.protocol;
@@ -97,7 +98,7 @@ impl TaskCall {
     }
 }
 
-/// Parses the number of replicas that a command waits for.
+/// Parses a consistency level: a name or a number of replicas.
 pub(crate) fn parse_level(word: &[u8]) -> Result<Level, Failure> {
     let count = || text(word).parse::<u8>().ok().filter(|count| (1..=16).contains(count));
     Ok(match word {
@@ -106,7 +107,7 @@ pub(crate) fn parse_level(word: &[u8]) -> Result<Level, Failure> {
         _ if is_word(word, "all") => Level::All,
         _ if is_word(word, "linearizable") => Level::Linearizable,
         _ => Level::Count(count().ok_or_else(|| {
-            Failure::text("ERR one, quorum, all, linearizable or a number of replicas is needed")
+            Failure::text("ERR expected one, quorum, all, linearizable or a number of replicas")
         })?),
     })
 }

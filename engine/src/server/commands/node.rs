@@ -1,4 +1,4 @@
-//! Commands about the node as a whole: CONFIG, CLIENT LIST and KILL, SLOWLOG, SHUTDOWN, DEBUG.
+//! Commands on the node as a whole: `CONFIG`, `CLIENT LIST`, `CLIENT KILL`, `SHUTDOWN` and `DEBUG`.
 
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -19,7 +19,7 @@ use crate::server::session::Client;
 
 pub(crate) type Task = Pin<Box<dyn Future<Output = Result<(), Failure>>>>;
 
-/// The options that have a name in Redis, with their values in Redis' format.
+/// Returns the options that have a Redis name, with their values in Redis's format.
 pub(super) fn redis_settings(
     settings: &Config,
     listen: Option<SocketAddr>,
@@ -73,7 +73,7 @@ pub(super) fn redis_settings(
     ]
 }
 
-/// Redis' log levels, and the matching ones here.
+/// Redis log levels and their GridKV equivalents.
 const LEVELS: [(&str, &str); 5] = [
     ("debug", "trace"),
     ("verbose", "debug"),
@@ -82,12 +82,12 @@ const LEVELS: [(&str, &str); 5] = [
     ("nothing", "off"),
 ];
 
-/// Redis' name for the level of a filter; a filter with several parts is shown as it is.
+/// Returns the Redis name of a filter's level. Any other filter is returned unchanged.
 fn level_of(filter: &str) -> &str {
     LEVELS.iter().find(|(_, ours)| *ours == filter).map_or(filter, |(theirs, _)| theirs)
 }
 
-/// Converts a setting of Redis into an option of the node: its name and the value's text.
+/// Converts a Redis setting to the name and value text of a GridKV option.
 fn own_setting(name: &str, value: &str) -> Option<(&'static str, String)> {
     Some(match name {
         "appendfsync" => {
@@ -125,17 +125,17 @@ fn own_setting(name: &str, value: &str) -> Option<(&'static str, String)> {
     })
 }
 
-/// A size that may be off, in Redis' format.
+/// Formats an optional size as Redis does, with -1 for off.
 fn bytes_or_never(bytes: Option<usize>) -> String {
     bytes.map_or_else(|| "-1".to_owned(), |bytes| bytes.to_string())
 }
 
-/// A size that may be off, in the format of our options.
+/// Converts a Redis size, where a negative value means off, to GridKV's syntax.
 fn bytes_or_off(value: &str) -> String {
     if value.starts_with('-') { "off".to_owned() } else { redis_bytes(value) }
 }
 
-/// Converts a size from Redis' units: there `100mb` is 100 MiB, and `100m` a hundred million.
+/// Converts a size from Redis units, in which `100mb` is 100 MiB and `100m` is 100 million bytes.
 fn redis_bytes(value: &str) -> String {
     let lower = value.to_ascii_lowercase();
     match lower.strip_suffix('b') {
@@ -144,7 +144,7 @@ fn redis_bytes(value: &str) -> String {
     }
 }
 
-/// `CONFIG SET parameter value [parameter value ...]`: all or none.
+/// `CONFIG SET parameter value [parameter value ...]`. Applies all settings or none.
 pub(super) fn config_set(call: TaskCall) -> Task {
     Box::pin(async move {
         if !call.arguments.len().is_multiple_of(2) {
@@ -248,7 +248,7 @@ pub(super) fn client_list(call: TaskCall) -> Task {
     })
 }
 
-/// One of Redis' types of clients, of which two exist here.
+/// Parses a Redis client type. Only `normal` and `pubsub` clients exist here.
 fn parse_client_type(word: &[u8]) -> Result<&'static str, Failure> {
     let known =
         ["normal", "pubsub", "master", "replica", "slave"].into_iter().find(|it| is_word(word, it));
@@ -326,7 +326,7 @@ pub(super) fn client_kill(call: TaskCall) -> Task {
     })
 }
 
-/// Closes the selected clients. The client that has sent the command is closed after it has the
+/// Closes the selected clients. The client that sent the command is closed after it receives the
 /// reply.
 fn kill_on_core(runtime: &mut ServerCore, filter: &KillFilter, own: u64) -> usize {
     let now = runtime.state.now;
@@ -353,7 +353,7 @@ fn kill_on_core(runtime: &mut ServerCore, filter: &KillFilter, own: u64) -> usiz
     meant.into_iter().filter(kill).count()
 }
 
-/// `SHUTDOWN [NOSAVE | SAVE] [NOW] [FORCE]`: asks the program to stop, as SIGTERM does.
+/// `SHUTDOWN [NOSAVE | SAVE] [NOW] [FORCE]`: requests a graceful shutdown, like SIGTERM.
 pub(super) fn shutdown(call: TaskCall) -> Task {
     Box::pin(async move {
         let is_there = |name: &str| call.arguments[1..].iter().any(|word| is_word(word, name));
@@ -369,7 +369,7 @@ pub(super) fn shutdown(call: TaskCall) -> Task {
             }
         }
         call.handle.node().shutdown_requested.store(true, Ordering::Release);
-        // As in Redis there is no reply: the connection is closed.
+        // As in Redis, the connection is closed without a reply.
         Ok(())
     })
 }
@@ -385,14 +385,13 @@ fn check_debug(is_enabled: bool) -> Result<(), Failure> {
     ))
 }
 
-/// `DEBUG PANIC`: ends the core that serves the client, as a bug would, to test how a service
-/// reacts.
+/// `DEBUG PANIC`: panics the client's core as a bug would, to test how an application reacts.
 pub(super) fn debug_panic(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
     check_debug(call.state.settings.debug_commands)?;
-    panic!("DEBUG PANIC was asked for by {}", call.client.address);
+    panic!("DEBUG PANIC requested by {}", call.client.address);
 }
 
-/// `DEBUG SLEEP seconds`: this client waits; others are served.
+/// `DEBUG SLEEP seconds`: blocks only this client.
 pub(super) fn debug_sleep(call: TaskCall) -> Task {
     Box::pin(async move {
         let is_enabled = call

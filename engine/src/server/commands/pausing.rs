@@ -1,4 +1,4 @@
-//! `CLIENT PAUSE`: delays all requests for a while, or only those that write.
+//! `CLIENT PAUSE`: temporarily delays all requests, or only writes.
 
 use std::time::{Duration, Instant};
 
@@ -11,13 +11,14 @@ use crate::server::driver::ServerCore;
 use crate::server::state::Paused;
 
 impl Paused {
-    /// Whether a command waits. Commands about connections never do, so that a client can end the pause.
+    /// Returns true if the pause delays this command. Connection commands are never delayed, so
+    /// that a client can end the pause.
     pub(crate) fn holds_up(self, command: &Command) -> bool {
         let writes = command.has(Flag::Write) || matches!(command.run, Run::Exec);
         (self.all || writes) && command.group != "connection"
     }
 
-    /// Combines two pauses: the later end, and the stricter kind.
+    /// Combines two pauses, keeping the later end and the stricter mode.
     fn and(self, other: Option<Self>) -> Self {
         other.map_or(self, |it| Self { until: it.until.max(self.until), all: it.all || self.all })
     }
@@ -56,7 +57,7 @@ pub(crate) fn unpause(call: TaskCall) -> Task {
 }
 
 impl ServerCore {
-    /// Ends the pause, and serves the requests that have waited.
+    /// Ends the pause and serves the delayed requests.
     pub(crate) fn end_pause(&mut self) {
         self.state.paused = None;
         self.server.wake_stalled(&mut self.state);

@@ -10,7 +10,7 @@ use crate::backup::snapshot::{SnapshotError, start};
 impl From<SnapshotError> for Failure {
     fn from(error: SnapshotError) -> Self {
         match error {
-            // The same text as in Redis, so that its tools know it.
+            // Use the Redis message, so that Redis tools recognize it.
             SnapshotError::UnderWay => Self::text("ERR Background save already in progress"),
             SnapshotError::Shard(error) => Self::Store(error),
             error => Self::text(format!("ERR {error}")),
@@ -18,12 +18,12 @@ impl From<SnapshotError> for Failure {
     }
 }
 
-/// `BGSAVE [SCHEDULE]`: starts a snapshot, named by the time.
+/// `BGSAVE [SCHEDULE]`: starts a snapshot named after the current time.
 pub(super) fn background_save(call: TaskCall) -> Task {
     Box::pin(async move {
         match &call.arguments[1..] {
             [] => {}
-            // There is no other work that it would have to wait for.
+            // No other background job exists that it would have to wait for.
             [word] if is_word(word, "SCHEDULE") => {}
             _ => return Err(Failure::Syntax),
         }
@@ -34,7 +34,7 @@ pub(super) fn background_save(call: TaskCall) -> Task {
     })
 }
 
-/// `SAVE`: takes a snapshot, named by the time. Its client waits; others are served.
+/// `SAVE`: takes a snapshot named after the current time. Blocks only this client.
 pub(super) fn save(call: TaskCall) -> Task {
     Box::pin(async move {
         call.handle.snapshot(None).await?;
@@ -43,8 +43,8 @@ pub(super) fn save(call: TaskCall) -> Task {
     })
 }
 
-/// `LASTSAVE`: the time when the last successful snapshot was requested; before the first, the time
-/// when the node was started.
+/// `LASTSAVE`: returns the time at which the last successful snapshot was requested, or the node's
+/// start time if there is none.
 pub(super) fn last_save(call: TaskCall) -> Task {
     Box::pin(async move {
         let saved_at = call.handle.node().snapshots.figures().saved_at;
@@ -54,7 +54,7 @@ pub(super) fn last_save(call: TaskCall) -> Task {
     })
 }
 
-/// `GRIDKV SNAPSHOT [name]`: takes a snapshot; the reply is its directory.
+/// `GRIDKV SNAPSHOT [name]`: takes a snapshot and replies with its directory.
 pub(super) fn snapshot(call: TaskCall) -> Task {
     Box::pin(async move {
         let name = match &call.arguments[2..] {

@@ -1,4 +1,5 @@
-//! PUBSUB, and the commands about a client's near cache. Subscribing and publishing belong to the session.
+//! `PUBSUB` and the client-side caching commands. Subscribing and publishing are handled by the
+//! session.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +19,7 @@ use crate::server::feed::near_caches::PREFIX_COUNT_MAX;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
-/// Steps for comparing all channels with a pattern: about 50 ms.
+/// Maximum number of steps for matching all channels against a pattern, about 50 ms.
 const LIST_STEPS_MAX: u64 = 50_000_000;
 
 fn kind_of(call: &SessionCall<'_, '_>) -> TopicKind {
@@ -52,7 +53,7 @@ pub(super) fn channels(call: &mut SessionCall<'_, '_>) -> Result {
         }
     });
     let names = names.ok_or_else(|| {
-        Failure::text("ERR it takes too long to compare the channels with this pattern")
+        Failure::text("ERR matching the channels against this pattern takes too long")
     })?;
     call.reply.array(names.len());
     names.iter().for_each(|name| call.reply.bulk(name));
@@ -60,7 +61,7 @@ pub(super) fn channels(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `PUBSUB NUMSUB [channel ...]`, `PUBSUB SHARDNUMSUB [channel ...]`
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn subscriber_counts(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.array(2 * (call.arguments.len() - 2));
     for name in &call.arguments[2..] {
@@ -72,7 +73,7 @@ pub(super) fn subscriber_counts(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `PUBSUB NUMPAT`
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn pattern_count(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply
         .integer(len_integer(call.state.node.pubsub.directory.topic_count(TopicKind::Pattern)));
@@ -103,7 +104,8 @@ pub(super) fn tracking(call: TaskCall) -> Task {
     })
 }
 
-/// The options, unless tracking is to end, and the client of `REDIRECT`.
+/// Parses `CLIENT TRACKING`. Returns the options, or `None` for `OFF`, and the client ID of
+/// `REDIRECT`.
 fn parse_tracking(words: &[Vec<u8>]) -> Result<(Option<Options>, Option<i64>)> {
     let (mut redirect, mut prefixes, mut flags) = (None, Vec::new(), [false; 4]);
     let mut rest = words[1..].iter();
@@ -146,7 +148,7 @@ fn parse_tracking(words: &[Vec<u8>]) -> Result<(Option<Options>, Option<i64>)> {
 fn checked_prefixes(prefixes: &[&[u8]]) -> Result<BTreeSet<Vec<u8>>> {
     if prefixes.len() > PREFIX_COUNT_MAX || prefixes.iter().any(|it| it.len() > KEY_BYTES_MAX) {
         let text = format!(
-            "ERR a client can track {PREFIX_COUNT_MAX} prefixes, each at most as long as a key"
+            "ERR a client can track {PREFIX_COUNT_MAX} prefixes, each no longer than a key"
         );
         return Err(Failure::text(text));
     }
@@ -184,14 +186,14 @@ pub(super) fn caching(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `CLIENT GETREDIR`
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn redirect(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.integer(call.client.redirect());
     Ok(())
 }
 
 /// `CLIENT TRACKINGINFO`
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn tracking_info(call: &mut SessionCall<'_, '_>) -> Result {
     let options = call.state.feed.trackers.get(call.client.id).map(|(options, _)| options);
     let flags = call.client.tracking.as_ref().zip(options).map_or_else(

@@ -6,14 +6,14 @@ use gridkv_core::shard::{Shard, Versioned};
 
 use crate::api::handle::Handle;
 
-/// The record of `key`, of any type.
+/// Returns the record of `key`, whatever its type.
 pub(super) async fn get_any(handle: &Handle, key: &[u8]) -> Result<Option<Versioned>, Error> {
     let get =
         |shard: &mut Shard, key: &[u8]| Ok(shard.read_any(shard.key(key))?.map(Versioned::from));
     handle.on_owner(Access::Read, key.to_vec(), get).await
 }
 
-/// The type of the value of `key`.
+/// Returns the type of the value of `key`.
 pub(super) async fn type_of(
     handle: &Handle,
     key: &[u8],

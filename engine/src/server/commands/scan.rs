@@ -1,6 +1,6 @@
 //! Commands over all keys: SCAN, CLUSTERSCAN, KEYS, RANDOMKEY, DBSIZE, FLUSHDB, FLUSHALL.
 //!
-//! If keys have copies on several nodes, a walk covers those of the connection's [scope](super::scope).
+//! In a cluster, a scan covers the keys in the connection's [scope](super::scope).
 
 use std::pin::Pin;
 use std::time::Instant;
@@ -37,7 +37,8 @@ pub(super) fn list(call: TaskCall) -> Task {
             if handle.is_replicated() {
                 let (mut keys, next) =
                     replicated::step(handle, from, budget, leaders.as_ref()).await?;
-                // The step ends where other nodes lead the slots, which may be soon.
+                // The step stops at the first slot that another node leads, so charge only for the
+                // keys it returned.
                 let cost = keys.len().clamp(1, budget);
                 keys.retain(|key| pattern.matches(key));
                 listing
@@ -56,7 +57,8 @@ pub(super) fn list(call: TaskCall) -> Task {
     })
 }
 
-/// The keys with a value of that type, if one is wanted. An index does not know types, so each key is read.
+/// Filters keys by value type, if one is requested. The index does not store types, so each key is
+/// read.
 async fn of_type(
     handle: &Handle,
     keys: Vec<Vec<u8>>,
@@ -77,7 +79,7 @@ async fn of_type(
     Ok(kept)
 }
 
-/// A walk ends when its client is gone.
+/// Aborts a scan whose client has disconnected.
 fn check_client(call: &TaskCall) -> Result<(), Failure> {
     if call.client.presence.is_over(Instant::now()) {
         return Err(Failure::text("ERR the client has closed its connection"));
@@ -109,11 +111,13 @@ pub(super) fn random_key(call: TaskCall) -> Task {
             call.reply(|reply| reply.null());
             return Ok(());
         };
-        // If all keys of a shard have expired, another one may have some.
+        // If all keys of the chosen shard have expired, try the others.
         let mut shards = (chosen..counts.len()).chain(0..chosen);
         let drawn = loop {
             let Some(shard) = shards.next() else { break None };
-            let drawn = draw(&call.handle, u16::try_from(shard).expect("a shard's number")).await?;
+            let drawn =
+                draw(&call.handle, u16::try_from(shard).expect("shard indexes fit in 16 bits"))
+                    .await?;
             if drawn.is_some() {
                 break drawn;
             }
@@ -126,7 +130,7 @@ pub(super) fn random_key(call: TaskCall) -> Task {
     })
 }
 
-/// Draws a random key of one shard.
+/// Returns a random key of one shard.
 async fn draw(handle: &Handle, shard: u16) -> Result<Option<Vec<u8>>, Error> {
     let layout = handle.node().layout;
     let first = ShardRange::new(shard, layout.shard_count).first();
@@ -150,8 +154,8 @@ pub(super) fn db_size(call: TaskCall) -> Task {
     })
 }
 
-/// The number of keys in slots that this node leads. A small number is counted; a larger one is
-/// estimated as the node's part of all keys, so that the parts of all nodes add up.
+/// Returns the number of keys in the slots that this node leads. Small counts are exact. Larger
+/// ones are estimated as the node's share of the total, so that the results of all nodes add up.
 async fn led_key_count(call: &TaskCall, leaders: &Leaders) -> Result<u64, Failure> {
     const COUNTED_MAX: u64 = 20_000;
     let all = replicated::key_count(&call.handle).await?;
@@ -168,11 +172,11 @@ async fn led_key_count(call: &TaskCall, leaders: &Leaders) -> Result<u64, Failur
     Ok(count)
 }
 
-/// `FLUSHDB [ASYNC | SYNC]`, `FLUSHALL [ASYNC | SYNC]`: the keys are removed at once; their memory
-/// is freed in steps, so that no core stalls.
+/// `FLUSHDB [ASYNC | SYNC]` and `FLUSHALL [ASYNC | SYNC]`. The keys disappear immediately, and
+/// their memory is freed incrementally so that no core stalls.
 ///
-/// A client that knows of the cluster sends it to each master. The first one flushes all nodes; the
-/// others find nothing to flush, unless a client has written meanwhile.
+/// A cluster-aware client sends the command to every master. The first one flushes all nodes; the
+/// others find nothing to flush unless a client has written in between.
 pub(super) fn flush(call: TaskCall) -> Task {
     Box::pin(async move {
         match &call.arguments[1..] {

@@ -1,13 +1,15 @@
-//! The keys that SCAN, KEYS and DBSIZE use if keys have copies on several nodes.
+//! The scope of `SCAN`, `KEYS` and `DBSIZE` in a cluster.
 //!
-//! A client that talks to one node wants all keys from it, and gets them. A client that knows of the cluster asks each
-//! master and adds the results up: for it each master answers only for the slots that it leads. A connection belongs to
-//! such a client if it has said so itself, by `CLUSTER SLOTS` or `SHARDS`, `READONLY`, `READWRITE` or `ASKING`.
+//! A client that talks to a single node expects all keys from it, and gets them. A cluster-aware
+//! client queries every master and combines the results, so each master must report only the slots
+//! that it leads. A connection counts as cluster-aware once it has sent `CLUSTER SLOTS`,
+//! `CLUSTER SHARDS`, `READONLY`, `READWRITE` or `ASKING`.
 //!
-//! The client divides the slots as it was told. Once other nodes lead them, nobody knows which masters it asks, so it is
-//! shown all keys until it asks for the slots again. A key may be shown twice, but none is left out.
+//! Such a client partitions the slots according to the map it last received. Once the leaders have
+//! changed, the node cannot know which masters the client queries, so it reports all keys until the
+//! client fetches the map again. A key may then be reported twice, but none is omitted.
 //!
-//! `GRIDKV SCOPE` overrides this.
+//! `GRIDKV SCOPE` overrides this behaviour.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -21,7 +23,7 @@ use super::TaskCall;
 use super::transactions::Watches;
 use crate::peers::redis_view::Leaders;
 
-/// The keys that such commands use.
+/// The keys that these commands cover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
     All,
@@ -33,19 +35,19 @@ pub(crate) enum Scope {
 enum Choice {
     #[default]
     Open,
-    /// The client has said that it knows of the cluster, when these were the leaders; `None` before its first such
-    /// command.
+    /// The client is cluster-aware. Holds the leaders that it last saw, or `None` if it has not
+    /// seen any yet.
     Divides(Option<Leaders>),
-    /// Set by the client.
+    /// Set explicitly with `GRIDKV SCOPE`.
     Fixed(Scope),
 }
 
-/// A connection's scope, for its session and its tasks.
+/// A connection's scope, shared by its session and its tasks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ScopeCell(Rc<RefCell<Choice>>);
 
 impl ScopeCell {
-    /// The scope; `None` if the client has said nothing about it.
+    /// Returns the scope, or `None` if it has not been determined.
     pub(crate) fn known(&self) -> Option<Scope> {
         match *self.0.borrow() {
             Choice::Open => None,
@@ -54,7 +56,7 @@ impl ScopeCell {
         }
     }
 
-    /// Called when the client has sent a command of those that know of the cluster.
+    /// Called when the client sends a command that marks it as cluster-aware.
     pub(crate) fn divide(&self, told: Option<Leaders>) {
         let mut choice = self.0.borrow_mut();
         let is_new = told.is_some() || matches!(*choice, Choice::Open);
@@ -63,30 +65,32 @@ impl ScopeCell {
         }
     }
 
-    /// Sets the scope that the client asks for; `None` resets it.
+    /// Sets the scope explicitly, or resets it with `None`.
     pub(crate) fn fix(&self, scope: Option<Scope>) {
         self.0.replace(scope.map_or(Choice::Open, Choice::Fixed));
     }
 }
 
-/// For so long, a client that sends nothing more may still want the reply to a walk over all keys.
+/// How long a scan continues for a client that has closed its sending side but may still be
+/// reading.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, Default)]
 enum Stay {
     #[default]
     Here,
-    /// It has closed its side of the connection at this time.
+    /// The client closed its sending side at this time.
     Silent(Instant),
     Gone,
 }
 
-/// Whether a client is still there, for its session and its tasks.
+/// A client's connection state, shared by its session and its tasks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Presence(Rc<Cell<Stay>>);
 
 impl Presence {
-    /// Notes that the client sends nothing more. A client whose process has ended looks the same as one that reads on.
+    /// Records that the client has closed its sending side. A client that has exited is
+    /// indistinguishable from one that is still reading.
     pub(crate) fn fall_silent(&self, now: Instant) {
         self.0.set(Stay::Silent(now));
     }
@@ -95,7 +99,7 @@ impl Presence {
         self.0.set(Stay::Gone);
     }
 
-    /// Whether a walk that goes on at `now` would be for nobody.
+    /// Returns true if a scan should be aborted at `now` because its client is presumed gone.
     pub(crate) fn is_over(&self, now: Instant) -> bool {
         match self.0.get() {
             Stay::Here => false,
@@ -105,19 +109,20 @@ impl Presence {
     }
 }
 
-/// The properties of a client that commands running as tasks use.
+/// The client properties available to commands that run as tasks.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
-    /// The address at which the client has reached this node.
+    /// The address that the client connected to.
     pub(crate) local_address: Option<SocketAddr>,
     pub(crate) scope: ScopeCell,
     pub(crate) watches: Watches,
     pub(crate) presence: Presence,
-    /// The accounts for the keys that it watches.
+    /// The accounts charged for the keys that it watches.
     pub(crate) owner: Owner,
 }
 
-/// The leaders of slots, if the client is shown only what this node leads; `None` for all keys.
+/// Returns the slot leaders if the client sees only the slots that this node leads, or `None` if it
+/// sees all keys.
 pub(crate) async fn leaders_of(call: &TaskCall) -> Result<Option<Leaders>, Failure> {
     if !call.handle.is_replicated() {
         return Ok(None);

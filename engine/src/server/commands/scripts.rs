@@ -7,9 +7,9 @@ use super::{SessionCall, TaskCall};
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
-/// `EVAL` on several keys in a cluster, where they cannot be changed as one.
+/// Rejects a multi-key `EVAL` in a cluster, where the keys cannot be modified atomically.
 pub(super) fn eval_in_steps(_: TaskCall) -> std::pin::Pin<Box<dyn Future<Output = Result>>> {
-    Box::pin(async { Err(Failure::text("ERR in a cluster a script may use one key")) })
+    Box::pin(async { Err(Failure::text("ERR in a cluster a script may use only one key")) })
 }
 
 /// `SCRIPT LOAD script`
@@ -23,7 +23,7 @@ pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `SCRIPT EXISTS digest [digest ...]`
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn exist(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.array(call.arguments.len() - 2);
     for digest in &call.arguments[2..] {
@@ -34,7 +34,7 @@ pub(super) fn exist(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `SCRIPT FLUSH [ASYNC | SYNC]`
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn forget(call: &mut SessionCall<'_, '_>) -> Result {
     call.state.shared.scripts.clear();
     call.reply.ok();

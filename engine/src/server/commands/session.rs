@@ -1,4 +1,4 @@
-//! Commands about the connection itself, and others that the client's own core can answer at once.
+//! Connection commands, and others that the client's own core can serve immediately.
 
 use gridkv_core::acl::DEFAULT;
 use gridkv_core::acl::denied::Denied;
@@ -32,14 +32,14 @@ pub(super) fn ping(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `ECHO message`
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn echo(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.bulk(call.arguments[1]);
     Ok(())
 }
 
 /// `TIME`
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn time(call: &mut SessionCall<'_, '_>) -> Result {
     let now = clock_gettime(ClockId::Realtime);
     call.reply.array(2);
@@ -48,7 +48,7 @@ pub(super) fn time(call: &mut SessionCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// `SELECT index`: there is one database.
+/// `SELECT index`. Only database 0 exists.
 pub(super) fn select(call: &mut SessionCall<'_, '_>) -> Result {
     match integer(call.arguments[1]) {
         Ok(0) => call.reply.ok(),
@@ -59,7 +59,7 @@ pub(super) fn select(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `QUIT`
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn quit(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.ok();
     call.client.wants_close = true;
@@ -67,7 +67,7 @@ pub(super) fn quit(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `RESET`
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.protocol = Protocol::Resp2;
     let users = &call.state.shared.users;
@@ -197,22 +197,22 @@ fn write_hello(reply: &mut Reply<'_>, client: &Client, is_replicated: bool) {
 }
 
 /// `CLIENT ID`
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn client_id(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.integer(i64::try_from(call.client.id).unwrap_or(i64::MAX));
     Ok(())
 }
 
 /// `CLIENT INFO`
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn client_info(call: &mut SessionCall<'_, '_>) -> Result {
     let line = describe(call.client, call.state, 0, 0);
     call.reply.verbatim(*b"txt", line.as_bytes());
     Ok(())
 }
 
-/// A client in the form of `CLIENT LIST`: one line.
-/// `memory`: all bytes that it takes, and those of replies that it has not read.
+/// Formats a client as one line of `CLIENT LIST`. `memory_bytes` is its total memory use, and
+/// `unread_bytes` the size of its unread replies.
 pub(super) fn describe(
     client: &Client,
     state: &ServerState,
@@ -260,7 +260,7 @@ pub(super) fn describe(
 }
 
 /// `CLIENT GETNAME`
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn client_name(call: &mut SessionCall<'_, '_>) -> Result {
     if call.client.name.is_empty() {
         call.reply.null();
@@ -277,10 +277,10 @@ pub(super) fn set_client_name(call: &mut SessionCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// Largest length of the names that a client gives itself and its library. Logs keep copies of them.
+/// Maximum length of a client or library name. The names are copied into logs.
 const NAME_BYTES_MAX: usize = 256;
 
-/// Checks a name that a client gives. `what` begins the error.
+/// Validates a name supplied by a client. `what` is the subject of the error message.
 fn checked_name(name: &[u8], what: &str) -> Result<Vec<u8>> {
     if name.len() > NAME_BYTES_MAX {
         let text = format!("ERR {what} cannot be longer than {NAME_BYTES_MAX} bytes.");
@@ -338,7 +338,7 @@ pub(super) fn set_reply_mode(call: &mut SessionCall<'_, '_>) -> Result {
         _ if is_word(word, "ON") => ReplyMode::On,
         _ if is_word(word, "OFF") => ReplyMode::Off,
         _ if is_word(word, "SKIP") => {
-            // A client that has turned replies off does not turn them on by SKIP.
+            // `SKIP` does not re-enable replies that are off.
             if call.client.reply_mode == ReplyMode::Off {
                 ReplyMode::Off
             } else {
@@ -355,7 +355,7 @@ pub(super) fn set_reply_mode(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `CONFIG GET pattern [pattern ...]`
 pub(super) fn config_get(call: &mut SessionCall<'_, '_>) -> Result {
-    // They are compared with all names in one step.
+    // All patterns are matched against all names without yielding, so limit their total length.
     checked_pattern(&call.arguments[2..].concat())?;
     let patterns: Vec<Vec<u8>> =
         call.arguments[2..].iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
@@ -372,22 +372,22 @@ pub(super) fn config_get(call: &mut SessionCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// `LATENCY LATEST`, `LATENCY HISTORY event`: nothing is recorded under these names.
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+/// `FUNCTION LIST` and `MODULE LIST`: replies with an empty list.
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn empty_list(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.array(0);
     Ok(())
 }
 
-/// For commands that have nothing to do here.
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+/// Replies OK to a command that is a no-op in GridKV.
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn done(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.ok();
     Ok(())
 }
 
-/// `CLIENT UNBLOCK id`: no client is blocked.
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+/// `CLIENT UNBLOCK id`: replies 0, because no client ever blocks.
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn zero(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.integer(0);
     Ok(())

@@ -1,12 +1,13 @@
-//! `SYNC`: all keys as a file of Redis, for `gridkv export` and `redis-cli --rdb`.
+//! `SYNC`: streams all keys as an RDB file, for `gridkv export` and `redis-cli --rdb`.
 //!
 //! ```text
-//!   $EOF:MARK CRLF  the file, piece by piece  MARK          MARK: 40 characters, chosen at random
+//!   $EOF:MARK CRLF  the file, in chunks  MARK          MARK: 40 random characters
 //! ```
 //!
-//! Each key is read when the walk reaches it. So a key that is there from the beginning to the end is in the file,
-//! with a value that it had meanwhile. Nothing follows the file: this node is no source for replicas of Redis, and the
-//! connection is closed. Pieces wait while the client has not read earlier ones.
+//! Each key is read when the scan reaches it. A key that exists for the entire scan is therefore in
+//! the file, with a value that it had at some point during the scan. No replication stream follows
+//! the file, because this node cannot be the master of a Redis replica; the connection is closed. A
+//! client that reads slowly applies backpressure to the scan.
 
 use std::pin::Pin;
 use std::task::Poll;
@@ -28,11 +29,11 @@ use crate::runtime::clock::wall_time;
 use crate::runtime::executor::pause;
 use crate::server::driver::ServerCore;
 
-/// While a client has not read this many bytes, no further piece is made.
+/// The scan pauses while the client has this many unread bytes.
 const UNREAD_BYTES_MAX: usize = 1 << 20;
-/// The interval at which that is looked at.
+/// Interval at which a paused scan checks again.
 const LOOK: Duration = Duration::from_millis(5);
-/// Number of keys that are read from other nodes at the same time.
+/// Number of keys read from other nodes concurrently.
 const READ_COUNT: usize = 8;
 
 /// `SYNC`
@@ -67,7 +68,7 @@ pub(super) fn sync(call: TaskCall) -> Pin<Box<dyn Future<Output = Result<(), Fai
     })
 }
 
-/// Takes keys from the end of `keys`, and reads them.
+/// Removes some keys from the end of `keys` and reads them.
 async fn read(
     handle: &Handle,
     keys: &mut Vec<Vec<u8>>,
@@ -80,10 +81,10 @@ async fn read(
     }
     let core_of = |token: Token| handle.node().layout.core_of(token);
     let core = core_of(handle.token_of(keys.last().expect("the step has keys")));
-    // The keys of a page are in the order of cores.
+    // The keys of a page are ordered by core.
     let own = keys.iter().rev().take_while(|key| core_of(handle.token_of(key)) == core).count();
     let mut own = keys.split_off(keys.len() - own);
-    // At least one, and as many as a turn can take. All that are on disk are asked for together.
+    // Read at least one key, and as many as fit in one iteration. Disk reads are issued together.
     let read = move |shards: &mut Shards| {
         let (effort, rest) = (shards.effort().clone(), own.iter().enumerate());
         let fitting = rest.take_while(|(at, _)| *at == 0 || !effort.is_spent());
@@ -98,7 +99,7 @@ async fn read(
     Ok(own.into_iter().zip(records).collect())
 }
 
-/// The results of futures that run at the same time, in order.
+/// Runs the futures concurrently and returns their results in order.
 pub(super) async fn all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
     let mut futures: Vec<_> = futures.into_iter().map(|it| (Box::pin(it), None)).collect();
     std::future::poll_fn(|context| {
@@ -117,7 +118,7 @@ pub(super) async fn all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
     futures.into_iter().map(|(_, done)| done.expect("each future has ended")).collect()
 }
 
-/// Sends a piece of the reply, and waits until the client has read most of what was sent before.
+/// Sends a chunk of the reply and waits until the client has read most of the earlier data.
 async fn send(call: &TaskCall, mut piece: Vec<u8>) -> Result<(), Failure> {
     loop {
         let reply_slot = call.reply_slot;
@@ -125,7 +126,7 @@ async fn send(call: &TaskCall, mut piece: Vec<u8>) -> Result<(), Failure> {
             runtime.server.stream(&mut runtime.state, reply_slot, piece)
         };
         match call.handle.on_core(call.core, stream).await? {
-            None => return Err(Failure::text("ERR the client is gone")),
+            None => return Err(Failure::text("ERR the client has disconnected")),
             Some(unread_bytes) if unread_bytes < UNREAD_BYTES_MAX => return Ok(()),
             Some(_) => pause(LOOK).await,
         }
@@ -133,12 +134,11 @@ async fn send(call: &TaskCall, mut piece: Vec<u8>) -> Result<(), Failure> {
     }
 }
 
-/// `REPLCONF option value`: what `redis-cli --rdb` says before `SYNC`.
+/// `REPLCONF option value`: accepts the options that `redis-cli --rdb` sends before `SYNC`.
 pub(super) fn replica_option(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
     let word = call.arguments[1];
     if !["capa", "rdb-only"].iter().any(|known| is_word(word, known)) {
-        let text =
-            format!("ERR '{}' is for replicas of Redis, which this node has not", text(word));
+        let text = format!("ERR '{}' is for Redis replication, which is not supported", text(word));
         return Err(Failure::text(text));
     }
     call.reply.ok();

@@ -1,5 +1,5 @@
-//! MULTI, DISCARD, WATCH and UNWATCH. EXEC belongs to the session, which runs the queued requests
-//! ([`gridkv_core::transaction`]).
+//! `MULTI`, `DISCARD`, `WATCH` and `UNWATCH`. `EXEC` is handled by the session, which runs the
+//! queued requests ([`gridkv_core::transaction`]).
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,18 +24,19 @@ type Result<T = ()> = std::result::Result<T, Failure>;
 #[derive(Debug)]
 pub(crate) struct Multi {
     pub(crate) transaction: Transaction,
-    /// Whether a request was refused, so that EXEC runs none.
+    /// True if a request was rejected, so that `EXEC` aborts.
     pub(crate) is_broken: bool,
-    /// Counts its memory while it is queued.
+    /// Accounts for the memory of the queued requests.
     pub(crate) share: Share,
-    /// The keys of its requests; a request without any counts as one.
+    /// Number of keys in the queued requests. A request without keys counts as one.
     pub(crate) key_count: usize,
 }
 
-/// Largest [`Multi::key_count`]: EXEC sorts the keys in one step, and writes them to a log in another.
+/// Maximum [`Multi::key_count`]. `EXEC` sorts the keys without yielding, and likewise writes them
+/// to the WAL.
 pub(crate) const MULTI_KEY_COUNT_MAX: usize = 100_000;
 
-/// Largest number of keys that a client can watch: EXEC compares them in one step.
+/// Maximum number of keys that a client can watch. `EXEC` compares them without yielding.
 const WATCH_COUNT_MAX: usize = 10_000;
 
 /// The keys that a client watches, shared by its session and its tasks.
@@ -45,7 +46,7 @@ pub(crate) struct Watches(Rc<RefCell<Watched>>);
 #[derive(Debug, Default)]
 struct Watched {
     keys: BTreeMap<Vec<u8>, Watch>,
-    /// Counts their memory.
+    /// Accounts for the memory of the watched keys.
     share: Option<Share>,
 }
 
@@ -58,11 +59,11 @@ impl Watches {
         self.0.borrow().keys.contains_key(key)
     }
 
-    /// Makes room for one more key.
+    /// Checks the limits and accounts for one more key.
     fn reserve(&self, key: &[u8], owner: &Owner) -> Result {
         let mut watched = self.0.borrow_mut();
         if watched.keys.len() >= WATCH_COUNT_MAX {
-            let text = format!("ERR a client can watch {WATCH_COUNT_MAX} keys");
+            let text = format!("ERR a client can watch at most {WATCH_COUNT_MAX} keys");
             return Err(Failure::text(text));
         }
         let share = watched.share.get_or_insert_with(|| owner.share());
@@ -104,7 +105,7 @@ pub(crate) fn discard(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `UNWATCH`
-#[expect(clippy::unnecessary_wraps, reason = "one of several of this type")]
+#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(crate) fn unwatch(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.watches.take();
     call.reply.ok();
@@ -125,8 +126,8 @@ pub(crate) fn watch(call: TaskCall) -> Pin<Box<dyn Future<Output = Result>>> {
     })
 }
 
-/// Captures the state of keys: those in memory on all cores at once, and the others one at a time, so that at most one
-/// value is loaded for the request.
+/// Captures the current state of the keys. Keys in memory are read on all cores in parallel, and
+/// the others one at a time, so that the request loads at most one value at once.
 async fn capture(handle: &Handle, keys: Vec<Vec<u8>>) -> std::result::Result<Vec<Watch>, Error> {
     let (mut watches, mut remaining) = (Vec::with_capacity(keys.len()), Vec::new());
     let mut by_core: BTreeMap<usize, Vec<Vec<u8>>> = BTreeMap::new();
@@ -170,7 +171,7 @@ async fn capture(handle: &Handle, keys: Vec<Vec<u8>>) -> std::result::Result<Vec
     Ok(watches)
 }
 
-/// Whether a client may queue the command.
+/// Returns true if the command may be queued in a transaction.
 pub(crate) fn may_be_queued(command: &Command) -> bool {
     !matches!(command.name, "shutdown" | "save" | "sync" | "gridkv|snapshot")
         && !matches!(command.run, Run::Subscribe { .. } | Run::With | Run::Once)
@@ -178,7 +179,8 @@ pub(crate) fn may_be_queued(command: &Command) -> bool {
         && !matches!(command.name, "auth" | "hello" | "client|reply")
 }
 
-/// Whether the command runs at once between MULTI and EXEC.
+/// Returns true if the command runs immediately, instead of being queued, between `MULTI` and
+/// `EXEC`.
 pub(crate) fn is_run_within(command: &Command) -> bool {
     matches!(command.name, "exec" | "discard" | "multi" | "quit" | "reset")
 }

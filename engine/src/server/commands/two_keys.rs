@@ -1,17 +1,18 @@
-//! Commands whose keys belong together: RENAME, RENAMENX, COPY, MSETNX, LCS.
+//! Multi-key commands: RENAME, RENAMENX, COPY, MSETNX and LCS.
 //!
-//! On one node the first four run as one, whichever shards own their keys ([`gridkv_core::transaction`]). In a
-//! cluster each key is changed by its own agreed change:
+//! On a standalone node the first four are atomic, regardless of which shards own their keys
+//! ([`gridkv_core::transaction`]). In a cluster, each key is modified by a separate
+//! read-modify-write:
 //!
-//! - `RENAME`, `RENAMENX`, `COPY`: the new key is written in one step. `RENAME` then removes the old
-//!   one, unless it was written meanwhile. A reader may see both keys for a moment, but never
+//! - `RENAME`, `RENAMENX`, `COPY`: the new key is written atomically. `RENAME` then deletes the old
+//!   key unless it has been written in the meantime. A reader may briefly see both keys, but never
 //!   neither.
-//! - `MSETNX`: key by key, in order. If a key exists, the keys that this command has written are
-//!   removed again, unless they were overwritten meanwhile. So all keys are set or none, but
-//!   another client may for a moment see some keys of a set that is then given up, and another
-//!   `MSETNX` that finds such a key fails.
+//! - `MSETNX`: the keys are set one by one, in order. If a key exists, the keys that this command
+//!   has written are deleted again, unless they have been overwritten. Eventually all keys are set
+//!   or none, but another client may briefly see keys that are later rolled back, and a concurrent
+//!   `MSETNX` that sees such a key fails.
 //!
-//! `LCS` reads both values as one on one node, and one after the other in a cluster.
+//! `LCS` reads both values atomically on a standalone node, and one after the other in a cluster.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -96,7 +97,7 @@ async fn move_in_steps(handle: &Handle, source: &[u8], target: &[u8], how: Move)
     Ok(Moved::Done)
 }
 
-/// `MSETNX key value [key value ...]`, in a cluster: key by key, each agreed on.
+/// `MSETNX key value [key value ...]` in a cluster: one conditional write per key.
 pub(super) fn set_all_if_absent_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         if call.arguments.len().is_multiple_of(2) {
@@ -106,7 +107,7 @@ pub(super) fn set_all_if_absent_in_steps(call: TaskCall) -> Task {
         let mut outcome = Ok(true);
         for pair in call.arguments[1..].chunks_exact(2) {
             let own = written.iter().find(|(own, _)| *own == pair[0]).map(|(_, version)| *version);
-            // If a key occurs twice, the later value counts.
+            // If a key occurs twice, the later value wins.
             let condition = own.map_or(Condition::Absent, Condition::Version);
             let options = SetOptions::default().with_condition(condition);
             match call.handle.set_with(&pair[0], pair[1].clone(), options).await {
@@ -129,7 +130,7 @@ pub(super) fn set_all_if_absent_in_steps(call: TaskCall) -> Task {
     })
 }
 
-/// `BITOP`, in a cluster: each value is read in one step, and the result is written in one.
+/// `BITOP` in a cluster: each source is read separately, and then the result is written.
 pub(super) fn combine_bits_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         let words: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
@@ -150,7 +151,8 @@ pub(super) fn combine_bits_in_steps(call: TaskCall) -> Task {
     })
 }
 
-/// `MSETEX`, in a cluster: a condition on whether the keys exist is checked before the first is written.
+/// `MSETEX` in a cluster: any existence condition is checked for all keys before the first is
+/// written.
 pub(super) fn set_all_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         let mut found = Vec::new();
@@ -191,13 +193,13 @@ struct LcsOptions {
     match_len_min: usize,
 }
 
-/// A range of the first value, one of the second, inclusive, and their length.
+/// An inclusive range in the first value, the matching range in the second, and their length.
 type Match = ((usize, usize), (usize, usize), usize);
 
 /// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN n] [WITHMATCHLEN]`: the longest common subsequence.
 pub(super) fn longest_common_subsequence(call: TaskCall) -> Task {
-    /// Largest number of cells of the table, of 4 bytes each: this memory is in use until the
-    /// command ends.
+    /// Maximum number of 4-byte cells in the table, which stays allocated until the command
+    /// completes.
     const CELL_COUNT_MAX: usize = 16 << 20;
     Box::pin(async move {
         let options = parse_lcs(&call.arguments[3..])?;
@@ -209,7 +211,7 @@ pub(super) fn longest_common_subsequence(call: TaskCall) -> Task {
             )));
         }
         let table = lcs_table(&a, &b).await;
-        let len = i64::from(*table.last().expect("the table has a corner"));
+        let len = i64::from(*table.last().expect("the table is not empty"));
         if options.wants_len {
             call.reply(|reply| reply.integer(len));
             return Ok(());
@@ -224,7 +226,7 @@ pub(super) fn longest_common_subsequence(call: TaskCall) -> Task {
     })
 }
 
-/// The values of the first two arguments; empty for a key without one.
+/// Reads the values of the two keys. A missing key has an empty value.
 async fn read_both(call: &TaskCall) -> Result<[Vec<u8>; 2]> {
     let (a, b) = (&call.arguments[1], &call.arguments[2]);
     if [type_of(&call.handle, a).await?, type_of(&call.handle, b).await?]
@@ -272,8 +274,8 @@ fn parse_lcs(words: &[Vec<u8>]) -> Result<LcsOptions> {
     Ok(options)
 }
 
-/// Lengths of the longest common subsequences of all prefixes, row by row (Wagner and Fischer, "The
-/// string-to-string correction problem", 1974). Other tasks run in between.
+/// Computes the LCS length of every pair of prefixes, row by row (Wagner and Fischer, "The
+/// string-to-string correction problem", 1974). Yields to other tasks periodically.
 async fn lcs_table(a: &[u8], b: &[u8]) -> Vec<u32> {
     let width = b.len() + 1;
     let mut table = vec![0_u32; (a.len() + 1) * width];
@@ -292,8 +294,7 @@ async fn lcs_table(a: &[u8], b: &[u8]) -> Vec<u32> {
     table
 }
 
-/// Walks the table backwards. Returns the subsequence, and the runs of which it consists, last
-/// first.
+/// Backtracks through the table. Returns the subsequence and its contiguous matches, last first.
 fn lcs_walk(table: &[u32], a: &[u8], b: &[u8]) -> (Vec<u8>, Vec<Match>) {
     let width = b.len() + 1;
     let (mut i, mut j) = (a.len(), b.len());

@@ -1,12 +1,12 @@
-//! The changes that this node applies, as Redis' keyspace events.
+//! Redis keyspace notifications for the changes that this node applies.
 //!
 //! ```text
-//!   PSUBSCRIBE __keyspace@0__:app:*   <--- what has happened to the key      set, hset, del
-//!   PSUBSCRIBE __keyevent@0__:*       <--- the key to which it has happened
+//!   PSUBSCRIBE __keyspace@0__:app:*   <--- the event: set, hset or del
+//!   PSUBSCRIBE __keyevent@0__:*       <--- the affected key
 //! ```
 //!
-//! A core with such subscribers follows the changes of all shards, as [`Handle::changes`] does, and passes them to its
-//! fan-out.
+//! A core with such subscribers consumes the change stream of all shards, like [`Handle::changes`],
+//! and passes the changes to its fan-out.
 //!
 //! [`Handle::changes`]: crate::Handle::changes
 
@@ -20,8 +20,8 @@ use crate::api::changes::FollowedItem;
 use crate::server::Server;
 use crate::server::state::ServerState;
 
-/// Largest number of changes that are sent in a turn, and the time after which no more are sent, so that
-/// other clients are served.
+/// Maximum number of changes sent, and maximum time spent, per event loop iteration, so that other
+/// clients are still served.
 const CHANGE_COUNT_TURN: usize = 256;
 const TIME_TURN: Duration = Duration::from_micros(500);
 
@@ -41,7 +41,7 @@ impl Server {
                     };
                     Ok(Some((it.key.to_vec(), name)))
                 }
-                // Redis sends no message for it either.
+                // Redis sends no notification for a flush either.
                 FollowedItem::Cleared(_) => Ok(None),
                 FollowedItem::Lagged(_) => Err(()),
             });

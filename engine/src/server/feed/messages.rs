@@ -16,7 +16,7 @@ use crate::server::session::Session;
 use crate::server::state::ServerState;
 use crate::telemetry::counters::Counters;
 
-/// However low `waiting_limit` is, the shared frames may hold this many messages of the maximum size.
+/// The shared frames may hold this many maximum-size messages, however low `waiting_limit` is.
 const SHARED_MESSAGE_COUNT_MIN: usize = 4;
 
 pub(super) fn limits(state: &ServerState) -> Limits {
@@ -27,7 +27,7 @@ pub(super) fn limits(state: &ServerState) -> Limits {
     }
 }
 
-/// The output queues of a server's sessions. Those that change are noted in `told`.
+/// The output queues of a server's sessions. Sessions that receive output are added to `told`.
 pub(super) struct Queues<'a> {
     server: &'a mut Server,
     counters: &'a mut Counters,
@@ -70,7 +70,7 @@ impl Connections<ConnectionId> for Queues<'_> {
             return session.fail_connection(&Failure::text(error));
         }
         let client = &session.client.address;
-        tracing::warn!(%client, "a subscriber's backlog exceeds output_limit or waiting_limit: disconnecting");
+        tracing::warn!(%client, "a subscriber's backlog exceeds output_limit or waiting_limit; disconnecting");
         session.abort(now);
         self.counters.output_disconnects += 1;
         self.server.ring.close(id);
@@ -94,7 +94,8 @@ impl Server {
         Queues { server: self, counters, now, told }
     }
 
-    /// Publishes the messages that came with a transaction's reply, even if its client is gone, and returns the reply.
+    /// Publishes the messages attached to a transaction's reply, even if its client has
+    /// disconnected, and returns the reply itself.
     #[inline]
     pub(crate) fn publish_attached<'b>(
         &mut self,
@@ -114,7 +115,8 @@ impl Server {
         reply
     }
 
-    /// Takes a batch of a router. Invalidations do not wait behind messages.
+    /// Handles a batch from a router. Invalidations are sent immediately instead of queueing behind
+    /// messages.
     pub(crate) fn on_delivery(&mut self, state: &mut ServerState, mut delivery: Delivery) {
         let mut told = Told::default();
         if delivery.is_flushed || !delivery.changes.is_empty() {

@@ -1,5 +1,5 @@
-//! Output that clients receive without a request: [`messages`], keyspace [`events`], and invalidations for
-//! [`near_caches`]. The decisions are made in [`gridkv_core::pubsub`]; this module connects them to sessions.
+//! Server pushes: pub/sub [`messages`], keyspace [`events`], and [`near_caches`] for client-side
+//! caching. The logic is in [`gridkv_core::pubsub`]; this module connects it to sessions.
 
 mod events;
 mod messages;
@@ -27,10 +27,10 @@ pub(crate) struct Feed {
     core: usize,
     directory: Arc<Directory>,
     pub(crate) fanout: Fanout<ConnectionId>,
-    /// The change stream, which is followed while a subscription can match keyspace events.
+    /// The change stream, consumed while any subscription can match keyspace events.
     changes: Option<Changes>,
     pub(crate) trackers: Trackers<ConnectionId>,
-    /// Clients to which others redirect their invalidations.
+    /// Clients that are the redirect target of other clients' invalidations.
     targets: BTreeMap<u64, ConnectionId>,
 }
 
@@ -53,7 +53,7 @@ impl Feed {
             || self.changes.as_ref().is_some_and(Changes::has_more)
     }
 
-    /// Subscribes a client to messages from now on.
+    /// Subscribes a client to a channel or pattern.
     pub(crate) fn subscribe(
         state: &mut ServerState,
         client: &Client,
@@ -66,7 +66,7 @@ impl Feed {
         if is_for_events(kind, name) && feed.changes.is_none() {
             match Changes::on_core(&state.base.node, state.base.id) {
                 Ok(changes) => feed.changes = Some(changes),
-                // A client that names events would wait in vain.
+                // A client that explicitly subscribes to events would never receive any.
                 Err(error) if name.starts_with(b"__key") => return Err(error.into()),
                 Err(_) => {}
             }
@@ -87,20 +87,20 @@ impl Feed {
         self.changes.take_if(|_| !self.fanout.subscriptions.wants_events());
     }
 
-    /// Ends the subscriptions and the tracking of a client.
+    /// Removes a client's subscriptions and disables its tracking.
     pub(crate) fn reset(&mut self, client: u64) {
         self.fanout.subscriptions.unsubscribe_all(client);
         self.drop_unused_changes();
         self.end_tracking(client);
     }
 
-    /// Forgets a client that is gone.
+    /// Removes a disconnected client.
     pub(crate) fn remove(&mut self, client: u64) {
         self.reset(client);
         self.targets.remove(&client);
     }
 
-    /// Whether a client's user has the rights for all its subscriptions.
+    /// Returns true if the client's user has permission for all of its subscriptions.
     pub(crate) fn may_keep(&self, client: &Client) -> bool {
         client.user.has_all_rights()
             || self
@@ -110,14 +110,14 @@ impl Feed {
     }
 }
 
-/// The session of a connection, unless it is about to end.
+/// Returns the session of a connection, unless it is closing.
 fn listening(sessions: &mut [Option<Box<Session>>], id: ConnectionId) -> Option<&mut Session> {
     sessions[id.slot()]
         .as_deref_mut()
         .filter(|it| it.connection == id && it.phase == Phase::Serving)
 }
 
-/// Connections that were sent something in this turn, each once.
+/// The connections that received pushes in this iteration, without duplicates.
 #[derive(Debug, Default)]
 struct Told(Vec<ConnectionId>);
 
@@ -131,8 +131,8 @@ impl Told {
 }
 
 impl Server {
-    /// Has all clients follow a change of users: those whose user is gone are disconnected, also if they only listen.
-    /// Called each turn.
+    /// Applies changes to users to all clients, disconnecting those whose user was removed, even if
+    /// they only listen. Called in every iteration.
     pub(crate) fn visit_users(&mut self, state: &mut ServerState) {
         let version = state.shared.users.version();
         if self.users_version == version {
@@ -141,7 +141,7 @@ impl Server {
         self.users_version = version;
         let mut gone = Vec::new();
         for session in self.sessions.iter_mut().flatten() {
-            // One in the handshake of TLS is looked at when it sends its first request.
+            // A client in the TLS handshake is checked when it sends its first request.
             let is_served = session.phase == Phase::Serving && !session.is_beginning();
             if is_served && !session.follow_users(state) {
                 gone.push(session.connection);
@@ -153,7 +153,7 @@ impl Server {
         }
     }
 
-    /// Sends what waits, up to the bounds of a turn.
+    /// Sends pending pushes, up to the limits of one iteration.
     #[inline]
     pub(crate) fn tell_subscribers(&mut self, state: &mut ServerState) {
         if state.feed.has_more() {
@@ -167,7 +167,8 @@ impl Server {
         }
     }
 
-    /// Has the output of these connections sent, and closes those that have left too much unread.
+    /// Queues the output of these connections for sending, and closes those with too much unread
+    /// output.
     fn send_told(&mut self, state: &mut ServerState, told: Told) {
         for id in told.0 {
             let mut session = self.take(id).expect("the subscriber has a session");

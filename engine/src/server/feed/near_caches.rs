@@ -1,7 +1,7 @@
-//! Tells clients with `CLIENT TRACKING` which keys to drop from their caches.
+//! Client-side caching: sends invalidations to clients that enabled `CLIENT TRACKING`.
 //!
-//! An invalidation takes its place behind the replies to all requests that were begun. So one that overtakes a read on
-//! another core still reaches the client after the value.
+//! An invalidation is queued behind the replies to all requests that have started. Even if it
+//! overtakes a read on another core, it therefore reaches the client after the value.
 
 use gridkv_core::account::{ENTRY_BYTES, Share};
 use gridkv_core::commands::failure::Failure;
@@ -19,22 +19,23 @@ use crate::server::session::Session;
 use crate::server::state::ServerState;
 
 const CHANGES: Topic = Topic { kind: TopicKind::Changes, name: Vec::new() };
-/// Most prefixes of one client: each batch of changes is searched for all of them.
+/// Maximum number of prefixes per client. Each batch of changes is matched against all of them.
 pub(crate) const PREFIX_COUNT_MAX: usize = 1_024;
 
-/// Bytes of keys that one batch of changes sends to all clients. Further ones are told to drop all their keys.
+/// Maximum bytes of keys sent to all clients for one batch of changes. The remaining clients get an
+/// invalidation of all keys.
 const NAMED_BYTES_MAX: usize = 16 << 20;
 
-/// What a session needs of its client's [`Options`] for each request.
+/// The part of a client's tracking [`Options`] that its session needs for each request.
 #[derive(Debug)]
 pub(crate) struct Tracking {
     pub(crate) mode: Mode,
     pub(crate) skips_own: bool,
     pub(crate) redirect: Option<u64>,
     pub(crate) is_redirect_broken: bool,
-    /// Set by `CLIENT CACHING`, for the next request or transaction.
+    /// Set by `CLIENT CACHING` for the next request or transaction.
     pub(crate) is_exception: bool,
-    /// Counts the memory of its prefixes.
+    /// Accounts for the memory of the prefixes.
     _share: Share,
 }
 
@@ -46,7 +47,7 @@ impl Feed {
     }
 }
 
-/// Adds the prefixes of earlier options to later ones, if these may follow them.
+/// Adds the prefixes of `earlier` to `options`, or fails if the two are incompatible.
 fn merge(earlier: &Options, options: &mut Options) -> Result<(), Failure> {
     let switched = match (earlier.mode, options.mode) {
         (from, to) if (from == Mode::Broadcast) != (to == Mode::Broadcast) => {
@@ -75,7 +76,7 @@ fn merge(earlier: &Options, options: &mut Options) -> Result<(), Failure> {
     Ok(())
 }
 
-/// In RESP2 only a subscriber can be told, and only for another client.
+/// Sends an invalidation. In RESP2, only a subscribed redirect target can receive one.
 fn invalidate(
     session: &mut Session,
     keys: Option<&[impl AsRef<[u8]>]>,
@@ -104,13 +105,13 @@ fn invalidate(
 }
 
 impl Server {
-    /// Lets other clients redirect to this one. Returns whether it is on this core.
+    /// Registers a client as a redirect target. Returns true if it is on this core.
     pub(crate) fn find_target(&self, state: &mut ServerState, client: u64) -> bool {
         let found = self.sessions().find(|session| session.client.id == client);
         found.inspect(|session| _ = state.feed.targets.insert(client, session.connection)).is_some()
     }
 
-    /// Begins or changes the tracking of a client; `None` ends it.
+    /// Enables or updates tracking for a client, or disables it if `options` is `None`.
     pub(crate) fn track(
         &mut self,
         state: &mut ServerState,
@@ -128,7 +129,7 @@ impl Server {
         }
         if options.prefixes.len() > PREFIX_COUNT_MAX {
             return Err(Failure::text(format!(
-                "ERR a client can track {PREFIX_COUNT_MAX} prefixes"
+                "ERR a client can track at most {PREFIX_COUNT_MAX} prefixes"
             )));
         }
         let mut share = state.owner(&client.user).share();
@@ -137,7 +138,7 @@ impl Server {
         )?;
         let tracking = Tracking {
             mode: options.mode,
-            // In a cluster a change is applied in a later turn, and on other nodes, too.
+            // In a cluster, a write is applied in a later iteration, and also on other nodes.
             skips_own: options.skips_own && !state.is_replicated(),
             redirect: options.redirect.map(|to| to.id),
             is_redirect_broken: false,
@@ -152,7 +153,8 @@ impl Server {
         Ok(())
     }
 
-    /// Tells the clients of this core of changed keys; `None` for all keys.
+    /// Sends invalidations for the changed keys to this core's clients. `None` invalidates all
+    /// keys.
     pub(super) fn tell_changes(
         &mut self,
         state: &mut ServerState,

@@ -13,7 +13,7 @@ use crate::server::commands::scope::{Caller, Presence, ScopeCell};
 use crate::server::commands::transactions::{Multi, Watches};
 use crate::server::feed::near_caches::Tracking;
 
-/// Whether the client gets replies (`CLIENT REPLY`).
+/// The `CLIENT REPLY` mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum ReplyMode {
     #[default]
@@ -21,7 +21,7 @@ pub(crate) enum ReplyMode {
     Off,
     /// The reply to the next request is skipped.
     SkipNext,
-    /// The reply to the present request is skipped.
+    /// The reply to the current request is skipped.
     Skip,
 }
 
@@ -35,10 +35,10 @@ pub(crate) struct Client {
     pub(crate) library_version: Vec<u8>,
     pub(crate) protocol: Protocol,
     pub(crate) is_authenticated: bool,
-    /// Its user, as of `users_version`.
+    /// The client's user, as of `users_version`.
     pub(crate) user: Arc<User>,
     pub(crate) users_version: u64,
-    /// The user that its certificate names.
+    /// The user named in the client's certificate.
     pub(crate) certified: Option<String>,
     pub(crate) wrong_password_count: u32,
     pub(crate) reply_mode: ReplyMode,
@@ -47,15 +47,15 @@ pub(crate) struct Client {
     pub(crate) connected_at: Instant,
     pub(crate) active_at: Instant,
     pub(crate) last_command: &'static str,
-    /// Whether it has asked to be disconnected once its replies are sent.
+    /// True if the connection must be closed once its replies are sent.
     pub(crate) wants_close: bool,
-    /// The number of replicas that its commands wait for.
+    /// The consistency level of its commands.
     pub(crate) level: Level,
-    /// The keys that its commands over all keys use.
+    /// The scope of its `SCAN`, `KEYS` and `DBSIZE` commands.
     pub(crate) scope: ScopeCell,
-    /// The numbers of channels, patterns and shard channels to which it has subscribed.
+    /// The numbers of channels, patterns and shard channels that it subscribes to.
     pub(crate) subscriptions: [usize; 3],
-    /// Set while it has a near cache.
+    /// Set while client-side caching is enabled.
     pub(crate) tracking: Option<Box<Tracking>>,
     /// The requests that it has queued since MULTI.
     pub(crate) multi: Option<Box<Multi>>,
@@ -64,7 +64,8 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// The client that gets its invalidations: 0 for itself, -1 without tracking.
+    /// Returns the ID of the client that receives its invalidations: 0 for itself, or -1 if
+    /// tracking is off.
     pub(crate) fn redirect(&self) -> i64 {
         self.tracking.as_ref().map_or(-1, |it| it.redirect.unwrap_or(0).cast_signed())
     }
@@ -73,12 +74,12 @@ impl Client {
         !matches!(self.subscriptions, [0, 0, 0])
     }
 
-    /// Whether it only accepts messages: in RESP2 they cannot be told from replies.
+    /// Returns true in RESP2 subscriber mode, where messages cannot be distinguished from replies.
     pub(crate) fn only_listens(&self) -> bool {
         self.is_subscribed() && self.protocol == Protocol::Resp2
     }
 
-    /// The properties of the client that tasks use.
+    /// Returns the client properties that tasks need.
     pub(crate) fn caller(&self, owner: Owner) -> Caller {
         Caller {
             local_address: self.local_address.as_ref().and_then(ClientAddress::tcp),

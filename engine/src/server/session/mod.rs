@@ -1,15 +1,15 @@
-//! One client's connection: turns bytes into requests, and requests into replies.
+//! One client connection: parses bytes into requests and executes them into replies.
 //!
 //! # Invariants
 //!
-//! - Requests of one connection are begun and answered in their order. Those on one key also run in
-//!   it.
-//! - A client may send all of its requests before it reads a reply: replies are kept up to `output_limit`, with
-//!   those that are outstanding. Beyond that no further request is served, and soon none is read. If all clients
-//!   together leave too much unread, those with more than their part wait earlier.
-//! - If a single reply exceeds `output_limit`, the connection is closed; `MGET` counts as one reply per key.
-//! - Requests of one connection are served in steps of bounded work ([`Effort`]).
-//! - Invalid requests end the connection, after an error with the reason.
+//! - Requests of one connection start and are replied to in order. Those on the same key also
+//!   execute in order.
+//! - A client may pipeline all its requests before reading a reply. Buffered and outstanding
+//!   replies are limited by `output_limit`; beyond it no request is served, and soon none is read.
+//!   If all clients together leave too much unread, those above their share pause earlier.
+//! - A single reply above `output_limit` closes the connection. `MGET` counts as one reply per key.
+//! - A connection's requests are served in steps of bounded work ([`Effort`]).
+//! - A malformed request closes the connection, after an error that gives the reason.
 
 mod client;
 mod once;
@@ -49,22 +49,21 @@ pub(crate) use self::client::{Client, ReplyMode};
 /// Number of requests that are parsed, hashed and prefetched before the first is executed.
 const BATCH_COUNT: usize = 32;
 
-/// Numbers of keys, and of bytes of them and their values, that a command handles before other
-/// connections have their turn.
+/// Number of keys, and bytes of keys and values, that a command handles before it yields.
 const KEY_COUNT_MAX: usize = 256;
 const KEY_BYTES_TURN: usize = 1 << 20;
 
-/// Largest number of words of a command without keys, which is handled in one step.
+/// Maximum number of arguments of a command without keys, which runs in one step.
 const WORD_COUNT_MAX: usize = 10_000;
-/// The same for a command whose writes are applied in one step. `MSET`, `MGET` and `DEL` go key by key.
+/// The limit for a command that writes atomically. `MSET`, `MGET` and `DEL` run key by key.
 const ATOMIC_WORD_COUNT_MAX: usize = 32_768;
-/// The same for a command on the fields of one hash. A field costs much less than a key.
+/// The limit for a command on the fields of one hash. A field costs much less than a key.
 const HASH_WORD_COUNT_MAX: usize = 262_144;
 
-/// Number of replies from other cores that one connection may wait for: at first, and at most.
+/// Initial and maximum number of replies from other cores that one connection may wait for.
 const WINDOW_START: usize = 16;
 const WINDOW_MAX: usize = 1_024;
-/// Largest expected size of those replies together, in bytes.
+/// Maximum expected total size of those replies, in bytes.
 const WINDOW_BYTES: usize = 4 << 20;
 
 /// Requests that are parsed together, with their keys' tokens.
@@ -94,14 +93,14 @@ impl ParsedRequests {
     }
 }
 
-/// Whether requests are still served.
+/// The lifecycle state of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     Serving,
     /// No more requests are served; the connection is closed when the replies are sent.
     Finishing,
-    /// The replies are sent, and the client was told that no more follow. Its further input is
-    /// dropped until it disconnects, or until this time.
+    /// All replies are sent and the sending side is shut down. Input is discarded until the client
+    /// disconnects or this deadline passes.
     Lingering(Instant),
 }
 
@@ -110,15 +109,15 @@ pub(super) enum Phase {
 pub(super) enum Pause {
     /// All input was served.
     Input,
-    /// Replies must leave first, or come from other cores or tasks.
+    /// Replies must first be sent, or arrive from other cores or tasks.
     Replies,
-    /// The links to another core have no room, the client publishes too fast, or clients are paused.
+    /// A link to another core is full, the client publishes too fast, or clients are paused.
     Room,
-    /// Too much waits in the core.
+    /// Too many requests are waiting in the core.
     Full,
-    /// All clients together have left too many replies unread, and this one more than its part.
+    /// Unread replies exceed the core's limit, and this client has more than its share.
     Crowded,
-    /// There is more to do, after other connections had their turn.
+    /// The session has more to do, and yields to other connections.
     Turn,
 }
 
@@ -126,26 +125,26 @@ pub(crate) struct Session {
     pub(crate) client: Client,
     pub(super) connection: ConnectionId,
     pub(super) phase: Phase,
-    /// Its TLS state, if it uses TLS.
+    /// The TLS state, if the client uses TLS.
     pub(super) seal: Option<Box<Seal>>,
     pub(super) input: Vec<u8>,
     pub(super) input_ended: bool,
-    /// Whether nothing more is read from it until its input is served.
+    /// True if reading is suspended until the buffered input has been served.
     pub(super) is_paused: bool,
-    /// Whether it is in the server's lists of connections: to be flushed, to be served, and to be woken.
+    /// Membership in the server's `queue`, `ready` and `stalled` lists.
     pub(super) is_queued: bool,
     pub(super) is_ready: bool,
     pub(super) is_stalled: bool,
-    /// Whether it was sent messages in this turn.
+    /// True if the session received pushes in this iteration.
     pub(super) is_told: bool,
-    /// Messages that wait for the end of a reply.
+    /// Pushes that are waiting for the end of a reply.
     deferred: Deferred,
     pub(super) publisher: Publisher,
     /// Bytes of the output that is being sent.
     pub(super) sending_bytes: usize,
-    /// Bytes of unread replies that the core has counted for it.
+    /// Bytes of unread replies that the core has accounted to this session.
     pub(super) counted_bytes: usize,
-    /// Whether the core counts it as a stranger, and the bytes of its input that it counts there.
+    /// Set while it counts as unauthenticated, and the input bytes accounted as such.
     pub(super) is_stranger: bool,
     pub(super) stranger_bytes: usize,
     /// Bytes of the output being sent that the kernel had not accepted at the last check.
@@ -153,17 +152,17 @@ pub(crate) struct Session {
     /// The time when unsent replies last made progress.
     pub(super) output_moved_at: Instant,
     pub(super) replies: Replies<Begun, HeldRequests>,
-    /// The hold that its output waits for, as registered with the core.
+    /// The WAL sync that the output is waiting for, as registered with the core.
     pub(super) held_for: Option<DurablePoint>,
     parser: Parser,
     piecewise: Option<Box<Piecewise>>,
-    /// The remaining requests of a transaction, and whether one of these is being served.
+    /// The remaining requests of a transaction, and a flag set while one is being served.
     steps: Option<Steps>,
     is_in_steps: bool,
     reads: Reads,
-    /// The reply that must be complete before the next request is begun.
+    /// The reply that must be complete before the next request starts.
     barrier: Option<u64>,
-    /// Whether all replies must be complete before the next request is begun.
+    /// True if all replies must be complete before the next request starts.
     awaits_all: bool,
     window: usize,
 }
@@ -208,8 +207,8 @@ impl Session {
         }
     }
 
-    /// Serves `input`, which continues the rest of the last call, as far as possible. Returns the
-    /// number of bytes that it has finished with, and the reason why it stopped.
+    /// Serves as much of `input` as possible. It must start with the bytes left by the previous
+    /// call. Returns the number of bytes consumed and the reason for stopping.
     pub(super) fn advance(&mut self, state: &mut ServerState, input: &[u8]) -> (usize, Pause) {
         let mut consumed = 0;
         loop {
@@ -221,7 +220,7 @@ impl Session {
                 self.client.level = level;
                 self.is_in_steps = false;
                 steps.at += done;
-                // The last one may be declined, and served again: no message must come before its reply.
+                // The last one may be declined and rerun, and no push may precede its reply.
                 if steps.at < steps.bytes.len() || self.barrier.is_some() {
                     self.steps = Some(steps);
                     return (consumed, if self.barrier.is_some() { Pause::Replies } else { pause });
@@ -246,7 +245,7 @@ impl Session {
             if self.phase != Phase::Serving || !self.follow_users(state) {
                 return (input.len(), Pause::Input);
             }
-            // Without further input the socket is not paused, which would cost two operations of the ring.
+            // With no input left, avoid pausing the socket, which costs two ring operations.
             if consumed == input.len() && self.barrier.is_some() {
                 return (consumed, Pause::Input);
             }
@@ -274,7 +273,7 @@ impl Session {
             state.batch = batch;
             self.send_reads(state);
             if let Some((served_to, pause)) = served {
-                // Only a part of the batch has run: the rest is parsed again when there is room.
+                // Only part of the batch has run. The rest is parsed again when it can proceed.
                 self.parser = Parser::new();
                 consumed = served_to;
                 match pause {
@@ -294,7 +293,7 @@ impl Session {
         }
     }
 
-    /// The reason why no request may be begun now, of any kind.
+    /// Returns the reason why no request of any kind may start now.
     #[inline]
     fn hindrance(&self, state: &ServerState) -> Option<Pause> {
         if self.piecewise.as_ref().is_some_and(|it| it.has_one_reply()) {
@@ -311,12 +310,12 @@ impl Session {
         is_crowded.then_some(Pause::Crowded)
     }
 
-    /// Whether it could go on, if it has paused for its replies.
+    /// Returns true if a session that paused for its replies can resume.
     pub(super) fn may_go_on(&self, state: &ServerState) -> bool {
         self.hindrance(state).is_none()
     }
 
-    /// Whether it holds or waits for so many replies that no more may be requested.
+    /// Returns true if the buffered and outstanding replies allow no further request.
     #[inline]
     fn is_full(&self, state: &ServerState) -> bool {
         let expected_bytes = state.bytes_of_values(self.replies.waiting_value_count());
@@ -395,7 +394,7 @@ impl Session {
         if self.client.is_authenticated { limits } else { limits.unauthenticated() }
     }
 
-    /// The error for an incomplete request that announces a key longer than allowed.
+    /// Returns an error if an incomplete request announces a key that is too long.
     fn oversized_key(&self, rest: &[u8]) -> Option<Failure> {
         let (index, len, name) = self.parser.pending(rest)?;
         if len <= KEY_BYTES_MAX || index == 0 {
@@ -411,9 +410,8 @@ impl Session {
         })
     }
 
-    /// Executes requests. Returns `None` when all were begun. Otherwise it returns the start of the
-    /// first request that was not, and the reason to wait, if that is not one of this connection's own
-    /// replies.
+    /// Executes requests. Returns `None` if all were started. Otherwise returns the offset of the
+    /// first that was not, and the reason to pause unless it is one of this connection's replies.
     fn execute(
         &mut self,
         state: &mut ServerState,
@@ -468,7 +466,7 @@ impl Session {
                 state.hot_keys.note(parsed.token, key, reply_bytes.max(request.len()));
             }
             if let Some(piecewise) = &mut self.piecewise {
-                // The request stays at the front of the input until all of it is done.
+                // The request stays at the front of the input until it is complete.
                 drop(arguments);
                 piecewise.request = std::mem::take(&mut parsed.arguments);
                 piecewise.len = parsed.end - parsed.start;
@@ -504,8 +502,8 @@ impl Session {
         }
     }
 
-    /// Tasks and transactions reach other cores on ways of their own, which could be faster, so earlier requests are
-    /// answered first.
+    /// Returns true if all earlier requests must complete first. Tasks and transactions reach other
+    /// cores by separate paths and could otherwise overtake them.
     #[inline]
     fn must_await_all(&self, state: &ServerState, parsed: &Parsed) -> bool {
         let has_own_way = |command: &Command| {
@@ -515,12 +513,12 @@ impl Session {
             && (self.is_in_steps || parsed.command.is_some_and(has_own_way))
     }
 
-    /// Called when all parts of a request were begun.
+    /// Called when all parts of a request have started.
     fn end_request(&mut self) {
         if matches!(self.reads, Reads::Declined) {
             self.reads = Reads::None;
         }
-        // To the client all steps are one request.
+        // To the client, all steps are one request.
         if self.is_in_steps || self.steps.is_some() {
             return;
         }
@@ -541,7 +539,7 @@ impl Session {
         }
     }
 
-    /// Handles a part of a reply from another core, a disk or a task.
+    /// Delivers part of a reply from another core, the disk or a task.
     pub(super) fn deliver(
         &mut self,
         sequence: u64,
@@ -557,7 +555,7 @@ impl Session {
         complete
     }
 
-    /// Handles the complete reply of a task.
+    /// Delivers the complete reply of a task.
     pub(super) fn deliver_pieces(
         &mut self,
         sequence: u64,
@@ -569,8 +567,8 @@ impl Session {
         self.replies.deliver_pieces(sequence, pieces)
     }
 
-    /// Looks up the client's user again if users have changed. Returns `false` if the client is disconnected, because
-    /// its user is gone.
+    /// Reloads the client's user if the user table has changed. Returns `false` if the client is
+    /// being disconnected.
     #[inline]
     pub(super) fn follow_users(&mut self, state: &ServerState) -> bool {
         if state.shared.users.version() != self.client.users_version {
@@ -587,12 +585,14 @@ impl Session {
                 self.client.user = user;
                 if !state.feed.may_keep(&self.client) {
                     self.fail_connection(&Failure::text(
-                        "NOPERM the user has lost the right to a channel",
+                        "NOPERM the user no longer has access to a channel",
                     ));
                 }
             }
             _ if !self.client.is_authenticated => {}
-            _ => self.fail_connection(&Failure::text("ERR the user of this connection is gone")),
+            _ => {
+                self.fail_connection(&Failure::text("ERR the user of this connection was removed"))
+            }
         }
     }
 
@@ -600,7 +600,7 @@ impl Session {
         matches!(self.client.reply_mode, ReplyMode::Off | ReplyMode::Skip)
     }
 
-    /// Begins no further request. One that runs in steps or pieces comes to its end first.
+    /// Stops starting new requests. A multi-step request in progress completes first.
     pub(super) fn finish(&mut self) {
         self.client.wants_close = true;
         if self.phase == Phase::Serving && self.steps.is_none() && self.piecewise.is_none() {
@@ -608,44 +608,44 @@ impl Session {
         }
     }
 
-    /// Sends an error, and closes the connection after it.
+    /// Sends an error and then closes the connection.
     pub(super) fn fail_connection(&mut self, failure: &Failure) {
         Reply::new(self.replies.buffer(), self.client.protocol).error(failure);
         self.parser = Parser::new();
-        // A reply that lacks parts would never leave, nor the error behind it.
+        // An incomplete reply could never be sent, and would block the error behind it.
         let is_stuck = self.piecewise.take().is_some_and(|it| it.has_one_reply());
         self.steps = None;
         self.phase =
             if is_stuck { Phase::Lingering(self.client.active_at) } else { Phase::Finishing };
     }
 
-    /// Whether no request is running and all output was sent.
+    /// Returns true if no request is running and all output has been sent.
     pub(super) fn is_finished(&self) -> bool {
         self.piecewise.is_none() && self.steps.is_none() && self.replies.are_over()
     }
 
-    /// The time since which the client has neither taken replies nor sent anything. One that sends all of its
-    /// requests first reads none of the replies meanwhile.
+    /// Returns the time since which the client has neither read nor sent anything. Sending counts
+    /// because a pipelining client may read no replies until it has sent everything.
     pub(super) fn still_since(&self) -> Instant {
         self.output_moved_at.max(self.client.active_at)
     }
 
-    /// Bytes of replies that the client has not read.
+    /// Returns the bytes of replies that the client has not read.
     pub(crate) fn unread_bytes(&self) -> usize {
         self.queued_bytes() + self.sending_bytes
     }
 
-    /// The part of them that is not being sent yet.
+    /// Returns the unread bytes that are not being sent yet.
     pub(super) fn queued_bytes(&self) -> usize {
         self.replies.len() + self.deferred.len()
     }
 
-    /// [`Session::unread_bytes`] without the frames that it shares with other subscribers.
+    /// Like [`Session::unread_bytes`], excluding frames shared with other subscribers.
     pub(super) fn private_bytes(&self) -> usize {
         self.replies.private_bytes() + self.deferred.private_bytes() + self.sending_bytes
     }
 
-    /// Memory held for the client, in bytes.
+    /// Returns the memory held for the client, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         let steps_bytes = self.steps.as_ref().map_or(0, |steps| steps.bytes.len());
         let own_bytes =
@@ -654,8 +654,8 @@ impl Session {
     }
 }
 
-/// The reason why a command on a key has to wait before it is begun. Other commands are always
-/// served, so that a core with a slow disk or neighbour can still be asked for its state.
+/// Returns the reason why a command on a key cannot start yet. Commands without keys are not held
+/// back by load, so a core with a slow disk or neighbour still reports its state.
 #[inline]
 fn blocks(state: &ServerState, command: &Command, token: Token) -> Option<Pause> {
     if let Some(paused) = state.paused

@@ -1,4 +1,5 @@
-//! `GRIDKV ONCE id [SEQ number] command ...`: a request that takes effect once, however often a client repeats it.
+//! `GRIDKV ONCE id [SEQ number] command ...`: an idempotent request, which takes effect once
+//! however often a client retries it.
 
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::key_transaction::{parse_sequence, words_of};
@@ -12,7 +13,8 @@ use super::Session;
 use crate::server::state::ServerState;
 
 impl Session {
-    /// Checks the request after the id as if it had come alone, and runs it as a transaction on its key.
+    /// Validates the wrapped request as if it had been sent alone, and runs it as a transaction on
+    /// its key.
     pub(super) fn run_once(&mut self, state: &mut ServerState, words: &[&[u8]]) {
         let (sequence, named, request) = match self.parse_once(words) {
             Ok(parsed) => parsed,
@@ -40,7 +42,7 @@ impl Session {
         self.run_block(state, &block.iter().map(Vec::as_slice).collect::<Words<'_>>());
     }
 
-    /// The number in its sequence, the command, and its words.
+    /// Returns the sequence number, and the wrapped command and its arguments.
     pub(super) fn parse_once<'a, 'w>(
         &self,
         words: &'a [&'w [u8]],
@@ -65,7 +67,8 @@ impl Session {
         Ok((sequence, command, request))
     }
 
-    /// Runs a transaction on one key, given as a command on that key. Later requests wait for its reply.
+    /// Runs a single-key transaction that is encoded as a command on that key. Later requests wait
+    /// for its reply.
     fn run_block(&mut self, state: &mut ServerState, words: &[&[u8]]) {
         let command = command_of(words[0], || Some(words[1])).expect("it is in the table");
         let header = self.header(command, state.core.shards.token_key().token(words[2]));

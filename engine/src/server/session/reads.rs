@@ -1,8 +1,10 @@
-//! Reads of several keys (MGET, EXISTS, TOUCH) as transactions, so that they see no part of another one.
+//! Runs multi-key reads (MGET, EXISTS, TOUCH) as transactions, so that they never observe a
+//! partially applied transaction.
 //!
-//! Such reads that follow each other in a pipeline become one transaction, and share its messages. Where the values are
-//! too large to be copied at once, or one cannot be read, the core declines. Then they are served again one by one, and
-//! a single one key by key, without isolation.
+//! Consecutive reads of this kind in a pipeline are merged into one transaction and share its
+//! messages. The core declines the transaction if the values are too large to copy in one step, or
+//! if a value cannot be read. The reads are then retried individually. A single read that is
+//! declined runs key by key, without isolation.
 
 use gridkv_core::commands::Command;
 use gridkv_core::machine::AtomicRequest;
@@ -16,18 +18,19 @@ use super::transaction::Steps;
 use super::{ATOMIC_WORD_COUNT_MAX, ReplyMode, Session};
 use crate::server::state::ServerState;
 
-/// Most bytes of values that are read as one.
+/// Maximum total size of the values in one isolated read.
 const VALUE_BYTES_MAX: usize = 8 << 20;
 
 pub(super) enum Reads {
     None,
-    /// Requests of the present batch that are not sent yet, with the place of all their replies.
+    /// Requests of the current batch that have not been sent yet, and the slot reserved for all
+    /// their replies.
     Collected(Box<Transaction>, ReplySlot),
     /// The next request is served key by key.
     Declined,
 }
 
-/// Whether a request is such a read.
+/// Returns whether a request is a multi-key read that runs as a transaction.
 #[inline]
 pub(super) fn is_isolated(state: &ServerState, command: &Command, word_count: usize) -> bool {
     command.reads_each()
@@ -36,7 +39,8 @@ pub(super) fn is_isolated(state: &ServerState, command: &Command, word_count: us
 }
 
 impl Session {
-    /// Whether the next request joins the collected reads. If not, these are sent.
+    /// Returns whether the next request can be added to the collected reads. If it cannot, sends
+    /// the collected reads.
     #[inline]
     pub(super) fn joins_reads(
         &mut self,
@@ -47,7 +51,7 @@ impl Session {
         if !matches!(self.reads, Reads::Collected(..)) {
             return false;
         }
-        // A refusal could not take its place between the replies.
+        // A permission error could not be inserted between the replies of the transaction.
         let joins = command.is_some_and(|command| is_isolated(state, command, word_count))
             && self.client.user.is_free();
         if !joins {
@@ -56,7 +60,8 @@ impl Session {
         joins
     }
 
-    /// Runs a read as one, or collects it. Returns false if it has to be served key by key.
+    /// Runs a read atomically, or adds it to the collected reads. Returns false if it must be
+    /// served key by key.
     pub(super) fn read_isolated(
         &mut self,
         state: &mut ServerState,
@@ -111,7 +116,7 @@ impl Session {
         }
     }
 
-    /// Puts declined reads before the rest of the input.
+    /// Requeues declined reads ahead of the remaining input.
     pub(in crate::server) fn on_declined(
         &mut self,
         state: &ServerState,
@@ -122,7 +127,7 @@ impl Session {
         if reads.request_count() == 1 {
             self.reads = Reads::Declined;
         }
-        // It may be in the middle of a later request.
+        // The parser may have consumed part of a later request.
         self.parser = Parser::new();
         let mut bytes = reads.encode();
         bytes.extend(self.steps.iter().flat_map(|steps| &steps.bytes[steps.at..]));

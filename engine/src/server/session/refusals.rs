@@ -1,4 +1,4 @@
-//! Requests that are answered with an error before they begin.
+//! Error replies for requests that are rejected before they run.
 
 use gridkv_core::acl::denied::Denied;
 use gridkv_core::commands::absent::family_of;
@@ -10,7 +10,8 @@ use super::{ATOMIC_WORD_COUNT_MAX, HASH_WORD_COUNT_MAX, Session, WORD_COUNT_MAX,
 use crate::server::state::ServerState;
 
 impl Session {
-    /// The reason why a client may not send a request, whoever its user is.
+    /// Returns the error for a request that this client may not send, independent of its user's
+    /// permissions.
     #[inline]
     pub(super) fn obstacle(&self, command: &Command, word_count: usize) -> Option<Failure> {
         if !self.client.is_authenticated && !command.has(Flag::NoAuth) {
@@ -18,7 +19,7 @@ impl Session {
         }
         let has_keys = command.keys.first > 0 || matches!(command.run, Run::With | Run::Once);
         if !has_keys && word_count > WORD_COUNT_MAX {
-            let text = format!("ERR a command without keys has at most {WORD_COUNT_MAX} words");
+            let text = format!("ERR a command without keys has at most {WORD_COUNT_MAX} arguments");
             return Some(Failure::text(text));
         }
         if word_count > ATOMIC_WORD_COUNT_MAX
@@ -33,17 +34,18 @@ impl Session {
         is_deaf.then(|| subscribing::deaf_to(command))
     }
 
-    /// Answers a request whose command there is not.
+    /// Replies to a request for an unknown command.
     pub(super) fn refuse_unknown(&mut self, state: &mut ServerState, arguments: &[&[u8]]) {
         if is_http(arguments[0]) {
-            // The lines after it may be requests that a web page has chosen.
+            // Close the connection: the following lines may be commands chosen by a web page
+            // (cross-protocol scripting).
             self.fail_connection(&Failure::text("ERR this address speaks RESP, not HTTP"));
         } else {
             self.refuse(state, &unknown_command(arguments));
         }
     }
 
-    /// Answers a request that the client's user may not send.
+    /// Replies to a request for which the client's user lacks permission.
     #[cold]
     pub(super) fn deny(&mut self, state: &mut ServerState, denied: Denied) {
         let failure = denied.failure(&self.client.user);
@@ -72,29 +74,29 @@ impl Session {
     }
 }
 
-/// The error for a command with more words than can be executed in one step.
+/// Returns an error if a command has more arguments than can be executed in one step.
 #[cold]
 fn check_word_count(command: &Command, word_count: usize) -> Option<Failure> {
     let (what, max) = match command.run {
-        // The inner command of these two is checked when it is known.
+        // The inner command of `With` and `Once` is checked once it has been parsed.
         Run::Each(_) | Run::With | Run::Once => return None,
         _ if command.group == "hash" => ("a hash command", HASH_WORD_COUNT_MAX),
         _ => ("an atomic command", ATOMIC_WORD_COUNT_MAX),
     };
-    (word_count > max).then(|| Failure::text(format!("ERR {what} has at most {max} words")))
+    (word_count > max).then(|| Failure::text(format!("ERR {what} has at most {max} arguments")))
 }
 
-/// Whether a line is of a browser's request that can have a body.
+/// Returns whether `name` starts a line of an HTTP request that a browser can send with a body.
 fn is_http(name: &[u8]) -> bool {
     name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:")
 }
 
-/// Redis' error for an unknown command.
+/// Builds the Redis error for an unknown command.
 fn unknown_command(arguments: &[&[u8]]) -> Failure {
     let name = text(&arguments[0][..arguments[0].len().min(128)]);
     if let Some(family) = family_of(&name) {
         return Failure::text(format!(
-            "ERR unknown command '{name}': GridKV keeps strings and hashes, and no {family} (see engine/docs/clients.md)"
+            "ERR unknown command '{name}': GridKV supports strings and hashes, but no {family} (see engine/docs/clients.md)"
         ));
     }
     let mut shown = String::new();

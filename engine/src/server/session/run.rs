@@ -1,4 +1,4 @@
-//! Runs one request: here, on the cores that own its keys, or as a task.
+//! Runs one request: on this core, on the cores that own its keys, or as a task.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -22,17 +22,18 @@ use crate::runtime::executor::{Urgency, pause};
 use crate::server::commands::{Handler, SessionCall, TaskCall};
 use crate::server::state::ServerState;
 
-/// Requests of at least this many bytes are timed on their own, whatever their command.
+/// Requests of at least this many bytes are timed individually, even if the command is fast.
 const TIMED_REQUEST_BYTES: usize = 64 << 10;
 
-/// Additional delay of the reply for each further wrong password of a connection.
+/// Amount by which each failed authentication increases the reply delay for the next one on the
+/// same connection.
 const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(100);
 
-/// A command over very many keys, or very large ones, which runs piece by piece. Until it is done,
-/// it stays at the front of its connection's input.
+/// A command with very many or very large keys that runs incrementally. The request stays at the
+/// front of its connection's input until the command completes.
 pub(super) struct Piecewise {
     command: &'static Command,
-    /// The positions of its arguments, and its length.
+    /// The offsets of the request's arguments, and the request's length.
     pub(super) request: Arguments,
     pub(super) len: usize,
     /// The index of the next argument.
@@ -41,12 +42,12 @@ pub(super) struct Piecewise {
 }
 
 impl Piecewise {
-    /// Its command and the next key. `input` begins with the request.
+    /// Returns the command and the next key. `input` must start with the request.
     pub(super) fn next<'i>(&'i self, input: &'i [u8]) -> (&'static Command, &'i [u8]) {
         (self.command, self.request.get(self.next, input))
     }
 
-    /// Whether all of its keys have one reply, whose place is taken already.
+    /// Returns whether all keys share a single reply, whose slot is already reserved.
     pub(super) fn has_one_reply(&self) -> bool {
         self.sequence.is_some()
     }
@@ -96,13 +97,13 @@ impl Session {
                 self.unsubscribe(state, command, kind, arguments);
             }
             Run::Publish(kind) => self.publish(state, kind, arguments),
-            Run::Digest => unreachable!("a digest is replaced by its script"),
+            Run::Digest => unreachable!("a digest is replaced by its script before it runs"),
             Run::MultiKey(_) => self.run_atomic(state, command, arguments),
         }
     }
 
-    /// Reserves the place of a later reply to the current request, in `part_count` parts. `words` are those of the
-    /// request, or of one part of it.
+    /// Reserves a slot for a deferred reply to the current request, which arrives in `part_count`
+    /// parts. `words` are the arguments of the request or of one of its parts.
     pub(super) fn wait(
         &mut self,
         state: &mut ServerState,
@@ -115,7 +116,7 @@ impl Session {
         self.reply_slot(sequence)
     }
 
-    /// The same, for a reply that later requests wait for.
+    /// Reserves a slot for a deferred reply that acts as a barrier: later requests wait for it.
     pub(super) fn wait_alone(&mut self, state: &mut ServerState, words: &[&[u8]]) -> ReplySlot {
         let reply_slot = self.wait(state, Gather::One, 1, words);
         self.barrier = Some(reply_slot.sequence);
@@ -143,7 +144,7 @@ impl Session {
         }
     }
 
-    /// Runs a command about the connection, or starts the task of a command.
+    /// Runs a session command directly, or spawns the task for a task command.
     pub(super) fn run_handler(
         &mut self,
         state: &mut ServerState,
@@ -151,7 +152,7 @@ impl Session {
         arguments: &[&[u8]],
     ) {
         let handler = state.shared.handlers[place_of(command)];
-        let (run, urgency) = match handler.expect("a command that needs a handler has one") {
+        let (run, urgency) = match handler.expect("every session or task command has a handler") {
             Handler::Session(run) => return self.run_session(state, arguments, run),
             Handler::Task(run, urgency) => (run, urgency),
         };
@@ -171,7 +172,7 @@ impl Session {
         state.tasks.spawn(reply_slot, urgency, command.name, call.reply_of(run));
     }
 
-    /// Answers a wrong password, each time with a longer delay.
+    /// Replies to a failed authentication, with a delay that grows with each failure.
     fn refuse_later(&mut self, state: &mut ServerState, failure: &Failure) {
         let delay = WRONG_PASSWORD_DELAY * self.client.wrong_password_count.min(20);
         self.client.wrong_password_count += 1;
@@ -209,7 +210,7 @@ impl Session {
         }
     }
 
-    /// Runs a request on one key, or a part with a reply of its own.
+    /// Runs a single-key request, or a part of a request that has its own reply.
     #[inline]
     fn run_key(&mut self, state: &mut ServerState, header: RequestHeader, arguments: &[&[u8]]) {
         let reply_slot = self.reply_slot(self.replies.next_sequence());
@@ -222,7 +223,10 @@ impl Session {
         }
         state.counters.forwarded += u64::from(!state.core.shards.owns(header.token));
         let reserved = self.wait(state, header.command.gather_of(arguments), 1, arguments);
-        assert_eq!(reserved, reply_slot, "a late reply has the place that the core was told");
+        assert_eq!(
+            reserved, reply_slot,
+            "a deferred reply uses the slot that was passed to the core"
+        );
         if header.command.may_outgrow_values(arguments) {
             self.barrier = Some(reserved.sequence);
         }
@@ -248,7 +252,8 @@ impl Session {
         }
     }
 
-    /// Finishes the reply of a part that ran here. The reply begins at `before` in the buffer.
+    /// Completes the reply of a part that ran on this core. The reply starts at offset `before` in
+    /// the buffer.
     #[inline]
     pub(super) fn end_local(
         &mut self,
@@ -272,7 +277,7 @@ impl Session {
         }
     }
 
-    /// Runs a command over many keys: at once if they are few, otherwise piece by piece.
+    /// Runs a multi-key command: immediately if it has few keys, otherwise incrementally.
     fn run_each(
         &mut self,
         state: &mut ServerState,
@@ -291,7 +296,7 @@ impl Session {
             return self.refuse(state, &Failure::Arity(command.name.to_owned()));
         }
         let sequence = match each {
-            // Clients repeat a request after this error, but not after an array of it.
+            // Clients retry after this error, but not after an array of such errors.
             Each::Values if state.is_joining() => {
                 return self.refuse(state, &Error::NotApplied { why: Why::NoCluster }.into());
             }
@@ -318,8 +323,8 @@ impl Session {
         self.piecewise = Some(Box::new(Piecewise { command, request, len, next, sequence }));
     }
 
-    /// Handles the next keys of a command over very many, whose request is at the front of `input`.
-    /// Returns the request's length when all keys are done.
+    /// Processes the next keys of an incremental command, whose request is at the front of `input`.
+    /// Returns the length of the request once all keys are done.
     pub(super) fn advance_piecewise(
         &mut self,
         state: &mut ServerState,
@@ -340,9 +345,9 @@ impl Session {
         None
     }
 
-    /// Handles keys, each with its value if it has one: here, or on the cores that own them. Returns
-    /// the number of arguments that were handled: all, or as many as one turn may, or until replies
-    /// must leave first.
+    /// Processes keys, each with its value if it has one, on this core or on the cores that own
+    /// them. Returns the number of arguments consumed. Stops early when the budget of this event
+    /// loop iteration is spent or when replies must be sent first.
     fn treat_keys(
         &mut self,
         state: &mut ServerState,
@@ -357,7 +362,8 @@ impl Session {
                 keys.chunks(step).map(|it| state.core.shards.token_key().token(it[0])).collect();
             state.core.shards.prefetch(&tokens);
             for (token, part) in tokens.into_iter().zip(keys.chunks(step)) {
-                // The first key is always handled: whether it may be was checked before.
+                // The first key is always processed, because the caller has already checked the
+                // limits.
                 let core = state.core.shards.core_of(token);
                 let is_over = bytes >= KEY_BYTES_TURN
                     || state.core.effort().is_spent()

@@ -1,4 +1,5 @@
-//! The subscriptions, messages and near cache of a client: see [`feed`](crate::server::feed).
+//! The subscriptions, pushed messages and client-side cache of a client; see
+//! [`feed`](crate::server::feed).
 
 use std::time::Instant;
 
@@ -19,13 +20,13 @@ use crate::server::driver::ServerCore;
 use crate::server::feed::Feed;
 use crate::server::state::ServerState;
 
-/// Whether a client with subscriptions may send it in RESP2.
+/// Returns whether a RESP2 client in subscribed mode may send this command.
 pub(super) fn is_heard(command: &Command) -> bool {
     matches!(command.run, Run::Subscribe { .. })
         || matches!(command.name, "ping" | "quit" | "reset")
 }
 
-/// The error for any other command.
+/// Builds the error for a command that is not allowed in subscribed mode.
 #[cold]
 pub(super) fn deaf_to(command: &Command) -> Failure {
     Failure::text(format!(
@@ -49,7 +50,8 @@ impl Session {
             self.note_subscription(state, command, kind, Some(name), &mut replies);
             Ok(())
         });
-        // In a cluster the replies wait behind an empty one, until the other nodes know.
+        // In a cluster, an empty deferred reply holds back the confirmations until the other nodes
+        // know of the subscriptions.
         if state.node.pubsub.has_unconfirmed() {
             let reply_slot = self.wait(state, Gather::One, 1, words);
             state.when_confirmed(Box::new(move |runtime: &mut ServerCore| {
@@ -62,7 +64,8 @@ impl Session {
         }
     }
 
-    /// `UNSUBSCRIBE [channel ...]` and its like: without arguments, ends all subscriptions of the kind.
+    /// `UNSUBSCRIBE [channel ...]` and its variants. Without arguments, removes all subscriptions
+    /// of that kind.
     pub(super) fn unsubscribe(
         &mut self,
         state: &mut ServerState,
@@ -85,7 +88,8 @@ impl Session {
         self.replies.buffer().extend(replies);
     }
 
-    /// Replies with the change of a subscription, and the number of subscriptions; also after `CLIENT REPLY OFF`.
+    /// Writes the confirmation of a subscription change, with the number of subscriptions. It is
+    /// sent even after `CLIENT REPLY OFF`.
     fn note_subscription(
         &mut self,
         state: &ServerState,
@@ -121,7 +125,8 @@ impl Session {
         }
     }
 
-    /// The buffer for one message that no request has asked for. It must not come between the parts of a reply.
+    /// Returns the buffer for one push message. The message is deferred if it would otherwise land
+    /// between the parts of a reply.
     #[inline]
     pub(in crate::server) fn pushes(&mut self) -> &mut Vec<u8> {
         if self.is_within_reply() {
@@ -144,14 +149,16 @@ impl Session {
         self.deferred.shared_backlog(&self.replies)
     }
 
-    /// Stops serving and releases the queued messages. The caller closes the connection before any more output is sent.
+    /// Stops serving and releases the queued messages. The caller must close the connection before
+    /// any more output is sent.
     pub(crate) fn abort(&mut self, now: Instant) {
         self.phase = Phase::Lingering(now);
         self.deferred = Deferred::default();
         self.replies.discard_shared();
     }
 
-    /// Whether a command must wait because this client, or all of them, publish faster than a core can deliver.
+    /// Returns whether a command must wait because this client, or all clients together, publish
+    /// faster than a core can deliver.
     #[cold]
     pub(super) fn is_throttled(&self, state: &ServerState, command: &Command) -> bool {
         let intent = match command.run {
@@ -163,7 +170,8 @@ impl Session {
         state.routing.router.must_wait(self.publisher, intent)
     }
 
-    /// Admits a request of a client with a near cache, after noting the keys that it may cache.
+    /// Admits a request from a client that has tracking enabled, after recording the keys that the
+    /// client may cache.
     #[cold]
     pub(super) fn admit_tracked(
         &mut self,
@@ -173,8 +181,9 @@ impl Session {
         request_bytes: usize,
     ) {
         let (command, id) = (header.command, self.client.id);
-        let tracking = self.client.tracking.as_ref().expect("the client has a near cache");
-        // The steps of a transaction do not know what was asked for it as a whole.
+        let tracking = self.client.tracking.as_ref().expect("the client has tracking enabled");
+        // The individual steps of a transaction do not know the caching mode requested for the
+        // transaction as a whole.
         let mut is_cached = match tracking.mode {
             Mode::Broadcast => false,
             Mode::Reads => true,
@@ -198,7 +207,8 @@ impl Session {
             }
             Some(_) => {}
         }
-        // The end of a transaction may let the writes of others run.
+        // Completing a transaction may run the writes of other clients, which must not be
+        // attributed to this one.
         let is_own = matches!(command.run, Run::Key(_) | Run::Each(_) | Run::Once);
         state.core.shards.changed().set_writer(if is_own { header.writer } else { 0 });
         self.admit(state, header, command, words, request_bytes);
@@ -207,7 +217,7 @@ impl Session {
 }
 
 impl PubSub {
-    /// Whether other nodes may not know of a subscription yet.
+    /// Returns true if other nodes may not know of a subscription yet.
     pub(crate) fn has_unconfirmed(&self) -> bool {
         self.directory.confirmed_version() < self.directory.interest_version()
     }

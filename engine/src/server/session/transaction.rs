@@ -24,17 +24,19 @@ use crate::server::commands::parse_level;
 use crate::server::commands::transactions::{MULTI_KEY_COUNT_MAX, is_run_within, may_be_queued};
 use crate::server::state::ServerState;
 
-/// Processor time for the slow requests without keys of one transaction: one `COMMAND` takes a millisecond.
+/// CPU time budget for the slow keyless requests of one transaction. One `COMMAND` takes a
+/// millisecond.
 const KEYLESS_TIME_MAX: Duration = Duration::from_millis(30);
 
-/// Requests of a transaction that runs in steps, each begun when the one before it is answered.
+/// The requests of a transaction that runs in steps. Each request starts when the previous one has
+/// been answered.
 pub(super) struct Steps {
-    /// The requests in the form in which a client sends them.
+    /// The requests, encoded as a client would send them.
     pub(super) bytes: Vec<u8>,
     pub(super) at: usize,
-    /// The number of replicas that they wait for.
+    /// The consistency level of the requests.
     pub(super) level: Level,
-    /// Counts their memory.
+    /// Accounts for the memory of the requests.
     _weight: Weight,
 }
 
@@ -46,8 +48,8 @@ impl Steps {
 }
 
 impl Session {
-    /// Queues a request, or begins it. A digest of a script is replaced by the script. `named` is the command that the
-    /// client has named.
+    /// Queues a request in the open transaction, or starts it. A script digest is replaced by the
+    /// script. `named` is the command that the client originally sent.
     pub(super) fn admit(
         &mut self,
         state: &mut ServerState,
@@ -76,7 +78,7 @@ impl Session {
                 Err(failure) => self.refuse(state, &failure),
             };
         }
-        // One that was named by its digest is known.
+        // A script that was invoked by its digest is already cached.
         if command.is_script() && !matches!(named.run, Run::Digest) {
             state.scripts.add(&state.shared.scripts, words[1]);
         }
@@ -95,7 +97,8 @@ impl Session {
         };
         let command = command_of(words[3], || words.get(4).copied());
         if command.is_some_and(|it| is_run_within(it) || matches!(it.run, Run::With)) {
-            return self.refuse(state, &Failure::text("ERR no such command can follow a level"));
+            return self
+                .refuse(state, &Failure::text("ERR this command cannot be used with GRIDKV WITH"));
         }
         let mut bytes = Vec::new();
         encode_command(&mut bytes, &words[3..]);
@@ -122,7 +125,8 @@ impl Session {
             return self.refuse(state, &Failure::text(text));
         }
         if command.name == "script|load" {
-            // A digest that is queued after it is looked up at once.
+            // Load the script now, because the digest in a later queued request is resolved at
+            // queue time.
             state.scripts.add(&state.shared.scripts, words[2]);
         }
         let multi = self.client.multi.as_mut().expect("the client is in MULTI");
@@ -131,7 +135,7 @@ impl Session {
             multi.key_count += command.keys_of(words).len().max(1);
             let refusal = match multi.share.add(bytes) {
                 Err(who) => {
-                    Some(format!("ERR too many bytes wait for EXEC for {who} (input_limit)"))
+                    Some(format!("ERR too many bytes are queued for EXEC for {who} (input_limit)"))
                 }
                 Ok(()) => (multi.key_count > MULTI_KEY_COUNT_MAX).then(|| {
                     format!("ERR a transaction has at most {MULTI_KEY_COUNT_MAX} requests or keys")
@@ -159,12 +163,12 @@ impl Session {
             let text = "EXECABORT Transaction discarded because of previous errors.";
             return self.refuse(state, &Failure::text(text));
         }
-        // Requests without keys run before the watches are checked.
+        // Keyless requests run before the watched keys are checked.
         let mut commands =
             (0..multi.transaction.request_count()).map(|it| multi.transaction.command(it));
         let changes_node = |it: &Command| it.has(Flag::Admin) || it.name == "script|flush";
         if !multi.transaction.watches.is_empty() && commands.any(changes_node) {
-            let text = "EXECABORT Transaction discarded because of: ERR WATCH does not hold for administrative commands";
+            let text = "EXECABORT Transaction discarded because of: ERR WATCH cannot be used with administrative commands";
             return self.refuse(state, &Failure::text(text));
         }
         if !self.client.user.has_all_rights() {
@@ -173,7 +177,7 @@ impl Session {
         self.run_transaction(state, multi.transaction);
     }
 
-    /// Refuses the queued requests that the client's user may not send any more.
+    /// Rejects the queued requests for which the client's user has since lost permission.
     fn check_again(&self, state: &ServerState, transaction: &mut Transaction) {
         for index in 0..transaction.request_count() {
             let Err(denied) =
@@ -188,7 +192,7 @@ impl Session {
         }
     }
 
-    /// Runs a script, or a command whose keys belong together.
+    /// Runs a script, or a multi-key command that must be atomic.
     pub(super) fn run_atomic(
         &mut self,
         state: &mut ServerState,
@@ -217,14 +221,15 @@ impl Session {
         state.core.begin(transaction, reply_slot);
     }
 
-    /// The rights of the client's scripts; `None` for all.
+    /// Returns the permissions that apply to the client's scripts, or `None` if they are
+    /// unrestricted.
     fn rights(&self) -> Option<Arc<dyn Rights>> {
         if self.client.user.has_all_rights() { None } else { Some(self.client.user.clone()) }
     }
 
-    /// Runs a transaction as one, or in steps if that is not possible.
+    /// Runs a transaction atomically, or in steps if that is not possible.
     fn run_transaction(&mut self, state: &mut ServerState, mut transaction: Transaction) {
-        // A request without keys can be answered by any node.
+        // Any node can answer a request without keys.
         if (state.is_replicated() && transaction.keys().next().is_some())
             || !transaction.is_atomic()
         {
@@ -244,7 +249,8 @@ impl Session {
         self.end_local(state, before, Part::Reply, hold);
     }
 
-    /// Runs the requests without keys, in one turn: those for which it has no time get an error.
+    /// Runs the keyless requests of a transaction within one event loop iteration. Slow requests
+    /// beyond the CPU time budget get an error.
     fn run_keyless(&mut self, state: &mut ServerState, transaction: &mut Transaction) {
         let (mut deadline, mut is_late) = (None, false);
         for index in 0..transaction.request_count() {
@@ -262,8 +268,7 @@ impl Session {
                 is_late = taken > *deadline.get_or_insert(taken + KEYLESS_TIME_MAX);
             }
             if is_late && !command.has(Flag::Fast) {
-                let text =
-                    "ERR not run: the requests without keys of this transaction take too long";
+                let text = "ERR not run: the keyless commands of this transaction take too long";
                 Reply::new(self.replies.buffer(), self.client.protocol).error(text);
             } else {
                 self.run(state, self.header(command, Token::MIN), &transaction.words(index));
@@ -273,8 +278,8 @@ impl Session {
         }
     }
 
-    /// Runs a transaction in a cluster, or one with a command of several steps: as one change if it has only one key,
-    /// otherwise request by request.
+    /// Runs a transaction in a cluster, or one that contains a multi-step command. In a cluster, a
+    /// single-key transaction runs as one read-modify-write; any other runs request by request.
     fn run_apart(&mut self, state: &mut ServerState, transaction: Transaction) {
         if state.is_replicated()
             && let Some(key) = only_key(&transaction)
@@ -286,11 +291,11 @@ impl Session {
             return self.run_handler(state, transaction.command(0), &transaction.words(0));
         }
         let refusal = if !transaction.watches.is_empty() && !transaction.is_atomic() {
-            "WATCH does not hold for a transaction with commands of several steps, such as DBSIZE, KEYS, SCAN or INFO"
+            "WATCH cannot be used in a transaction with multi-step commands, such as DBSIZE, KEYS, SCAN or INFO"
         } else if !transaction.watches.is_empty() {
-            "WATCH holds in a cluster only for a transaction on the one key that is watched"
+            "in a cluster, WATCH requires a transaction that uses only the one watched key"
         } else if state.settings.cluster.is_multi_strict {
-            "a transaction over several keys is not isolated in a cluster, and --multi strict refuses it"
+            "a multi-key transaction is not isolated in a cluster, so --multi strict rejects it"
         } else {
             state.counters.unisolated += 1;
             if !self.is_mute() {
@@ -304,7 +309,7 @@ impl Session {
         self.refuse(state, &Failure::text(text));
     }
 
-    /// Runs a transaction on one key as one change of the key.
+    /// Runs a single-key transaction as one read-modify-write of that key.
     fn run_as_change(&mut self, state: &mut ServerState, mut transaction: Transaction, key: &[u8]) {
         self.run_keyless(state, &mut transaction);
         let words = words_of(&transaction, key, &self.client.user, None);
@@ -316,7 +321,7 @@ impl Session {
     }
 }
 
-/// The only key of a transaction, if there is just one. A watched key must be the same.
+/// Returns the key of a transaction that uses exactly one key, including its watched keys.
 fn only_key(transaction: &Transaction) -> Option<&[u8]> {
     if !transaction.is_atomic() {
         return None;

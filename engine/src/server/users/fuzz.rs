@@ -1,8 +1,8 @@
-//! Arbitrary bytes as a file of users, guided by coverage: see `tests/fuzz.sh`.
+//! Coverage-guided fuzzing of the ACL file parser; see `tests/fuzz.sh`.
 
 use super::Users;
 
-/// A file of users is refused, or gives users that are the same once they are saved and read again.
+/// An ACL file is either rejected or yields users that survive a save and reload unchanged.
 #[test]
 fn fuzz_files_of_users_are_refused_or_kept() {
     let place = tempfile::tempdir().unwrap();

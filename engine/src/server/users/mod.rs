@@ -1,7 +1,9 @@
-//! Users: the right to send commands and to use keys, by the rules of Redis' ACL as far as strings need them.
+//! Users and their permissions for commands and keys, following the Redis ACL rules as far as they
+//! apply to strings.
 //!
-//! A connection keeps the user that it has authenticated as. A user with all rights costs nothing, as its commands
-//! are not checked. When any user changes, connections look theirs up again before they are served further.
+//! A connection holds the user that it authenticated as. A user with all permissions adds no
+//! overhead, because its commands are not checked. When any user changes, each connection looks up
+//! its user again before it is served.
 
 #[cfg(test)]
 mod fuzz;
@@ -24,35 +26,37 @@ pub(crate) use self::refusals::Refusals;
 #[derive(Debug)]
 pub(crate) struct Users {
     users: RwLock<BTreeMap<String, Arc<User>>>,
-    /// Incremented with each change.
+    /// Incremented on every change.
     version: AtomicU64,
-    /// The password of the configuration, for the default user unless the file names that one.
+    /// The configured password. It applies to the default user unless the ACL file defines that
+    /// user.
     password: Mutex<Option<PasswordDigest>>,
     pub(crate) refusals: Refusals,
-    /// The file that keeps them, if there is one.
+    /// The ACL file, if one is configured.
     file: Option<PathBuf>,
 }
 
-/// The digest of the configured password; `None` if none is needed.
+/// Returns the digest of the configured password, or `None` if no password is required.
 fn configured(password: &str) -> Option<PasswordDigest> {
     (!password.is_empty()).then(|| password_digest(password.as_bytes()))
 }
 
-/// Logs one line for all rules about commands and categories that only Redis or Valkey have.
+/// Logs a single warning for all rules that name commands or categories that exist only in Redis or
+/// Valkey.
 fn warn_of_foreign_rules<'u>(users: impl Iterator<Item = &'u User>) {
     let selectors = users.flat_map(|user| user.selectors.iter().chain([&user.root]));
     let names: BTreeSet<&str> = selectors.flat_map(Selector::foreign_names).collect();
     if !names.is_empty() {
-        tracing::warn!(?names, "rules of users have no effect: GridKV has no such commands");
+        tracing::warn!(?names, "ACL rules have no effect: GridKV has no such commands");
     }
 }
 
 impl Users {
-    /// The users of a file, and the default user with this password.
+    /// Loads the users from `file`, if given, and sets up the default user with `password`.
     ///
     /// # Errors
     ///
-    /// The problem with the file.
+    /// Returns a message if the file cannot be read or is invalid.
     pub(crate) fn new(password: &str, file: Option<&Path>) -> Result<Self, String> {
         let password = configured(password);
         let users = match file {
@@ -81,25 +85,25 @@ impl Users {
         self.users.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
 
-    /// Whether connections may send commands before they have authenticated.
+    /// Returns whether connections may send commands without authenticating.
     pub(crate) fn are_open(&self) -> bool {
         self.get(DEFAULT).is_some_and(|user| user.is_on && user.needs_no_password)
     }
 
-    /// The user with that name and password.
+    /// Returns the user with this name if the password matches.
     pub(crate) fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
         let user = self.get(&text(name));
-        // An unknown name must take as long as a known one.
+        // An unknown name must take as long to check as a known one.
         let nobody = User::new("");
         let is_right = user.as_deref().unwrap_or(&nobody).accepts(password);
         user.filter(|_| is_right)
     }
 
-    /// Creates or changes a user. Either all rules are applied or none.
+    /// Creates or modifies a user. Either all rules are applied or none.
     ///
     /// # Errors
     ///
-    /// The rule that is invalid.
+    /// Returns a message if the name or a rule is invalid.
     pub(crate) fn set(&self, name: &str, rules: &[&str]) -> Result<(), String> {
         if name.is_empty() || has_blanks(name) {
             return Err("Usernames can't contain spaces or null characters".to_owned());
@@ -116,7 +120,8 @@ impl Users {
         Ok(())
     }
 
-    /// Sets the password of the configuration and of the default user; none is needed if it is empty.
+    /// Sets the configured password and the default user's password. An empty string means that no
+    /// password is required.
     pub(crate) fn set_password(&self, password: &str) {
         let password = configured(password);
         let mut kept = self.password.lock().unwrap_or_else(PoisonError::into_inner);
@@ -134,14 +139,15 @@ impl Users {
         users.remove(name).is_some()
     }
 
-    /// Reads the file again, and applies all of it or nothing: the users are those of a start with this file and the
-    /// present password of the configuration.
+    /// Reloads the ACL file atomically. The resulting users are the same as after a restart with
+    /// this file and the currently configured password.
     ///
     /// # Errors
     ///
-    /// The problem with the file, or that there is none.
+    /// Returns a message if no file is configured, or if it cannot be read or is invalid.
     pub(crate) fn load(&self) -> Result<(), String> {
-        // Held until the users are there, so that no new password is lost.
+        // Hold the lock until the users are replaced, so that a concurrent password change is not
+        // lost.
         let password = self.password.lock().unwrap_or_else(PoisonError::into_inner);
         let found = read(self.file()?, *password)?;
         *self.users.write().unwrap_or_else(PoisonError::into_inner) = found;
@@ -149,20 +155,20 @@ impl Users {
         Ok(())
     }
 
-    /// Writes all users into the file.
+    /// Writes all users to the ACL file.
     ///
     /// # Errors
     ///
-    /// The reason for the failure.
+    /// Returns a message if no file is configured or it cannot be written.
     pub(crate) fn save(&self) -> Result<(), String> {
         let file = self.file()?;
         let lines =
             self.all().into_iter().map(|user| format!("user {} {}\n", user.name, user.describe()));
         let (lines, new) = (lines.collect::<String>(), file.with_extension("new"));
-        // A process that reads the file meanwhile sees either all of the old one or all of the new
-        // one.
+        // Write and rename, so that a concurrent reader sees either the complete old file or the
+        // complete new one.
         let write = || {
-            // As readable as the old file is: it has digests of passwords.
+            // Keep the permissions of the old file, because it contains password digests.
             let mode = std::fs::metadata(file).map_or(0o600, |known| known.permissions().mode());
             let options =
                 OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new);
@@ -176,12 +182,12 @@ impl Users {
     }
 
     fn file(&self) -> Result<&Path, String> {
-        let none = "This node is not told to use an ACL file (option acl_file)";
+        let none = "This node is not configured to use an ACL file (option acl_file)";
         self.file.as_deref().ok_or_else(|| none.to_owned())
     }
 }
 
-/// Reads a file of lines `user NAME RULE ...`.
+/// Parses an ACL file, which consists of `user NAME RULE ...` lines.
 fn read(
     file: &Path,
     password: Option<PasswordDigest>,
@@ -191,28 +197,28 @@ fn read(
     let mut users = BTreeMap::new();
     for (number, line) in (1..).zip(lines.lines()) {
         let wrong = |problem: &str| format!("{}, line {number}: {problem}", file.display());
-        // Other blanks may be parts of patterns.
+        // Non-ASCII whitespace may be part of a pattern.
         let mut words = line.split_ascii_whitespace();
         match words.next() {
             None => continue,
             Some(word) if word.starts_with('#') => continue,
             Some("user") => {}
-            Some(_) => return Err(wrong("`user NAME RULE ...` is needed")),
+            Some(_) => return Err(wrong("expected `user NAME RULE ...`")),
         }
-        let name = words.next().ok_or_else(|| wrong("a name is needed"))?;
+        let name = words.next().ok_or_else(|| wrong("expected a user name"))?;
         let mut user = User::new(name);
         for rule in &group(words).map_err(|problem| wrong(&problem))? {
             user.apply(rule).map_err(|problem| wrong(&format!("{rule}: {problem}")))?;
         }
         if users.insert(name.to_owned(), user).is_some() {
-            return Err(wrong(&format!("user {name} is there twice")));
+            return Err(wrong(&format!("duplicate user {name}")));
         }
     }
     warn_of_foreign_rules(users.values());
     if users.contains_key(DEFAULT) {
         if password.is_some() {
             let file = file.display();
-            tracing::warn!(%file, "the file names the default user: `password` is not used");
+            tracing::warn!(%file, "the ACL file defines the default user: `password` is ignored");
         }
     } else {
         users.insert(DEFAULT.to_owned(), User::first(password));
@@ -232,7 +238,7 @@ mod tests {
         prop_oneof![any::<String>(), "[a#\u{a0}]{1,3}"]
     }
 
-    /// Rules of all kinds, with any text in them.
+    /// Generates rules of every kind, containing arbitrary text.
     fn any_rule() -> impl Strategy<Value = String> {
         let signs = ["~", "%R~", "%W~", "%RW~", "&", "+", "-", ">", "<", "#", "!", "+@", "-@", ""];
         let words =
@@ -249,7 +255,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever rules are accepted, the file that has them gives the same users.
+        /// Any accepted set of rules yields the same users after a save and reload.
         #[test]
         fn saved_users_are_loaded_as_same(
             all in vec((any_name(), vec(any_rule(), 0..8)), 1..5)

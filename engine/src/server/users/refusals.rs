@@ -1,7 +1,8 @@
-//! Refused requests and wrong passwords: the latest ones, their numbers, and a log that no client can flood.
+//! Records denied requests and failed authentications: the most recent entries, counters, and
+//! rate-limited logging.
 //!
-//! The first refusal of a user for some reason is logged at once. Those that follow within a second are counted, and
-//! then logged as one line.
+//! The first refusal for a given user and reason is logged immediately. Further ones within a
+//! second are counted and then logged as one line, so that a client cannot flood the log.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,13 +12,14 @@ use std::time::{Duration, Instant};
 use gridkv_core::acl::User;
 use gridkv_core::acl::denied::{Denied, Reason};
 
-/// Number of refusals that are kept.
+/// Maximum number of refusals retained.
 const REFUSAL_COUNT_MAX: usize = 128;
 
-/// Time between two lines of the log about one user and reason.
+/// Minimum interval between log lines for the same user and reason.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Stands for all names of users that do not exist: they may be passwords that were typed in the wrong place.
+/// Placeholder for the name of a nonexistent user. The real name is not recorded because it may be
+/// a mistyped password.
 const UNKNOWN_USER: &str = "(unknown)";
 
 /// An entry of `ACL LOG`. Repeated refusals are counted in the existing entry.
@@ -25,7 +27,7 @@ const UNKNOWN_USER: &str = "(unknown)";
 pub(crate) struct Refusal {
     pub(crate) id: u64,
     pub(crate) denied: Denied,
-    /// `toplevel`, `multi` for a request that was queued, or `admin` for one at the admin port.
+    /// `toplevel`, `multi` for a queued request, or `admin` for a request on the admin port.
     pub(crate) context: &'static str,
     pub(crate) user: String,
     pub(crate) client: String,
@@ -34,7 +36,7 @@ pub(crate) struct Refusal {
     pub(crate) last_millis: u64,
 }
 
-/// Refusals of one user for one reason since the latest line about them.
+/// The refusals for one user and reason since they were last logged.
 #[derive(Debug)]
 struct Unlogged {
     logged_at: Instant,
@@ -46,7 +48,7 @@ struct Unlogged {
 struct RefusalLog {
     entries: VecDeque<Refusal>,
     next_id: u64,
-    /// By user and reason. Entries go when a second has passed without a refusal.
+    /// Keyed by user and reason. An entry is removed after a second without a refusal.
     unlogged: BTreeMap<(String, Reason), Unlogged>,
 }
 
@@ -54,7 +56,7 @@ struct RefusalLog {
 #[derive(Debug, Default)]
 pub(crate) struct Refusals {
     known: Mutex<RefusalLog>,
-    /// By the place in [`Reason::ALL`].
+    /// Indexed by position in [`Reason::ALL`].
     counts: [AtomicU64; Reason::ALL.len()],
 }
 
@@ -63,7 +65,7 @@ impl Refusals {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps and counts a refusal. `user` is `None` if there is no such user.
+    /// Records and counts a refusal. `user` is `None` if the user does not exist.
     pub(crate) fn note(
         &self,
         denied: Denied,
@@ -79,7 +81,7 @@ impl Refusals {
         known.keep(denied, context, user, client);
     }
 
-    /// Logs the refusals that were only counted, once their second is over. Called at each tick.
+    /// Logs the suppressed refusals whose interval has elapsed. Called on every tick.
     pub(crate) fn tick(&self, now: Instant) {
         let mut known = self.known();
         known.unlogged.retain(|(user, reason), unlogged| {
@@ -96,12 +98,12 @@ impl Refusals {
         });
     }
 
-    /// The number of refusals for a reason since the node's start.
+    /// Returns the number of refusals for `reason` since the node started.
     pub(crate) fn count(&self, reason: Reason) -> u64 {
         self.counts[reason as usize].load(Ordering::Relaxed)
     }
 
-    /// The latest refusals, newest first.
+    /// Returns the most recent refusals, newest first.
     pub(crate) fn latest(&self, count: usize) -> Vec<Refusal> {
         self.known().entries.iter().take(count).cloned().collect()
     }

@@ -1,13 +1,15 @@
-//! The most requested and the largest keys, as seen in the requests of a core's clients, without a walk over the keys.
+//! Tracks the hottest and the largest keys from the requests of a core's clients, without scanning
+//! the keys.
 //!
-//! On average one request in [`SAMPLED_ONE_IN`] is sampled, at random, and counted in a summary of bounded size:
-//! "Efficient Computation of Frequent and Top-k Elements in Data Streams" (Metwally, Agrawal, El Abbadi, 2005),
-//! Space-Saving. A new key takes the place of the least frequent one, and its count, which may be too high by that
-//! much. So a key with more than one in [`KEY_COUNT`] of all samples is always in the summary. Reports only contain the
-//! part of a count that is certain.
+//! On average one request in [`SAMPLED_ONE_IN`] is sampled at random and counted with the
+//! Space-Saving algorithm (Metwally, Agrawal and El Abbadi, "Efficient Computation of Frequent and
+//! Top-k Elements in Data Streams", 2005). A new key replaces the least frequent one and inherits
+//! its count, which is the maximum overestimate. A key with more than one in [`KEY_COUNT`] of all
+//! samples is therefore always in the summary. Reports contain only the guaranteed part of each
+//! count.
 //!
-//! Keys count as large by the size of their requests or replies, so large keys without requests are
-//! not known here.
+//! Large keys are identified by the size of their requests and replies, so a large key that is
+//! never accessed is not found.
 
 use std::time::{Duration, Instant};
 
@@ -16,22 +18,22 @@ use gridkv_cluster::Token;
 /// One request in this many is sampled, on average.
 pub(crate) const SAMPLED_ONE_IN: u32 = 32;
 const KEY_COUNT: usize = 64;
-/// Keys with fewer samples are not reported: any key may get them by chance.
+/// Keys with fewer samples are not reported, because any key may get that many by chance.
 const SAMPLES_MIN: u32 = 3;
-/// How long a summary collects samples, and how long it is reported after that.
+/// How long a summary collects samples, and how long it is then still reported.
 const WINDOW: Duration = Duration::from_secs(5);
-/// Number of large keys that are remembered.
+/// Number of large keys tracked.
 const LARGE_COUNT: usize = 64;
-/// Smallest request or reply, in bytes, that can make a key a large one.
+/// Minimum size of a request or reply, in bytes, for its key to count as large.
 const LARGE_BYTES_MIN: usize = 1 << 10;
 
-/// A key, and its number of samples.
+/// A key and its sample count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Counted {
     token: Token,
     key: Vec<u8>,
     count: u32,
-    /// The amount by which the count may be too high.
+    /// The maximum overestimate of `count`.
     error: u32,
 }
 
@@ -60,14 +62,14 @@ impl Summary {
     }
 }
 
-/// A key, and its requests in a second.
+/// A key and its estimated requests per second.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct HotKey {
     pub(crate) key: Vec<u8>,
     pub(crate) per_second: f64,
 }
 
-/// The most requested keys of one core, by samples, and the largest keys among all requests.
+/// The hottest keys of one core, estimated from samples, and the largest keys of all its requests.
 #[derive(Debug)]
 pub(crate) struct HotKeys {
     /// Number of requests to skip before the next sample.
@@ -78,7 +80,7 @@ pub(crate) struct HotKeys {
     begun_at: Instant,
     /// Keys, each with the size in bytes of its largest request or reply.
     large: Vec<(Vec<u8>, usize)>,
-    /// Smallest size in bytes that makes a key one of the largest.
+    /// The size in bytes that a key needs to enter the list of the largest.
     large_min: usize,
 }
 
@@ -95,7 +97,7 @@ impl HotKeys {
         }
     }
 
-    /// Notes a request for a key. `bytes` is its size, or that of its reply.
+    /// Records a request for a key. `bytes` is the size of the request or its reply.
     #[inline]
     pub(crate) fn note(&mut self, token: Token, key: &[u8], bytes: usize) {
         if self.is_due() {
@@ -106,12 +108,12 @@ impl HotKeys {
         }
     }
 
-    /// Notes a request that stands for `count` of them.
+    /// Records an already sampled request that represents `count` requests.
     pub(crate) fn note_sample(&mut self, token: Token, key: &[u8], count: u32) {
         (0..count / SAMPLED_ONE_IN).for_each(|_| self.present.count(token, key));
     }
 
-    /// Whether to sample the next request.
+    /// Returns true if the next request should be sampled.
     #[inline]
     fn is_due(&mut self) -> bool {
         if self.skip > 0 {
@@ -122,7 +124,7 @@ impl HotKeys {
         true
     }
 
-    /// Begins a new summary when it is time. Called at every tick.
+    /// Starts a new summary if the window has elapsed. Called on every tick.
     pub(crate) fn tick(&mut self, now: Instant) {
         let lasted = now.saturating_duration_since(self.begun_at);
         if lasted >= WINDOW {
@@ -132,7 +134,7 @@ impl HotKeys {
         }
     }
 
-    /// The most requested keys, in descending order.
+    /// Returns the hottest keys in descending order.
     pub(crate) fn hot(&self, now: Instant) -> Vec<HotKey> {
         let lasted = now.saturating_duration_since(self.begun_at) + self.before.lasted;
         let seconds = lasted.as_secs_f64().max(0.1);
@@ -151,13 +153,13 @@ impl HotKeys {
         hot
     }
 
-    /// Whether `bytes` make a key one of the largest.
+    /// Returns true if `bytes` qualifies a key for the list of the largest.
     #[inline]
     pub(crate) const fn is_large(&self, bytes: usize) -> bool {
         bytes >= self.large_min
     }
 
-    /// Notes a large request for a key, or a large reply, of `bytes` bytes.
+    /// Records a large request or reply of `bytes` bytes for a key.
     #[cold]
     pub(crate) fn note_large(&mut self, key: &[u8], bytes: usize) {
         match self.large.iter_mut().find(|(known, _)| known == key) {
@@ -174,12 +176,12 @@ impl HotKeys {
         }
     }
 
-    /// The largest keys, in descending order.
+    /// Returns the largest keys in descending order.
     pub(crate) fn large(&self) -> &[(Vec<u8>, usize)] {
         &self.large
     }
 
-    /// Removes large keys that do not exist any more, which makes room for others.
+    /// Removes large keys that no longer exist, so that others can take their place.
     pub(crate) fn forget_large(&mut self, is_gone: impl Fn(&[u8]) -> bool) {
         self.large.retain(|(key, _)| !is_gone(key));
         if self.large.len() < LARGE_COUNT {

@@ -1,12 +1,13 @@
-//! The time that requests take, by command: from the turn in which they were read to the one in which their replies
-//! have left.
+//! Request latency by command, from the event loop iteration that read a request to the one that
+//! sent its reply.
 //!
 //! # What is timed
 //!
-//! A reply leaves at the end of a turn, whenever in that turn it was written. So requests that are answered in the turn
-//! that has read them are only counted, and share the time of that turn: this costs two additions per request, and one
-//! entry per command and turn. A request whose reply comes later (from another core, a disk, other nodes, a task, or
-//! once a log is durable) is timed on its own.
+//! A reply is sent at the end of an iteration, no matter when in that iteration it was written.
+//! Requests that complete in the iteration that read them are therefore only counted, and all get
+//! the duration of that iteration. This costs two additions per request and one histogram entry per
+//! command and iteration. A request whose reply comes later (from another core, the disk, other
+//! nodes, a task, or after a WAL sync) is timed individually.
 //!
 //! The time that a request spends in a socket while the core is busy is not included; [`turns`](crate::telemetry::turns) has it.
 
@@ -17,21 +18,21 @@ use gridkv_core::commands::{Command, Flag, Run};
 use hdrhistogram::Histogram;
 use smallvec::SmallVec;
 
-/// Times are recorded with two digits, from a microsecond to a hundred seconds.
+/// Latencies are recorded with two significant digits, from 1 us to 100 s.
 const NANOS_MIN: u64 = 1_000;
 const NANOS_MAX: u64 = 100_000_000_000;
 const DIGITS: u8 = 2;
 
-/// Number of bytes of a key that are kept for the slow log while its request waits.
+/// Number of key bytes retained for the slow log while a request waits.
 const KEY_BYTES_KEPT: usize = 32;
 
-/// Sizes are counted by their number of bits.
+/// Sizes are bucketed by their bit length.
 const SIZE_COUNT: usize = 33;
 
-/// A request without a reply yet.
+/// A request whose reply is deferred.
 #[derive(Clone, Debug)]
 pub(crate) struct Begun {
-    /// `None` for all but the first part of a request that was divided.
+    /// `None` for all but the first part of a request that was split.
     pub(crate) command: Option<&'static Command>,
     pub(crate) at: Instant,
     key: SmallVec<[u8; KEY_BYTES_KEPT]>,
@@ -39,12 +40,12 @@ pub(crate) struct Begun {
 }
 
 impl Begun {
-    /// The key, if it was kept as a whole.
+    /// Returns the key, unless it was truncated.
     pub(crate) fn whole_key(&self) -> Option<&[u8]> {
         (self.key_len > 0 && self.key_len == self.key.len()).then_some(&self.key[..])
     }
 
-    /// The key as the slow log shows it.
+    /// Returns the key as shown in the slow log.
     pub(crate) fn key(&self) -> Vec<u8> {
         let mut key = self.key.to_vec();
         if self.key_len > key.len() {
@@ -55,22 +56,22 @@ impl Begun {
     }
 }
 
-/// Requests whose replies are written, but wait for a log.
+/// Requests whose replies are written but held until a WAL sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HeldRequests {
-    /// The place of their command in the table.
+    /// The index of their command in the command table.
     place: Option<usize>,
-    /// The start of the turn that has read them.
+    /// The start of the iteration that read them.
     pub(crate) at: Instant,
 }
 
-/// The figures of one command, on one core or on several.
+/// Latency statistics of one command, for one or more cores.
 #[derive(Clone, Debug)]
 pub(crate) struct Times {
-    /// Times, in nanoseconds.
+    /// Latencies in nanoseconds.
     pub(crate) histogram: Histogram<u64>,
     pub(crate) nanos: u64,
-    /// Requests that were answered with an error at once.
+    /// Number of requests that failed immediately.
     pub(crate) failed_count: u64,
 }
 
@@ -93,10 +94,10 @@ impl Times {
     }
 }
 
-/// The numbers of requests or replies by size.
+/// A histogram of request or reply sizes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Sizes {
-    /// Entry `n` counts sizes below `2^n` bytes that are at least half of that.
+    /// Entry `n` counts sizes from `2^(n-1)` up to but excluding `2^n` bytes.
     pub(crate) counts: [u64; SIZE_COUNT],
     pub(crate) bytes: u64,
 }
@@ -121,17 +122,17 @@ impl Sizes {
     }
 }
 
-/// The figures of all commands, on one core or on several.
+/// Statistics of all commands, for one or more cores.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Taken {
-    /// By the place of the command in the table; `None` for commands without requests.
+    /// Indexed like the command table. `None` for commands without requests.
     commands: Vec<Option<Box<Times>>>,
     pub(crate) requests: Sizes,
     pub(crate) replies: Sizes,
 }
 
 impl Taken {
-    /// Adds the figures of another core.
+    /// Adds the statistics of another core.
     pub(crate) fn add(&mut self, other: &Self) {
         self.commands.resize(all().len(), None);
         for (own, others) in self.commands.iter_mut().zip(&other.commands) {
@@ -145,13 +146,13 @@ impl Taken {
         self.replies.add(&other.replies);
     }
 
-    /// The commands that had requests, in the order of their names.
+    /// Iterates over the commands that had requests, in name order.
     pub(crate) fn commands(&self) -> impl Iterator<Item = (&'static Command, &Times)> {
         let known = self.commands.iter().enumerate();
         known.filter_map(|(place, times)| Some((&all()[place], times.as_deref()?)))
     }
 
-    /// The sums for commands that read, commands that write, and all others.
+    /// Returns the totals for read commands, write commands and all others.
     pub(crate) fn families(&self) -> [(&'static str, Times); 3] {
         let mut families = ["read", "write", "other"].map(|name| (name, Times::new()));
         for (command, times) in self.commands() {
@@ -166,17 +167,18 @@ impl Taken {
     }
 }
 
-/// The figures about a core's requests.
+/// Records the request latencies of one core.
 pub(crate) struct Latencies {
     taken: Taken,
-    /// The start of the present turn.
+    /// The start of the current event loop iteration.
     now: Instant,
-    /// The current request, until it is known that its reply comes later.
+    /// The command of the current request, until its reply is deferred.
     begun: Option<&'static Command>,
-    /// Requests that are answered in this turn: their number by command, and the commands with any.
+    /// Requests completed in this iteration: their count by command, and the commands with a
+    /// non-zero count.
     counts: Vec<u32>,
     counted: Vec<usize>,
-    /// Earlier requests whose replies leave in this turn: the command, the start, and their number.
+    /// Earlier requests whose replies are sent in this iteration: command, start time and count.
     late: Vec<(usize, Instant, u32)>,
 }
 
@@ -191,13 +193,13 @@ impl Latencies {
         self.now = now;
     }
 
-    /// Called when a request begins.
+    /// Called when a request starts.
     #[inline]
     pub(crate) fn begin(&mut self, command: &'static Command) {
         self.begun = Some(command);
     }
 
-    /// Called when the current request has run and `reply_bytes` of its reply are written.
+    /// Called when the current request has run and written `reply_bytes` of reply.
     #[inline]
     pub(crate) fn end(&mut self, request_bytes: usize, reply_bytes: usize, has_failed: bool) {
         self.taken.requests.record(request_bytes);
@@ -214,21 +216,21 @@ impl Latencies {
         }
     }
 
-    /// Called when the reply to the current request is written, but held for a log.
+    /// Called when the reply to the current request is written but held until a WAL sync.
     #[inline]
     pub(crate) fn held(&mut self) -> HeldRequests {
         HeldRequests { place: self.begun.take().map(place_of), at: self.now }
     }
 
-    /// Called when the reply to the current request comes later. `words` are those of the request, or of one part
-    /// of it.
+    /// Called when the reply to the current request is deferred. `words` are the arguments of the
+    /// request or of one of its parts.
     pub(crate) fn later(&mut self, words: &[&[u8]]) -> Begun {
         let command = self.begun.take();
-        // Without keys, a word may be anything.
+        // The arguments of a command without keys could be anything, including a password.
         let shown = command.filter(|it| it.keys.first > 0 || it.has(Flag::ReadOnly));
         let place = |it: &Command| match it.run {
             Run::Each(_) => 0,
-            // After the words of the name.
+            // Skip the command and subcommand names.
             _ => it.keys.first.max(1 + it.name.matches('|').count()),
         };
         let key = shown.and_then(|it| words.get(place(it)));
@@ -237,14 +239,14 @@ impl Latencies {
         Begun { command, at: self.now, key: kept, key_len: key.len() }
     }
 
-    /// Called when held replies leave at the end of this turn.
+    /// Called when held replies are released to be sent at the end of this iteration.
     pub(crate) fn leave(&mut self, held: HeldRequests, count: u32) {
         if let Some(place) = held.place {
             self.late.push((place, held.at, count));
         }
     }
 
-    /// Called when a reply that has come later is complete.
+    /// Called when a deferred reply is complete.
     pub(crate) fn complete(&mut self, begun: &Begun, reply_bytes: usize) {
         if let Some(command) = begun.command {
             self.taken.replies.record(reply_bytes);
@@ -252,7 +254,7 @@ impl Latencies {
         }
     }
 
-    /// Called when the replies of this turn have left.
+    /// Called when the replies of this iteration have been sent.
     pub(crate) fn end_turn(&mut self, now: Instant) {
         while let Some(place) = self.counted.pop() {
             let count = std::mem::take(&mut self.counts[place]);
@@ -290,7 +292,7 @@ mod tests {
         command_of(name.as_bytes(), || None).unwrap()
     }
 
-    /// The number of requests of a command that took between half and double that time.
+    /// Counts the requests of a command whose latency was between half and twice `took`.
     fn count(latencies: &Latencies, name: &str, took: Duration) -> u64 {
         let mut known = latencies.taken().commands();
         let Some((_, times)) = known.find(|(command, _)| command.name == name) else { return 0 };
@@ -298,7 +300,7 @@ mod tests {
         times.histogram.count_between(nanos / 2, nanos * 2)
     }
 
-    /// What is answered in a turn has taken as long as the turn.
+    /// A request completed within one iteration gets the duration of that iteration.
     #[test]
     fn immediate_answer_takes_its_turns_time() {
         let start = Instant::now();
@@ -319,7 +321,7 @@ mod tests {
         assert_eq!((reads.1.histogram.len(), writes.1.failed_count), (3, 1));
     }
 
-    /// What is answered later has taken as long as it waited and counts once.
+    /// A deferred request is counted once, with its full waiting time.
     #[test]
     fn deferred_answer_counts_its_wait_once() {
         let start = Instant::now();
@@ -338,7 +340,7 @@ mod tests {
         assert_eq!(latencies.taken().commands().count(), 1);
     }
 
-    /// A long key is kept in part and a password not at all.
+    /// A long key is truncated, and a password is not retained.
     #[test]
     fn long_keys_are_cut_and_passwords_dropped() {
         let mut latencies = Latencies::new(Instant::now());

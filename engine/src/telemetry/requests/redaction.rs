@@ -1,12 +1,13 @@
-//! Requests as logs show them: without passwords, scripts, values and message payloads.
+//! Redacts passwords, scripts, values and message payloads from requests for logging.
 
 use gridkv_core::commands::table::command_of;
 use gridkv_core::commands::{Flag, Run};
 
-/// Stands for an argument that logs do not show.
+/// The placeholder for a redacted argument.
 const REDACTED: &[u8] = b"(redacted)";
 
-/// The words of a request as logs show them: without passwords, scripts, values and message payloads.
+/// Returns the arguments of a request with passwords, scripts, values and message payloads
+/// redacted.
 pub(crate) fn shown_words<'w>(words: &[&'w [u8]]) -> Vec<&'w [u8]> {
     let command = words.first().and_then(|name| command_of(name, || words.get(1).copied()));
     let Some(command) = command else { return words[..words.len().min(1)].to_vec() };
@@ -24,7 +25,7 @@ pub(crate) fn shown_words<'w>(words: &[&'w [u8]]) -> Vec<&'w [u8]> {
     shown
 }
 
-/// The name and the keys of a request whose words logs show.
+/// Returns only the command name and the keys of a logged request.
 pub(crate) fn name_and_keys<'w>(words: &[&'w [u8]]) -> Vec<&'w [u8]> {
     let command = words.first().and_then(|name| command_of(name, || words.get(1).copied()));
     let places = command.map_or_else(|| vec![0], |command| command.name_and_key_places(words));

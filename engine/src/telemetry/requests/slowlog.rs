@@ -1,19 +1,19 @@
-//! The slow log: slow and large requests of a core, newest first, bounded in number and size.
+//! The slow log: a core's slow and large requests, newest first, bounded in number and size.
 //!
 //! # Which requests are timed
 //!
-//! Reading a clock costs as much as a small GET. So a request that is answered at once is timed on its own only if
-//! its command can be slow: one that is not marked fast, or that carries much data. A request that has waited for
-//! another core, a disk, other nodes or a task is always timed until its reply is complete; of its arguments only
-//! the key is still known by then.
+//! Reading the clock costs as much as a small GET. A request that completes immediately is
+//! therefore timed individually only if it can be slow: its command is not marked fast, or it
+//! carries much data. A request that waits for another core, the disk, other nodes or a task is
+//! always timed until its reply is complete. By then, only its key is still available.
 
 use std::collections::VecDeque;
 
 use gridkv_cluster::WallTime;
 
-/// Largest number of arguments in an entry, as in Redis.
+/// Maximum number of arguments in an entry, as in Redis.
 const ARGUMENT_COUNT_MAX: usize = 32;
-/// Largest number of bytes of an argument in an entry, as in Redis.
+/// Maximum length of an argument in an entry in bytes, as in Redis.
 const ARGUMENT_BYTES_MAX: usize = 128;
 
 /// The reason why a request is logged.
@@ -27,7 +27,7 @@ pub(crate) enum LogKind {
 impl LogKind {
     pub(crate) const ALL: [Self; 3] = [Self::Slow, Self::LargeRequest, Self::LargeReply];
 
-    /// Valkey's name for it.
+    /// Returns the name that Valkey uses for this log.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Slow => "slow",
@@ -42,7 +42,7 @@ impl LogKind {
 pub(crate) struct SlowEntry {
     pub(crate) id: u64,
     pub(crate) at: WallTime,
-    /// The time that it took, in microseconds, or its size in bytes.
+    /// The duration in microseconds, or the size in bytes.
     pub(crate) amount: u64,
     pub(crate) arguments: Vec<Vec<u8>>,
     pub(crate) client_address: String,

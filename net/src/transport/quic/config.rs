@@ -1,4 +1,4 @@
-//! The settings of QUIC between nodes.
+//! The QUIC configuration for connections between nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,18 +13,20 @@ use ring::hmac;
 use super::super::Options;
 use crate::tls::Nodes;
 
-/// Most streams that a peer may have open: one for each of its cores and each of this node's shards.
+/// Maximum number of open streams per peer. A peer opens one per pair of its cores and this node's
+/// shards.
 const STREAM_COUNT_MAX: u32 = 4_096;
-/// Most datagrams under way that are too long for the path, and so have a stream each.
+/// Maximum number of in-flight datagrams that exceed the path MTU, each of which uses a stream.
 const LONG_DATAGRAM_COUNT_MAX: u32 = 16;
-/// Bytes that a stream may have under way, and so its speed times its round trip.
+/// The receive window of a stream in bytes, which bounds its bandwidth-delay product.
 const STREAM_BYTES_MAX: u32 = 2 << 20;
-/// Bytes of a connection that wait to be sent, or to be acknowledged.
+/// The send window of a connection: the bytes that are unsent or unacknowledged.
 const SEND_BYTES_MAX: u64 = 16 << 20;
-/// Bytes of datagrams that wait in a connection.
+/// The size of a connection's datagram buffers, in bytes.
 const DATAGRAM_BYTES: usize = 64 << 10;
 
-/// Longest packet: as Ethernet with jumbo frames carries it. Each path is tried for what it takes.
+/// Maximum packet size, that of Ethernet with jumbo frames. MTU discovery finds the limit of each
+/// path.
 pub(super) const PACKET_BYTES_MAX: u16 = 8_952;
 
 /// The configurations of an endpoint.
@@ -37,7 +39,8 @@ pub(super) struct Configs {
 impl Configs {
     pub(super) fn new(options: &Options) -> Self {
         let identity = &options.identity;
-        // A restarted node has the same keys, and so can tell its peers at once that their connections are gone.
+        // Derive the keys from the identity, so that a restarted node can send stateless resets for
+        // its old connections.
         let secret = hmac::Key::new(hmac::HMAC_SHA256, identity.secret());
         let reset_key = hmac::sign(&secret, b"gridkv 1 quic stateless reset");
         let id_key = hmac::sign(&secret, b"gridkv 1 quic connection ids");
@@ -52,10 +55,10 @@ impl Configs {
 
         let transport = Arc::new(transport(options.peer_timeout));
         let (server, client) = Nodes::new(identity.secret(), &identity.public().0).quic();
-        let suite = "the provider has the cipher of first packets";
+        let suite = "the crypto provider supports the cipher suite of Initial packets";
         let server = Arc::new(QuicServerConfig::try_from(server).expect(suite));
         let mut server = ServerConfig::with_crypto(server);
-        // Nodes do not move to other addresses while they run.
+        // A running node never changes its address, so connection migration is disabled.
         server.transport_config(Arc::clone(&transport)).migration(false);
         let mut client =
             ClientConfig::new(Arc::new(QuicClientConfig::try_from(client).expect(suite)));

@@ -1,4 +1,4 @@
-//! The thread that drives QUIC: it sleeps until a packet, a socket, a command or a timer wakes it.
+//! The thread that drives QUIC. It sleeps until a packet, socket, command or timer wakes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -24,52 +24,53 @@ use super::packets::{Origin, Packets};
 use super::peer::{GREETING, Peer, fail_dial};
 use super::{ACCEPTED_COUNT_MAX, CONNECTED, Command, DATAGRAM_COUNT_MAX, Options, Shared, pair};
 
-/// Names of descriptors that are no joint's.
+/// The epoll tokens of the descriptors that do not belong to a bridge.
 const PACKETS: u64 = 0;
 const COMMANDS: u64 = 1;
 const STRAYS: u64 = 2;
 const FIRST_JOINT: u64 = 16;
 
-/// Calls of the kernel for packets in one turn.
+/// Maximum number of receive calls per event loop iteration.
 const RECEIVE_COUNT_MAX: usize = 4;
-/// Bytes that a joint moves at once.
+/// The number of bytes that a bridge copies at once.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Most connections, and most of them that have not finished their handshakes.
+/// Maximum number of connections. `BEGINNER_COUNT_MAX` bounds those that are still in their
+/// handshake.
 const PEER_COUNT_MAX: usize = 4_096;
 const BEGINNER_COUNT_MAX: usize = 128;
 
-/// Who uses TCP, or UDP without QUIC.
+/// The log message for a peer that uses TCP or plain UDP.
 const STRAY: &str = "a node without QUIC is refused";
 
-/// The protocol, its sockets, and its connections.
+/// The QUIC endpoint with its sockets and connections.
 pub(super) struct Driver {
     shared: Arc<Shared>,
     packets: Packets,
-    /// Takes connections of nodes that use TCP, to say so in the log.
+    /// Accepts connections from nodes that use TCP, only to log the mismatch.
     tcp: TcpListener,
     strays: Strays,
     epoll: OwnedFd,
     endpoint: Endpoint,
     client: ClientConfig,
-    /// A random number of this endpoint.
+    /// A random number that identifies this endpoint.
     run: u64,
-    /// Time after which a silent peer is tested.
+    /// Idle time after which a peer is probed.
     silence: Duration,
-    /// Time that a handshake may take.
+    /// The handshake timeout.
     patience: Duration,
     pub(super) peers: BTreeMap<ConnectionHandle, Peer>,
     /// The connection that new streams and datagrams to an address use.
     by_address: BTreeMap<SocketAddr, ConnectionHandle>,
     joints: BTreeMap<u64, (ConnectionHandle, Joint)>,
     next_number: u64,
-    /// Connections and joints to be looked at.
+    /// The connections that need processing. `ready` holds the bridges that do.
     due: BTreeSet<ConnectionHandle>,
     ready: BTreeSet<u64>,
-    /// Joints whose turn goes on after the others'.
+    /// Bridges that have more work, which resumes in the next iteration.
     unfinished: BTreeSet<u64>,
     piece: Vec<u8>,
-    /// Packets on their way out.
+    /// The buffer for outgoing packets.
     pub(super) out: Vec<u8>,
 }
 
@@ -145,7 +146,7 @@ impl Driver {
             next => next.map(|at| at.saturating_duration_since(now)),
         };
         let limit = limit.and_then(|limit| Timespec::try_from(limit).ok());
-        // It fails only when a signal interrupts it.
+        // This fails only if a signal interrupts it.
         let _ = epoll::wait(&self.epoll, spare_capacity(events), limit.as_ref());
         let now = Instant::now();
         let is_due = |peer: &Peer| peer.due_at.is_some_and(|at| at <= now);
@@ -153,7 +154,7 @@ impl Driver {
         self.ready.append(&mut self.unfinished);
     }
 
-    /// Handles all connections and joints that something has happened to, until nothing follows from it.
+    /// Processes all connections and bridges with pending events, until no further work results.
     pub(super) fn work(&mut self) {
         while !self.ready.is_empty() || !self.due.is_empty() {
             for number in std::mem::take(&mut self.ready) {
@@ -167,7 +168,7 @@ impl Driver {
 
     fn carry(&mut self, number: u64) {
         let Some((handle, joint)) = self.joints.get_mut(&number) else { return };
-        let peer = self.peers.get_mut(handle).expect("a joint ends with its connection");
+        let peer = self.peers.get_mut(handle).expect("a bridge is removed with its connection");
         self.due.insert(*handle);
         match joint.carry(&mut peer.connection, &mut self.piece) {
             After::Wait => {}
@@ -181,7 +182,8 @@ impl Driver {
         }
     }
 
-    /// Ends all connections. What was written before has been sent once.
+    /// Closes all connections. Data written earlier has been transmitted once, but is not
+    /// retransmitted.
     fn close(mut self) {
         let now = Instant::now();
         for (handle, peer) in &mut self.peers {
@@ -207,7 +209,7 @@ impl Driver {
         }
     }
 
-    /// Handles a packet, which may be anything.
+    /// Handles an untrusted incoming packet.
     pub(super) fn on_packet(&mut self, origin: Origin, packet: BytesMut) {
         let now = Instant::now();
         let is_plain = is_datagram(&packet);
@@ -233,7 +235,7 @@ impl Driver {
         let from = incoming.remote_address();
         self.out.clear();
         if !incoming.remote_address_validated() {
-            // It has to show first that it receives at its address.
+            // Send a Retry, so that the peer first proves that it can receive at its address.
             match self.endpoint.retry(incoming, &mut self.out) {
                 Ok(transmit) => self.packets.send(&transmit, &self.out),
                 Err(error) => self.endpoint.ignore(error.into_incoming()),
@@ -267,7 +269,7 @@ impl Driver {
         }
     }
 
-    /// Takes the commands of the cores. Returns whether the thread has to end.
+    /// Executes the commands of the cores. Returns true if the thread must stop.
     fn take_commands(&mut self) -> bool {
         while let Some(command) = self.shared.commands.pop() {
             match command {
@@ -276,7 +278,7 @@ impl Driver {
                     Err(reason) => fail_dial(&socket, &reason),
                 },
                 Command::Send(address, bytes) => {
-                    // Without a connection it is lost.
+                    // Without a connection, the datagram is dropped.
                     if let Ok(peer) = self.connection_to(address) {
                         peer.send_datagram(bytes);
                     }
@@ -287,7 +289,7 @@ impl Driver {
         false
     }
 
-    /// The connection to an address, which is begun if there is none.
+    /// Returns the connection to `address`, and opens one if there is none.
     fn connection_to(&mut self, address: SocketAddr) -> Result<&mut Peer, String> {
         let address = canonical(address);
         let handle = match self.by_address.get(&address) {
@@ -305,7 +307,7 @@ impl Driver {
             }
         };
         self.due.insert(handle);
-        Ok(self.peers.get_mut(&handle).expect("an address leads to a connection"))
+        Ok(self.peers.get_mut(&handle).expect("an address maps to an existing connection"))
     }
 
     fn refuse_strays(&mut self) {
@@ -328,7 +330,7 @@ impl Driver {
         let Some(peer) = self.peers.get_mut(&handle) else { return };
         peer.run_timers(now, self.silence);
         if peer.is_late(now) {
-            self.end(handle, "it does not answer");
+            self.end(handle, "the QUIC handshake timed out");
         }
         while let Some(event) = self.peers.get_mut(&handle).and_then(|it| it.connection.poll()) {
             self.on_event(handle, event);
@@ -336,7 +338,7 @@ impl Driver {
         while let Some((id, socket)) = self.peers.get_mut(&handle).and_then(Peer::open_stream) {
             self.join(handle, id, socket);
         }
-        let peer = self.peers.get_mut(&handle).expect("events do not remove it");
+        let peer = self.peers.get_mut(&handle).expect("events do not remove the connection");
         while let Some(event) = peer.connection.poll_endpoint_events() {
             if let Some(event) = self.endpoint.handle_event(handle, event) {
                 peer.connection.handle_event(event);
@@ -355,7 +357,7 @@ impl Driver {
         if peer.connection.is_drained() {
             round_trips.remove(&peer.number);
             drop(round_trips);
-            self.lose(handle, "it is closed");
+            self.lose(handle, "the QUIC connection is closed");
             self.peers.remove(&handle);
         } else if peer.key.is_some() {
             round_trips.insert(peer.number, peer.connection.rtt());
@@ -368,10 +370,11 @@ impl Driver {
             Event::Connected => {
                 peer.on_connected();
                 if peer.key.is_none() {
-                    // TLS has accepted a proof that is no node's.
-                    return self.end(handle, "it has no node's key");
+                    // TLS completed, but the peer's identity is not a node key.
+                    return self.end(handle, "the peer presented no node key");
                 }
-                // The latest one: an earlier one may be that of a process that was killed.
+                // Prefer the newest connection, because an older one may belong to a process that
+                // was killed.
                 self.by_address.insert(peer.address, handle);
             }
             Event::ConnectionLost { reason } => self.lose(handle, &reason.to_string()),
@@ -401,7 +404,7 @@ impl Driver {
                     self.ready.insert(*number);
                 }
             }
-            // Streams that wait are opened after the events.
+            // Pending streams are opened after all events have been handled.
             Event::Stream(StreamEvent::Available { .. } | StreamEvent::Finished { .. })
             | Event::HandshakeDataReady
             | Event::DatagramsUnblocked => {}
@@ -413,7 +416,7 @@ impl Driver {
         while let Some(peer) = self.peers.get_mut(&handle) {
             let Some(id) = peer.connection.streams().accept(Dir::Bi) else { break };
             let address = peer.address;
-            // Without a descriptor, or a place in the queue, the stream is refused.
+            // The stream is refused if no descriptor is available or the accept queue is full.
             let Ok((socket, own)) = pair() else {
                 refuse(peer, id);
                 continue;
@@ -424,7 +427,7 @@ impl Driver {
         }
     }
 
-    /// Joins a stream to a socket. Returns `false` if that is impossible, and the stream refused.
+    /// Bridges a stream to a socket. If that is impossible, refuses the stream and returns `false`.
     fn join(&mut self, handle: ConnectionHandle, id: StreamId, socket: OwnedFd) -> bool {
         let number = self.next_number();
         let peer = self.peers.get_mut(&handle).expect("the caller has looked it up");
@@ -439,11 +442,11 @@ impl Driver {
         });
         let is_dialled = id.initiator() == peer.connection.side();
         if is_dialled {
-            // The dialling core may have given up.
+            // The dialling core may have abandoned the attempt.
             let _ = rustix::io::write(&socket, &[CONNECTED]);
         }
         if let Err(error) = watched {
-            tracing::warn!(%error, "a stream is refused");
+            tracing::warn!(%error, "cannot set up the socket for a QUIC stream; refusing the stream");
             refuse(peer, id);
             return false;
         }
@@ -456,12 +459,13 @@ impl Driver {
         true
     }
 
-    /// Closes a connection without streams, so that nobody can take all places.
+    /// Closes one connection without streams, so that idle peers cannot exhaust the connection
+    /// limit.
     fn close_unused(&mut self) {
         let is_unused = |peer: &Peer| peer.joints.is_empty() && !peer.connection.is_closed();
         let unused = self.peers.iter().find(|(_, peer)| is_unused(peer)).map(|(it, _)| *it);
         if let Some(handle) = unused {
-            self.end(handle, "others need its place");
+            self.end(handle, "the connection limit is reached");
             self.due.insert(handle);
         }
     }
@@ -474,7 +478,7 @@ impl Driver {
         self.lose(handle, reason);
     }
 
-    /// Called when a connection is lost, or gone: its streams end, and those who wait for one are told.
+    /// Cleans up a lost or drained connection: ends its streams and fails its pending dials.
     fn lose(&mut self, handle: ConnectionHandle, reason: &str) {
         let peer = self.peers.get_mut(&handle).expect("the caller has looked it up");
         peer.fail(reason);
@@ -493,7 +497,7 @@ fn refuse(peer: &mut Peer, id: StreamId) {
     let _ = peer.connection.send_stream(id).reset(VarInt::from_u32(0));
 }
 
-/// An address of IPv4 in its own form, even if the socket is one of IPv6.
+/// Converts an IPv4-mapped IPv6 address to plain IPv4.
 fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }

@@ -1,4 +1,4 @@
-//! A queue to another thread, with a descriptor that is readable while something waits in it.
+//! A queue to another thread, with a descriptor that is readable while the queue is not empty.
 
 use std::collections::VecDeque;
 use std::io;
@@ -11,7 +11,7 @@ use rustix::event::{EventfdFlags, eventfd};
 ///
 /// # Invariants
 ///
-/// - The descriptor counts the items: both change under the lock.
+/// - The eventfd counter equals the number of items, because both change under the lock.
 pub(super) struct Inbox<T> {
     items: Mutex<VecDeque<T>>,
     waiting: Arc<OwnedFd>,
@@ -23,7 +23,7 @@ impl<T> Inbox<T> {
         Ok(Self { items: Mutex::default(), waiting: Arc::new(eventfd(0, flags)?) })
     }
 
-    /// A descriptor that is readable while an item waits.
+    /// Returns a descriptor that is readable while the queue is not empty.
     pub(super) const fn descriptor(&self) -> &Arc<OwnedFd> {
         &self.waiting
     }
@@ -38,14 +38,15 @@ impl<T> Inbox<T> {
         assert!(is_added, "the inbox is unbounded");
     }
 
-    /// Adds an item, unless `count_max` wait already. Returns whether it did.
+    /// Adds an item unless the queue already has `count_max`. Returns true if it was added.
     pub(super) fn try_push(&self, item: T, count_max: usize) -> bool {
         let mut items = self.items();
         if items.len() >= count_max {
             return false;
         }
         items.push_back(item);
-        // Only fails beyond more items than there is memory for.
+        // This fails only if the counter overflows, which would take more items than fit into
+        // memory.
         let _ = rustix::io::write(&self.waiting, &1_u64.to_ne_bytes());
         true
     }
@@ -54,7 +55,7 @@ impl<T> Inbox<T> {
     pub(super) fn pop(&self) -> Option<T> {
         let mut items = self.items();
         let item = items.pop_front()?;
-        // As many can be read as were written.
+        // This cannot fail, because every item has incremented the counter.
         let _ = rustix::io::read(&self.waiting, &mut [0; 8]);
         Some(item)
     }

@@ -1,7 +1,7 @@
-//! Joins a stream of QUIC to a socket whose other end a core holds.
+//! Bridges a QUIC stream to a Unix socket whose other end a core holds.
 //!
-//! What is under way in a joint is bounded by one buffer in each direction: a piece that one side does not take as a
-//! whole waits, and nothing is read behind it.
+//! A bridge buffers at most one piece per direction. If one side does not accept a piece
+//! completely, the remainder waits and nothing more is read.
 
 use bytes::{Buf, Bytes};
 use quinn_proto::{Connection, ReadError, StreamId, VarInt, WriteError};
@@ -11,20 +11,20 @@ use rustix::net::{RecvFlags, SendFlags, Shutdown};
 
 use std::os::fd::OwnedFd;
 
-/// Pieces that one stream moves in a turn before the others have theirs.
+/// Maximum number of pieces that one stream copies per iteration before it yields to the others.
 const PIECE_COUNT_MAX: usize = 8;
 
-/// The reason given for ending a stream early. Nobody tells them apart.
+/// The error code for ending a stream early. Peers do not distinguish codes.
 const NO_REASON: VarInt = VarInt::from_u32(0);
 
-/// Whether a joint has to be called again.
+/// When a bridge must be polled again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum After {
     /// When the socket or the stream is ready.
     Wait,
-    /// In the next turn.
+    /// In the next iteration.
     Again,
-    /// Both directions have ended: it can be dropped.
+    /// Never. Both directions have ended, and the bridge can be dropped.
     Over,
 }
 
@@ -32,17 +32,17 @@ pub(super) enum After {
 pub(super) struct Joint {
     socket: OwnedFd,
     stream: StreamId,
-    /// Bytes at the beginning of the stream that are not the user's.
+    /// The remaining greeting bytes at the start of the stream, which are not delivered.
     greeting_len: usize,
-    /// What the socket has shown when it was last tried, or has reported since.
+    /// The socket's readiness, according to the last attempt or a later event.
     is_readable: bool,
     is_writable: bool,
-    /// The other end of the socket is closed.
+    /// True if the other end of the socket is closed.
     is_left: bool,
-    /// Read from the socket, and not taken by the stream yet.
+    /// Bytes read from the socket that the stream has not accepted yet.
     outgoing: Bytes,
     has_sent_all: bool,
-    /// Read from the stream, and not taken by the socket yet.
+    /// Bytes read from the stream that the socket has not accepted yet.
     incoming: Bytes,
     has_heard_end: bool,
     has_delivered_all: bool,
@@ -69,7 +69,7 @@ impl Joint {
         self.stream
     }
 
-    /// Called with what the kernel reports of the socket.
+    /// Records the epoll events of the socket.
     pub(super) fn on_ready(&mut self, flags: epoll::EventFlags) {
         let is_left = flags.intersects(epoll::EventFlags::HUP | epoll::EventFlags::ERR);
         self.is_left |= is_left;
@@ -77,7 +77,7 @@ impl Joint {
         self.is_writable |= is_left || flags.intersects(epoll::EventFlags::OUT);
     }
 
-    /// Moves bytes in both directions. `buffer` is only used within the call.
+    /// Copies bytes in both directions. `buffer` is scratch space for this call.
     pub(super) fn carry(&mut self, connection: &mut Connection, buffer: &mut [u8]) -> After {
         let has_more_to_send = self.carry_out(connection, buffer);
         let has_more_to_deliver = self.carry_in(connection, buffer);
@@ -108,18 +108,18 @@ impl Joint {
                 }
                 Err(Errno::AGAIN) => self.is_readable = false,
                 Err(Errno::INTR) => {}
-                // An error says that the other end was closed before it had read everything.
+                // An error means that the other end was closed with unread data.
                 Ok(_) | Err(_) => self.finish(connection),
             }
         }
         true
     }
 
-    /// Hands bytes to the stream. Returns the number that it has taken.
+    /// Writes bytes to the stream. Returns the number accepted.
     fn send(&mut self, connection: &mut Connection, bytes: &[u8]) -> usize {
         match connection.send_stream(self.stream).write(bytes) {
             Ok(len) => len,
-            // It reports when it takes more.
+            // A `Writable` event follows when the stream accepts more.
             Err(WriteError::Blocked) => 0,
             Err(WriteError::Stopped(_) | WriteError::ClosedStream) => {
                 self.stop_sending(connection);
@@ -128,13 +128,13 @@ impl Joint {
         }
     }
 
-    /// Called when the peer reads no more.
+    /// Handles a peer that has stopped reading.
     pub(super) fn stop_sending(&mut self, connection: &mut Connection) {
         self.has_sent_all = true;
         self.outgoing = Bytes::new();
         // The stream may have ended already.
         let _ = connection.send_stream(self.stream).reset(NO_REASON);
-        // Whoever writes to the other end learns it there.
+        // Make writes at the other end of the socket fail.
         let _ = rustix::net::shutdown(&self.socket, Shutdown::Read);
     }
 
@@ -142,7 +142,7 @@ impl Joint {
         self.has_sent_all = true;
         let mut stream = connection.send_stream(self.stream);
         if stream.finish().is_err() {
-            // Only a stream that the peer has stopped can be left.
+            // Finishing fails if the peer has stopped the stream, which must then be reset.
             let _ = stream.reset(NO_REASON);
         }
     }
@@ -157,7 +157,7 @@ impl Joint {
             }
             if self.is_left && !self.has_delivered_all {
                 self.has_delivered_all = true;
-                // It may have ended already.
+                // The stream may have ended already.
                 let _ = connection.recv_stream(self.stream).stop(NO_REASON);
             }
             if self.has_delivered_all || !self.incoming.is_empty() || !self.is_writable {
@@ -180,7 +180,8 @@ impl Joint {
         true
     }
 
-    /// Reads from the stream, which gives the peer credit for as many bytes. Returns their number.
+    /// Reads from the stream, which grants the peer flow control credit for those bytes. Returns
+    /// their number.
     fn take(&mut self, connection: &mut Connection, buffer: &mut [u8]) -> usize {
         let mut stream = connection.recv_stream(self.stream);
         let Ok(mut chunks) = stream.read(true) else {
@@ -206,7 +207,7 @@ impl Joint {
         len
     }
 
-    /// Hands bytes to the socket. Returns the number that it has taken.
+    /// Writes bytes to the socket. Returns the number accepted.
     fn deliver(&mut self, bytes: &[u8]) -> usize {
         let mut delivered = 0;
         while delivered < bytes.len() {

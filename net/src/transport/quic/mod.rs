@@ -1,22 +1,25 @@
-//! QUIC: encrypted streams and datagrams over one UDP port, with one connection for all streams of a peer.
+//! QUIC: encrypted streams and datagrams over one UDP port, with one connection per peer.
 //!
 //! ```text
-//!   cores                                              thread `gridkv-quic`
-//!   data ring <-> socket === Unix socket pair === joint <-> stream \
-//!   data ring <-> socket === Unix socket pair === joint <-> stream  > connection <-> UDP socket
-//!   SWIM      <-> inbox of datagrams <--------------> datagrams    /
+//!   cores                                               thread `gridkv-quic`
+//!   data ring <-> socket === Unix socket pair === bridge <-> stream \
+//!   data ring <-> socket === Unix socket pair === bridge <-> stream  > connection <-> UDP socket
+//!   SWIM      <-> inbox of datagrams <---------------> datagrams    /
 //! ```
 //!
-//! One thread drives the protocol (quinn-proto, a state machine without I/O) and joins each stream to one end of a pair
-//! of Unix sockets. A core holds the other end, which it treats like a socket of TCP.
+//! One thread drives the protocol (quinn-proto, a sans-I/O state machine) and bridges each stream
+//! to one end of a Unix socket pair. A core holds the other end and treats it like a TCP socket.
 //!
-//! - **Identity:** TLS 1.3 with the nodes' own keys, as in [`crate::tls::Nodes`]. Any key is accepted; the name of a
-//!   socket pair tells which one was proven, and the nodes compare it inside the stream.
-//! - **Back-pressure:** a joint reads from its socket only what QUIC takes, and takes from QUIC only what its socket
-//!   takes. So both windows close when a reader stops.
-//! - **Datagrams** are those of QUIC (RFC 9221). One that is too long for the path travels as a stream of its own.
-//! - **Strangers:** who has not shown that it receives at its address costs one answer, no larger than three times what
-//!   it has sent, and no memory. Unfinished handshakes and connections are bounded in number.
+//! - **Identity:** TLS 1.3 with the nodes' own keys, as in [`crate::tls::Nodes`]. Any key is
+//!   accepted. The name of the socket pair records the proven key, and the nodes verify it inside
+//!   the stream.
+//! - **Backpressure:** a bridge reads from its socket only what QUIC accepts, and from QUIC only
+//!   what its socket accepts, so both windows close when a reader stops.
+//! - **Datagrams** use the QUIC datagram extension (RFC 9221). A datagram that exceeds the path MTU
+//!   is sent as its own stream.
+//! - **Unvalidated addresses:** a peer that has not proven that it can receive at its address costs
+//!   no memory and one reply of at most three times the size of its packet. The numbers of
+//!   handshakes in progress and of connections are bounded.
 
 mod config;
 mod driver;
@@ -44,28 +47,29 @@ use self::name::Name;
 use super::{Datagrams, Dialled, Endpoint, Options, Streams};
 use crate::ring::Interest;
 
-/// Most accepted streams that wait for the node. Further ones are refused.
+/// Maximum number of accepted streams queued for the node. Further streams are refused.
 const ACCEPTED_COUNT_MAX: usize = 256;
 
-/// Most datagrams that wait for the node. Further ones are lost.
+/// Maximum number of received datagrams queued for the node. Further datagrams are dropped.
 const DATAGRAM_COUNT_MAX: usize = 1_024;
 
-/// Most datagrams of the node that wait for the thread. Further ones are lost.
+/// Maximum number of outgoing datagrams queued for the thread. Further datagrams are dropped.
 const COMMAND_COUNT_MAX: usize = 1_024;
 
-/// The first byte on the socket of a dialled stream, when it is connected. Otherwise the reason follows another byte.
+/// The first byte on the socket of a dialled stream if it connected. On failure, a different byte
+/// is followed by the reason.
 const CONNECTED: u8 = b'+';
 
-/// Longest reason, in bytes.
+/// Maximum length of a failure reason, in bytes.
 const REASON_BYTES_MAX: usize = 256;
 
 /// A request to the thread.
 enum Command {
-    /// Connects a stream, and joins it to the socket.
+    /// Opens a stream and bridges it to the socket.
     Dial(SocketAddr, OwnedFd),
     /// Sends a datagram.
     Send(SocketAddr, Vec<u8>),
-    /// Ends all connections, and the thread.
+    /// Closes all connections and stops the thread.
     Quit,
 }
 
@@ -96,7 +100,7 @@ pub(super) fn open(options: &Options) -> io::Result<Endpoint> {
     })
 }
 
-/// A pair of connected Unix sockets: that of the node, and that of the thread.
+/// Creates a connected pair of Unix sockets: one for the node, and one for the thread.
 fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     Ok(socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None)?)
@@ -110,7 +114,7 @@ struct Quic {
 impl Drop for Quic {
     fn drop(&mut self) {
         self.shared.commands.push(Command::Quit);
-        // A panic was logged by its thread.
+        // The thread has already logged any panic.
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }

@@ -1,12 +1,13 @@
-//! The name of a joint's socket. The holder of the other end reads there which key was proven, without any table that
-//! would have to follow the socket from core to core.
+//! The name of a bridge's socket. The holder of the other end reads the proven key from it, so no
+//! table has to follow the socket from core to core.
 //!
 //! ```text
 //!  0     32    40           48       56
 //!  | key | run | connection | number |      in the abstract namespace, integers little-endian
 //! ```
 //!
-//! `run` is a random number of the endpoint: names are unique among all processes of a machine.
+//! `run` is a random number per endpoint, which makes names unique among all processes of a
+//! machine.
 
 use std::io;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -15,7 +16,7 @@ use rustix::net::{SocketAddrUnix, bind, getpeername};
 
 const BYTES: usize = 56;
 
-/// The proven key and the stream that a socket's name tells.
+/// The proven key and the stream identity that are encoded in a socket's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Name {
     /// The Ed25519 key that the peer has proven to own.
@@ -23,12 +24,12 @@ pub(super) struct Name {
     pub(super) run: u64,
     /// The connection that carries the stream.
     pub(super) connection: u64,
-    /// The joint.
+    /// The number of the bridge.
     pub(super) number: u64,
 }
 
 impl Name {
-    /// Gives the name to a socket.
+    /// Binds `socket` to this name.
     pub(super) fn bind(self, socket: &OwnedFd) -> io::Result<()> {
         let mut bytes = [0; BYTES];
         bytes[..32].copy_from_slice(&self.key);
@@ -38,7 +39,7 @@ impl Name {
         Ok(bind(socket, &SocketAddrUnix::new_abstract_name(&bytes)?)?)
     }
 
-    /// The name of the socket at the other end of a pair; `None` if that has none.
+    /// Returns the name of the other end of a socket pair, or `None` if it has none.
     pub(super) fn of_other_end(socket: BorrowedFd<'_>) -> Option<Self> {
         let address = SocketAddrUnix::try_from(getpeername(socket).ok()??).ok()?;
         let bytes: &[u8; BYTES] = address.abstract_name()?.try_into().ok()?;

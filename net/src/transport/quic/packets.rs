@@ -1,4 +1,4 @@
-//! The UDP socket: several packets for each call of the kernel, in both directions.
+//! The UDP socket, which sends and receives several packets per system call.
 
 use std::io::{self, IoSliceMut};
 use std::net::{SocketAddr, SocketAddrV6, UdpSocket};
@@ -8,24 +8,25 @@ use quinn_proto::{EcnCodepoint, Transmit};
 use quinn_udp::{RecvMeta, UdpSocketState};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// Buffers for one call. The kernel fills each with several packets of one sender.
+/// The number of buffers per receive call. The kernel fills each with several packets from one
+/// sender.
 const BUFFER_COUNT: usize = 8;
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Memory of the kernel for packets that wait in the socket, each way, where `net.core.rmem_max` and `wmem_max` allow
-/// it. With the usual 208 KiB it lost a packet in forty while a stream was at full speed.
+/// The socket buffer size in each direction, as far as `net.core.rmem_max` and `wmem_max` allow.
+/// With the default of 208 KiB, one packet in forty was lost while a stream ran at full speed.
 const SOCKET_BYTES: usize = 4 << 20;
 
-/// Most bytes that the kernel cuts into packets for one call.
+/// Maximum bytes that the kernel segments into packets in one call.
 const SEND_BYTES_MAX: usize = 60_000;
-/// Time that a full socket may take to have room again: after that a packet is lost.
+/// Time to wait for space in a full socket before dropping the packet.
 const SEND_PATIENCE: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000_000 };
 
 /// Where a packet came from.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Origin {
     pub(super) from: SocketAddr,
-    /// The own address that it was sent to.
+    /// The local address to which the packet was sent.
     pub(super) to: Option<std::net::IpAddr>,
     pub(super) mark: Option<EcnCodepoint>,
 }
@@ -54,12 +55,13 @@ impl Packets {
         Ok(Self { socket, kernel, is_v6: address.is_ipv6(), buffer })
     }
 
-    /// Whether no router may cut packets, so that the longest packet of a path can be found.
+    /// Returns true if packets cannot be fragmented, which MTU discovery requires.
     pub(super) fn are_whole(&self) -> bool {
         !self.kernel.may_fragment()
     }
 
-    /// The form of an address that the socket reports: one of IPv6 has that for all.
+    /// Returns `address` in the form that the socket reports. An IPv6 socket reports IPv4 addresses
+    /// as IPv4-mapped.
     pub(super) fn form_of(&self, address: SocketAddr) -> SocketAddr {
         match address {
             SocketAddr::V4(it) if self.is_v6 => {
@@ -69,20 +71,20 @@ impl Packets {
         }
     }
 
-    /// Number of packets of a length that one call can send.
+    /// Returns the number of packets of `packet_bytes` bytes that one call can send.
     pub(super) fn count_max(&self, packet_bytes: u16) -> usize {
         let count = SEND_BYTES_MAX / usize::from(packet_bytes.max(1));
         count.clamp(1, self.kernel.max_gso_segments().max(1))
     }
 
-    /// Passes the packets of one call to `take`. Returns whether there were any.
+    /// Receives one batch of packets and passes each to `take`. Returns true if there were any.
     pub(super) fn receive(&mut self, mut take: impl FnMut(Origin, &[u8])) -> bool {
         let mut buffers = self.buffer.chunks_exact_mut(BUFFER_BYTES);
         let mut slices: [IoSliceMut<'_>; BUFFER_COUNT] = std::array::from_fn(|_| {
             IoSliceMut::new(buffers.next().expect("each slice has a buffer"))
         });
         let mut metas = [RecvMeta::default(); BUFFER_COUNT];
-        // An error is no packet; the kernel reports it once.
+        // Treat an error as no packets. The kernel reports it only once.
         let count = self.kernel.recv((&self.socket).into(), &mut slices, &mut metas).unwrap_or(0);
         for (meta, slice) in metas.iter().zip(&slices).take(count) {
             let mark = meta.ecn.and_then(|mark| EcnCodepoint::from_bits(mark as u8));
@@ -103,7 +105,7 @@ impl Packets {
             segment_size: transmit.segment_size,
             src_ip: transmit.src_ip,
         };
-        // It fails only when the socket is full.
+        // Sending fails only if the socket is full.
         while self.kernel.send((&self.socket).into(), &transmit).is_err() {
             let mut waiting = [PollFd::new(&self.socket, PollFlags::OUT)];
             if !poll(&mut waiting, Some(&SEND_PATIENCE)).is_ok_and(|count| count > 0) {

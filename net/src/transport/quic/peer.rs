@@ -12,10 +12,11 @@ use super::REASON_BYTES_MAX;
 use crate::tls::quic_key;
 use crate::transport::DATAGRAM_BYTES_MAX;
 
-/// Most datagrams that wait until a connection is open. Further ones are lost.
+/// Maximum number of datagrams queued until a connection is open. Further datagrams are dropped.
 const HELD_COUNT_MAX: usize = 16;
 
-/// The first byte of each dialled stream. It shows the stream to the peer before its user has written anything.
+/// The first byte of each dialled stream. It makes the stream visible to the peer before the user
+/// has written anything.
 pub(super) const GREETING: [u8; 1] = [1];
 
 /// A connection.
@@ -31,20 +32,20 @@ pub(super) struct Peer {
     dials: VecDeque<OwnedFd>,
     /// Datagrams that wait until the connection is open.
     held: Vec<Vec<u8>>,
-    /// The joint of each stream, by its number.
+    /// The number of each stream's bridge.
     pub(super) joints: BTreeMap<StreamId, u64>,
     /// Datagrams that arrive as streams.
     long: BTreeMap<StreamId, Vec<u8>>,
-    /// When the connection has to be open.
+    /// The deadline of the handshake.
     until: Instant,
-    /// When to test the peer, if it stays silent and has streams.
+    /// When to probe the peer, if it stays idle and has streams.
     test_at: Instant,
     /// The next timer.
     pub(super) due_at: Option<Instant>,
 }
 
 impl Peer {
-    /// A connection that has to be open at `until`.
+    /// Creates a connection whose handshake must complete by `until`.
     pub(super) fn new(
         connection: Connection,
         address: SocketAddr,
@@ -66,7 +67,7 @@ impl Peer {
         }
     }
 
-    /// Called when a packet has arrived.
+    /// Records that a packet has arrived.
     pub(super) fn on_heard(&mut self, now: Instant, silence: Duration) {
         self.test_at = now + silence;
     }
@@ -76,14 +77,15 @@ impl Peer {
         if self.connection.poll_timeout().is_some_and(|at| at <= now) {
             self.connection.handle_timeout(now);
         }
-        // A connection without streams may end, unless datagrams keep it.
+        // A connection without streams may time out, unless datagrams keep it alive.
         if !self.joints.is_empty() && self.test_at <= now {
             self.connection.ping();
             self.test_at = now + silence;
         }
     }
 
-    /// Whether the handshake is still not over: a peer could draw it out for ever.
+    /// Returns true if the handshake has missed its deadline. Without one, a peer could prolong it
+    /// indefinitely.
     pub(super) fn is_late(&self, now: Instant) -> bool {
         self.is_beginning() && self.until <= now
     }
@@ -100,7 +102,7 @@ impl Peer {
         self.due_at = timers.into_iter().flatten().min();
     }
 
-    /// Called when the connection is open.
+    /// Handles the completion of the handshake.
     pub(super) fn on_connected(&mut self) {
         self.key = self.connection.crypto_session().peer_identity().and_then(quic_key);
         for bytes in std::mem::take(&mut self.held) {
@@ -108,23 +110,23 @@ impl Peer {
         }
     }
 
-    /// Wants a stream for a socket.
+    /// Queues a socket that needs a stream.
     pub(super) fn dial(&mut self, socket: OwnedFd) {
         self.dials.push_back(socket);
     }
 
-    /// Opens a stream for the next socket that waits for one, if that is possible now.
+    /// Opens a stream for the next queued socket, if that is possible now.
     pub(super) fn open_stream(&mut self) -> Option<(StreamId, OwnedFd)> {
         if self.key.is_none() || self.dials.is_empty() {
             return None;
         }
         let id = self.connection.streams().open(Dir::Bi)?;
-        // A new stream has room for a byte, or nothing is sent at all.
+        // A new stream accepts one byte unless the connection cannot send at all.
         let _ = self.connection.send_stream(id).write(&GREETING);
         Some((id, self.dials.pop_front()?))
     }
 
-    /// Tells those who wait for a stream why they get none.
+    /// Fails all pending dials with `reason`.
     pub(super) fn fail(&mut self, reason: &str) {
         for socket in self.dials.drain(..) {
             fail_dial(&socket, reason);
@@ -140,11 +142,11 @@ impl Peer {
         }
         let mut datagrams = self.connection.datagrams();
         if datagrams.max_size().is_some_and(|len_max| bytes.len() <= len_max) {
-            // Drops older ones for it, if there is no room.
+            // If the buffer is full, older datagrams are dropped.
             let _ = datagrams.send(Bytes::from(bytes), true);
             return;
         }
-        // Without a further stream the datagram is lost.
+        // If no stream is available, the datagram is dropped.
         let Some(id) = self.connection.streams().open(Dir::Uni) else { return };
         let mut stream = self.connection.send_stream(id);
         if stream.write(&bytes) != Ok(bytes.len()) || stream.finish().is_err() {
@@ -152,7 +154,7 @@ impl Peer {
         }
     }
 
-    /// The next datagram that has arrived in a packet.
+    /// Returns the next datagram that has arrived in a packet.
     pub(super) fn receive_datagram(&mut self) -> Option<Vec<u8>> {
         self.connection.datagrams().recv().map(|bytes| bytes.to_vec())
     }
@@ -195,11 +197,11 @@ impl Peer {
     }
 }
 
-/// Tells a dialling core why its stream is not connected.
+/// Reports to a dialling core why its stream could not be connected.
 pub(super) fn fail_dial(socket: &OwnedFd, reason: &str) {
     let reason = reason.as_bytes();
     let mut bytes = vec![b'-'];
     bytes.extend_from_slice(&reason[..reason.len().min(REASON_BYTES_MAX)]);
-    // The core may have given up.
+    // The core may have abandoned the attempt.
     let _ = rustix::io::write(socket, &bytes);
 }

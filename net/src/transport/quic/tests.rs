@@ -27,7 +27,7 @@ fn driver() -> Driver {
     Driver::new(&options(), Arc::new(shared)).expect("a free port")
 }
 
-/// The first packet of a node that connects.
+/// Returns the Initial packet of a connecting node.
 fn first_packet() -> Vec<u8> {
     let Configs { endpoint, client, .. } = Configs::new(&options());
     let mut protocol = Protocol::new(endpoint, None, true, None);
@@ -49,7 +49,7 @@ fn stranger_costs_short_answer_and_leaves_nothing_behind() {
     assert!(first.len() >= 1_200, "{}", first.len());
     for number in 0..3_000_u16 {
         let packet = match number % 3 {
-            // Somebody who pretends to be at another address each time.
+            // A sender that spoofs a different address each time.
             0 => first.clone(),
             1 => {
                 let mut damaged = first.clone();

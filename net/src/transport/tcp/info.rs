@@ -1,9 +1,9 @@
-//! The kernel's figures of a TCP connection.
+//! The kernel's statistics of a TCP connection (`TCP_INFO`).
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::Duration;
 
-/// The smoothed round-trip time; `None` for what is no connected TCP socket.
+/// Returns the smoothed round-trip time, or `None` if the descriptor is not a connected TCP socket.
 pub(super) fn round_trip(socket: BorrowedFd<'_>) -> Option<Duration> {
     let mut info = std::mem::MaybeUninit::<libc::tcp_info>::zeroed();
     let mut len = libc::socklen_t::try_from(size_of::<libc::tcp_info>()).ok()?;

@@ -1,15 +1,16 @@
-//! Creation of a file: opened, reserved, filled with zeros and synced, with its name.
+//! File creation: open, preallocate, fill with zeros, and sync both the file and its directory
+//! entry.
 //!
 //! ```text
-//! clear -> open -> reserve -> zeros, piece by piece -> sync the file -> sync the directory -> made
+//! clear -> open -> reserve -> zeros, chunk by chunk -> sync the file -> sync the directory -> done
 //!             \________\______________\______________________\___________________\
 //!                                                        remove -> sync the directory -> failed
 //! ```
 //!
-//! An existing file of that name loses it, and is not written to: a snapshot may have the same file
-//! under another name.
+//! An existing file with the same name is unlinked rather than overwritten, because a snapshot may
+//! hold a hard link to it.
 //!
-//! A [`Creation`] is a leaf: it starts nothing, and each call returns the next operation.
+//! A [`Creation`] performs no I/O itself; each call returns the next operation to submit.
 
 use std::ffi::CString;
 use std::io;
@@ -22,13 +23,14 @@ use rustix::io::Errno;
 use crate::disk::port::Work;
 use crate::disk::{BLOCK_BYTES, Buffer, FileId, SyncMethod, zeroed};
 
-/// Size of the pieces in which zeros are written, so that other writes can come in between. Each is made durable: a
-/// sync of another file would have to wait for all that the disk still holds back.
+/// Zeros are written in chunks of this size so that other writes can be interleaved. Each chunk is
+/// made durable; otherwise a sync of another file would have to wait for all the zeros still in the
+/// device's write cache.
 const ZEROS_BYTES: u64 = 256 << 10;
 
 const _: () = assert!(ZEROS_BYTES.is_multiple_of(BLOCK_BYTES as u64));
 
-/// A file to create, and whether it is filled with zeros.
+/// The parameters of a file to create. `is_written` selects whether it is filled with zeros.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NewFile {
     pub(super) file: FileId,
@@ -51,11 +53,11 @@ enum Step {
 /// The result of a step.
 #[derive(Debug)]
 pub(super) enum CreationProgress {
-    /// The next operation.
+    /// The next operation to submit.
     Next(Work),
     /// The file exists and is durable.
     Made(Rc<OwnedFd>),
-    /// The file does not exist; the caller must close the descriptor, if there is one.
+    /// The file was not created. The caller must close the descriptor, if any.
     Failed(io::Error, Option<Rc<OwnedFd>>),
 }
 
@@ -64,7 +66,8 @@ pub(super) enum CreationProgress {
 pub(super) struct Creation {
     pub(super) file: FileId,
     pub(super) bytes: u64,
-    /// True when the file is opened for direct I/O; false after the file system has refused that.
+    /// True if the file is opened for direct I/O; false once the file system has rejected direct
+    /// I/O.
     pub(super) is_direct: bool,
     is_written: bool,
     method: SyncMethod,
@@ -99,7 +102,7 @@ impl Creation {
         }
     }
 
-    /// The first operation.
+    /// Returns the first operation, which unlinks any existing file with this name.
     pub(super) fn clear(&self) -> Work {
         assert_eq!(self.step, Step::Clear);
         Work::Unlink { directory: Rc::clone(&self.directory), name: self.name.clone() }
@@ -113,7 +116,7 @@ impl Creation {
         Work::Open { directory, name, flags, opened: None }
     }
 
-    /// Handles the end of an operation.
+    /// Handles the completion of an operation.
     pub(super) fn on_ended(&mut self, work: Work, result: io::Result<()>) -> CreationProgress {
         if let Work::Open { opened: Some(opened), .. } = work {
             self.descriptor = Some(Rc::new(opened));
@@ -156,7 +159,7 @@ impl Creation {
         let errno = Errno::from_io_error(&error);
         match self.step {
             Step::Clear if errno == Some(Errno::NOENT) => CreationProgress::Next(self.open()),
-            // An existing file that cannot be removed is left alone.
+            // An existing file that cannot be removed is left untouched.
             Step::Clear => CreationProgress::Failed(error, None),
             Step::Open if self.is_direct && errno == Some(Errno::INVAL) => {
                 self.is_direct = false;
@@ -165,7 +168,7 @@ impl Creation {
             Step::Reserve if matches!(errno, Some(Errno::OPNOTSUPP | Errno::NOSYS)) => {
                 self.zeros(0, zeroed(0))
             }
-            // The first error is reported.
+            // Report the original error, not the failure of the cleanup.
             Step::Remove | Step::SyncRemoval => self.fail(),
             Step::Open
             | Step::Reserve
@@ -193,12 +196,12 @@ impl Creation {
         Work::Reserve { descriptor: self.open_descriptor(), bytes: self.bytes }
     }
 
-    /// Writes the next piece, with the buffer of the last one.
+    /// Writes the next chunk of zeros, reusing the previous chunk's buffer.
     fn zeros(&mut self, offset: u64, mut buffer: Buffer) -> CreationProgress {
         assert!(offset < self.bytes);
         self.step = Step::Zeros { offset };
         let len = (self.bytes - offset).min(ZEROS_BYTES);
-        buffer.resize(usize::try_from(len).expect("a piece is small"), 0);
+        buffer.resize(usize::try_from(len).expect("a chunk length fits in usize"), 0);
         let descriptor = self.open_descriptor();
         CreationProgress::Next(Work::Write {
             descriptor,
@@ -241,7 +244,7 @@ mod tests {
         )
     }
 
-    /// Runs the creation up to the opened file, with no earlier file of its name.
+    /// Drives the creation until the file is open, with no existing file of the same name.
     fn opened(it: &mut Creation) -> Work {
         let work = it.clear();
         assert!(matches!(work, Work::Unlink { .. }));
@@ -259,7 +262,7 @@ mod tests {
         work
     }
 
-    /// Zeros are written a piece at a time up to the end.
+    /// Zeros are written one chunk at a time up to the end of the file.
     #[test]
     fn zeros_are_written_piece_by_piece() {
         let bytes = 2 * ZEROS_BYTES + 4096;
@@ -282,7 +285,7 @@ mod tests {
         assert!(matches!(it.on_ended(work, Ok(())), CreationProgress::Made(_)));
     }
 
-    /// A file that does not fit is removed for good and the failure told.
+    /// A file that does not fit on the disk is removed, and the original error is reported.
     #[test]
     fn file_without_room_is_removed_and_reported() {
         let mut it = creation(4096, false);
@@ -299,7 +302,7 @@ mod tests {
         assert_eq!(Errno::from_io_error(&error), Some(Errno::NOSPC));
     }
 
-    /// A file whose name cannot be cleared is not made and the one there not touched.
+    /// If the existing file cannot be unlinked, creation fails and leaves that file untouched.
     #[test]
     fn creation_leaves_an_unremovable_file_alone() {
         let mut it = creation(4096, true);
@@ -311,7 +314,8 @@ mod tests {
         assert_eq!(Errno::from_io_error(&error), Some(Errno::BUSY));
     }
 
-    /// Where direct io and reserving are refused the file is buffered and written.
+    /// If direct I/O and preallocation are unsupported, the file uses buffered I/O and is filled
+    /// with zeros.
     #[test]
     fn creation_falls_back_to_buffered_writes() {
         let mut it = creation(4096, false);

@@ -22,7 +22,7 @@ fn direct_disk_is_a_disk() {
     }
 }
 
-/// What was written is there when the directory is opened again.
+/// Written data is still present after the directory is reopened.
 #[test]
 fn writes_survive_reopening() {
     for method in METHODS {
@@ -59,7 +59,7 @@ fn file_that_does_not_fit_leaves_nothing_behind() {
     done(&mut disk, create(1, false));
 }
 
-/// The space of a removed file is given back in steps.
+/// The space of a removed file is released incrementally.
 #[test]
 fn removed_file_is_freed_in_steps() {
     let directory = tempfile::tempdir().unwrap();
@@ -75,7 +75,7 @@ fn removed_file_is_freed_in_steps() {
     let blocks = || std::fs::metadata(&link).unwrap().blocks();
     let mut left = blocks();
     while disk.free_some(16 * BLOCK_BYTES as u64) {
-        // No step is reported.
+        // Truncation steps produce no completions.
         while !disk.under_way.is_empty() {
             disk.port.drive(true).unwrap();
             disk.advance();
@@ -93,7 +93,7 @@ fn removed_file_is_freed_in_steps() {
     assert!(now.is_err() || !now.unwrap().starts_with(directory.path()));
 }
 
-/// A snapshot has files of the log under names of its own.
+/// A snapshot holds hard links to WAL segments, so removing a segment must not truncate it.
 #[test]
 fn removed_file_stays_whole_under_its_other_name() {
     let (directory, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -161,7 +161,7 @@ fn missing_directory_is_refused_by_name() {
     assert!(error.to_string().contains("/nowhere/at/all"));
 }
 
-/// A file made anew leaves the one alone that a snapshot has.
+/// Recreating a file does not modify the old file that a snapshot links to.
 #[test]
 fn recreated_file_spares_the_snapshots_link() {
     for method in METHODS {

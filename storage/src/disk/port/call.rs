@@ -1,4 +1,4 @@
-//! One step of a disk operation: an entry for io_uring, or the same as a system call.
+//! One step of a disk operation, expressed as an io_uring entry or as the equivalent system call.
 
 use std::ffi::c_char;
 use std::os::fd::RawFd;
@@ -20,7 +20,7 @@ pub(super) enum Call {
     Close(RawFd),
 }
 
-// SAFETY: the pointers are only used by `execute`, whose caller vouches for them.
+// SAFETY: the pointers are dereferenced only by `execute`, whose caller guarantees their validity.
 unsafe impl Send for Call {}
 
 impl Call {
@@ -46,13 +46,14 @@ impl Call {
         }
     }
 
-    /// Makes the call, and blocks. The result is that of io_uring: negative for an error number.
+    /// Makes the blocking system call. As in io_uring, a negative result is a negated errno.
     ///
     /// # Safety
     ///
-    /// Its memory and its descriptor are valid, and nothing else uses the memory meanwhile.
+    /// The call's memory and descriptor must be valid, and nothing else may access the memory
+    /// during the call.
     pub(super) unsafe fn execute(self) -> i32 {
-        // SAFETY: as the caller vouches. Lengths, and so results, are below 2^31.
+        // SAFETY: guaranteed by the caller. Lengths, and therefore results, are below 2^31.
         let result = unsafe {
             match self {
                 Self::Read { fd, bytes, len, offset } => {

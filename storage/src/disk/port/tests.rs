@@ -34,15 +34,16 @@ impl World {
         self.port.next_submission().unwrap()
     }
 
-    /// Reports the end of an operation, and returns what reaches the disk.
+    /// Reports the completion of an operation, and returns what is delivered to the disk's inbox.
     fn complete(&self, token: u64, result: i32) -> Option<Ended> {
-        // SAFETY: no ring has the operation; none of those told here as done has opened anything.
+        // SAFETY: the operation was never submitted to a ring, and none of these tests completes an
+        // open.
         unsafe { self.port.complete(token, result) };
         self.inbox.borrow_mut().pop_front()
     }
 }
 
-/// A ring of the callers carries out what the port hands out.
+/// The caller's own ring can execute the port's submissions.
 #[test]
 fn callers_ring_runs_the_ports_operations() {
     let world = World::new();
@@ -54,12 +55,12 @@ fn callers_ring_runs_the_ports_operations() {
     let mut uring = IoUring::new(8).unwrap();
     let mut submission_count = 0;
     while let Some(Submission { entry, token }) = world.port.next_submission() {
-        // SAFETY: the port keeps what the entry points to until it is told of the end.
+        // SAFETY: the port keeps the entry's memory alive until the completion is reported.
         unsafe { uring.submission().push(&entry.user_data(token << 8)).unwrap() };
         assert_eq!(world.port.in_flight(), 1);
         uring.submit_and_wait(1).unwrap();
         let completion = uring.completion().next().unwrap();
-        // SAFETY: the ring has just named the end of the operation.
+        // SAFETY: the ring has just reported this completion.
         unsafe { world.port.complete(completion.user_data() >> 8, completion.result()) };
         submission_count += 1;
     }
@@ -72,7 +73,7 @@ fn callers_ring_runs_the_ports_operations() {
     assert_eq!(bytes, [7; 8192]);
 }
 
-/// What was done in part goes on where a sector begins.
+/// A short transfer resumes at a sector boundary.
 #[test]
 fn short_transfer_resumes_at_a_sector() {
     let world = World::new();
@@ -136,7 +137,7 @@ fn dropped_port_frees_nothing_that_kernel_may_use() {
 }
 
 #[test]
-#[should_panic(expected = "an operation ends once")]
+#[should_panic(expected = "an operation completes only once")]
 fn token_is_told_of_once() {
     let world = World::new();
     world.start(1, world.read(4096));

@@ -1,5 +1,5 @@
-//! Threads that make a port's system calls, for a core without io_uring. They are started as calls overlap, and end with
-//! the port.
+//! Worker threads that make a port's system calls when io_uring is unavailable. They are spawned on
+//! demand as calls overlap, and exit when the port is dropped.
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use crossbeam_channel::{Receiver, Sender, unbounded};
 
 use super::call::Call;
 
-/// Enough that reads do not wait behind the syncs of some logs.
+/// Large enough that reads do not queue behind the syncs of several WALs.
 const THREAD_COUNT_MAX: usize = 16;
 
 type Channel<T> = (Sender<(u64, T)>, Receiver<(u64, T)>);
@@ -17,7 +17,7 @@ pub(super) struct Workers {
     /// Calls and their results, each with its token.
     calls: Channel<Call>,
     results: Channel<i32>,
-    /// The event descriptor that wakes the core.
+    /// The eventfd that wakes the core.
     pub(super) bell: Arc<OwnedFd>,
     thread_count: usize,
 }
@@ -27,14 +27,16 @@ impl Workers {
         Self { calls: unbounded(), results: unbounded(), bell: Arc::new(bell), thread_count: 0 }
     }
 
-    /// Starts one of `in_flight` calls.
+    /// Starts a call. `in_flight` is the number of calls in flight, including this one.
     ///
     /// # Safety
     ///
-    /// As [`Call::execute`], until [`Workers::poll`] returns the token; for ever, if this is dropped before.
+    /// The requirements of [`Call::execute`] must hold until [`Workers::poll`] returns the token,
+    /// or indefinitely if the pool is dropped before that.
     pub(super) unsafe fn start(&mut self, token: u64, call: Call, in_flight: usize) {
         let serve = |results: &Sender<_>, bell: &OwnedFd, (token, call): (u64, Call)| {
-            // SAFETY: as the caller vouches. Both sends fail only when nobody waits any more.
+            // SAFETY: guaranteed by the caller. Both notifications fail only if the receiver is
+            // gone.
             let _ = results.send((token, unsafe { call.execute() }));
             let _ = rustix::io::write(bell, &1_u64.to_ne_bytes());
         };
@@ -43,7 +45,7 @@ impl Workers {
                 (self.calls.1.clone(), self.results.0.clone(), Arc::clone(&self.bell));
             let thread =
                 std::thread::Builder::new().name("gridkv-disk".to_owned()).spawn(move || {
-                    // It has inherited the processor of a pinned core.
+                    // Undo the CPU affinity inherited from the pinned core thread.
                     if let Ok(mask) =
                         rustix::thread::sched_getaffinity(Some(rustix::process::getpid()))
                     {
@@ -54,13 +56,13 @@ impl Workers {
             self.thread_count += usize::from(thread.is_ok());
         }
         if self.thread_count == 0 {
-            // The process may start no more threads.
+            // No thread could be spawned, so execute the call inline.
             return serve(&self.results.0, &self.bell, (token, call));
         }
         self.calls.0.send((token, call)).expect("a receiver is kept");
     }
 
-    /// The token and the result of a call that has ended.
+    /// Returns the token and the result of a completed call.
     pub(super) fn poll(&self) -> Option<(u64, i32)> {
         self.results.1.try_recv().ok()
     }

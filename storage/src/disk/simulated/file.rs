@@ -1,12 +1,12 @@
-//! One simulated file: its durable content, and later writes that may be lost.
+//! One simulated file: its durable contents, and the later writes that a crash may lose.
 //!
 //! ```text
-//! durable    block 0 | block 1 | block 2 | ...        remains after a crash
-//! volatile             v1, v2                         completed, not synced: the newest is read
+//! durable    block 0 | block 1 | block 2 | ...        survives a crash
+//! volatile             v1, v2                         completed, not synced; reads see the newest
 //! ```
 //!
-//! A version is *doomed* when the sync that should make it durable has failed, and the kernel has
-//! marked it as clean all the same: reads return it until the next crash, and no sync makes it durable.
+//! A version is *doomed* if the sync that should have made it durable failed and the kernel marked
+//! it as clean anyway. Reads return it until the next crash, but no sync makes it durable.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,7 +19,7 @@ use crate::disk::BLOCK_BYTES;
 /// Size of the unit that a disk writes atomically, in bytes.
 const SECTOR_BYTES: usize = 512;
 
-/// Most versions kept of one block: an older one counts as durable.
+/// Maximum number of volatile versions per block. Older versions are treated as durable.
 const VERSION_COUNT_MAX: usize = 16;
 
 /// The content of a block after a write.
@@ -35,7 +35,7 @@ pub(super) struct File {
 }
 
 impl File {
-    /// A file of `bytes`, all of them durable.
+    /// Creates a file whose contents, `bytes`, are all durable.
     pub(super) const fn new(bytes: Vec<u8>) -> Self {
         Self { durable: bytes, volatile: BTreeMap::new() }
     }
@@ -48,7 +48,7 @@ impl File {
         &self.durable
     }
 
-    /// The content that reads return.
+    /// Returns the contents that reads see.
     pub(super) fn visible(&self) -> Vec<u8> {
         let mut bytes = vec![0; self.len()];
         self.read(0, &mut bytes);
@@ -60,7 +60,7 @@ impl File {
         start..(start + BLOCK_BYTES).min(self.len())
     }
 
-    /// Fills `buffer` with the content after all finished writes.
+    /// Fills `buffer` with the contents after all completed writes.
     pub(super) fn read(&self, offset: usize, buffer: &mut [u8]) {
         assert!(offset.is_multiple_of(BLOCK_BYTES));
         buffer.copy_from_slice(&self.durable[offset..offset + buffer.len()]);
@@ -71,7 +71,7 @@ impl File {
         }
     }
 
-    /// Applies a finished write that needs a sync.
+    /// Applies a completed write that is not durable until synced.
     pub(super) fn write(&mut self, offset: usize, bytes: &[u8], now: u64) {
         assert!(offset + bytes.len() <= self.len());
         for (chunk, index) in bytes.chunks_exact(BLOCK_BYTES).zip(offset / BLOCK_BYTES..) {
@@ -79,7 +79,7 @@ impl File {
         }
     }
 
-    /// Applies a finished durable write; other writes are not affected.
+    /// Applies a completed durable write. Other writes are not affected.
     pub(super) fn write_durable(&mut self, offset: usize, bytes: &[u8]) {
         assert!(offset + bytes.len() <= self.len());
         for index in (offset / BLOCK_BYTES)..((offset + bytes.len()) / BLOCK_BYTES) {
@@ -88,8 +88,8 @@ impl File {
         self.durable[offset..offset + bytes.len()].copy_from_slice(bytes);
     }
 
-    /// Applies a failed write: any of its sectors may be written, and any of its blocks may be read
-    /// and yet never become durable.
+    /// Applies a failed write. Any of its sectors may be written, and any of its blocks may become
+    /// visible to reads without ever becoming durable.
     pub(super) fn write_badly(&mut self, offset: usize, bytes: &[u8], now: u64, rng: &mut Rng) {
         assert!(offset + bytes.len() <= self.len());
         for (chunk, index) in bytes.chunks_exact(BLOCK_BYTES).zip(offset / BLOCK_BYTES..) {
@@ -147,8 +147,8 @@ impl File {
         }
     }
 
-    /// Applies a failed sync that started at `started_at`: some of the blocks that it covers are
-    /// durable, some are marked as clean without being written, and some are unchanged.
+    /// Applies a failed sync that started at `started_at`. Each block that it covers becomes
+    /// durable, is marked as clean without being written, or stays unchanged.
     pub(super) fn sync_badly(&mut self, started_at: u64, rng: &mut Rng, counts: &mut Counts) {
         let indices: Vec<usize> = self.volatile.keys().copied().collect();
         for index in indices {
@@ -166,7 +166,7 @@ impl File {
         }
     }
 
-    /// Loses data that is not durable: of each block independently all, nothing, or some sectors.
+    /// Applies a crash. Each block that is not durable is independently kept, lost or torn.
     pub(super) fn crash(&mut self, rng: &mut Rng, counts: &mut Counts) {
         for (index, mut versions) in std::mem::take(&mut self.volatile) {
             let block = self.block(index);
@@ -191,13 +191,13 @@ impl File {
         }
     }
 
-    /// Applies a write that a crash has interrupted: each sector is old or new.
+    /// Applies a torn write, interrupted by a crash: each sector is either old or new.
     pub(super) fn tear(&mut self, offset: usize, bytes: &[u8], rng: &mut Rng) {
-        assert!(self.volatile.is_empty(), "a crash leaves what is durable");
+        assert!(self.volatile.is_empty(), "only durable data remains after a crash");
         mix_sectors(&mut self.durable[offset..offset + bytes.len()], bytes, rng);
     }
 
-    /// Flips one bit, in durable and later content.
+    /// Flips one bit in the durable contents and in all volatile versions.
     pub(super) fn flip(&mut self, offset: usize, bit: u8) {
         self.durable[offset] ^= 1 << bit;
         for version in self.volatile.get_mut(&(offset / BLOCK_BYTES)).into_iter().flatten() {
@@ -205,7 +205,7 @@ impl File {
         }
     }
 
-    /// Changes the length, with zeros at the end of a longer file.
+    /// Truncates the file or extends it with zeros.
     pub(super) fn resize(&mut self, len: usize) {
         self.durable = self.visible();
         self.volatile.clear();
@@ -213,7 +213,7 @@ impl File {
     }
 }
 
-/// Copies about half of the sectors; all or none are possible, too.
+/// Copies each sector with probability one half.
 fn mix_sectors(into: &mut [u8], from: &[u8], rng: &mut Rng) {
     for (into, from) in into.chunks_mut(SECTOR_BYTES).zip(from.chunks(SECTOR_BYTES)) {
         if rng.bool() {

@@ -28,7 +28,7 @@ fn create(block_count: u64) -> Op {
 const SYNC: Op = Op::Sync { file: FILE };
 const DELETE: Op = Op::Delete { file: FILE };
 
-/// Runs one operation, with no other under way.
+/// Runs one operation while no other is in flight.
 fn run(disk: &mut SimulatedDisk, op: Op) -> Completion {
     let id = disk.start(op);
     disk.wait().unwrap();
@@ -43,7 +43,7 @@ fn done(disk: &mut SimulatedDisk, op: Op) -> Option<Buffer> {
     completion.buffer
 }
 
-/// A disk with a file of `block_count` blocks.
+/// Returns a disk with one file of `block_count` blocks.
 fn disk(seed: u64, block_count: u64) -> SimulatedDisk {
     let mut disk = SimulatedDisk::new(seed, Faults::NONE);
     done(&mut disk, create(block_count));
@@ -54,7 +54,7 @@ fn error_of(completion: &Completion) -> Option<i32> {
     completion.result.as_ref().err().and_then(io::Error::raw_os_error)
 }
 
-/// The first byte of each block of the file.
+/// Returns the first byte of each block of the file.
 fn firsts(disk: &SimulatedDisk) -> Vec<u8> {
     disk.bytes(FILE).unwrap().chunks(BLOCK_BYTES).map(|it| it[0]).collect()
 }
@@ -85,7 +85,7 @@ fn waiting_for_nothing_is_refused() {
     assert!(disk.wait().is_err());
     disk.start(read(0, 1));
     disk.wait().unwrap();
-    // A finished operation that was not polled ends the next wait at once.
+    // A completion that has not been polled makes the next wait return immediately.
     disk.wait().unwrap();
     assert!(disk.poll().is_some());
     assert!(disk.poll().is_none());
@@ -107,7 +107,7 @@ fn read_sees_the_writes_that_ended_before() {
     }
 }
 
-/// A read may see some blocks of a write under way.
+/// A read may see some blocks of an in-flight write.
 #[test]
 fn read_may_see_a_partial_write() {
     let mut seen = BTreeSet::new();
@@ -121,7 +121,7 @@ fn read_may_see_a_partial_write() {
     assert_eq!(seen, BTreeSet::from([(0, 0), (0, 5), (5, 0), (5, 5)]));
 }
 
-/// A write that has ended but was not synced is kept lost or torn by blocks.
+/// A crash keeps, loses or tears each block of a completed but unsynced write.
 #[test]
 fn unsynced_write_is_kept_lost_or_torn() {
     let (mut kept, mut lost, mut torn) = (0, 0, 0);
@@ -148,7 +148,7 @@ fn unsynced_write_is_kept_lost_or_torn() {
     assert!(torn > 100);
 }
 
-/// A block written twice may come back as of either write.
+/// After a crash, a block that was written twice may hold the data of either write.
 #[test]
 fn rewritten_block_may_show_either_write() {
     let mut outcomes = BTreeSet::new();
@@ -187,7 +187,7 @@ fn sync_covers_writes_completed_before_it() {
     assert!(later_was_lost);
 }
 
-/// A sync keeps the version that it covers when the block is written again meanwhile.
+/// A sync makes the version that it covers durable, even if the block is rewritten concurrently.
 #[test]
 fn sync_keeps_its_version_of_rewritten_block() {
     let mut outcomes = BTreeSet::new();
@@ -253,13 +253,13 @@ fn crash_drops_operations_under_way() {
     assert!(store.read_now(FILE, 0, &mut zeroed(BLOCK_BYTES)).is_err());
     assert_eq!(disk.under_way_count(), 0);
     assert_eq!(disk.bytes(FILE), before);
-    // A handle opened after the crash has one.
+    // A handle cloned after the crash works.
     let mut next = disk.clone();
     done(&mut next, write(0, filled(1, 4), true));
     assert_eq!(firsts(&disk), [4]);
 }
 
-/// A file under construction may be absent short or there after a crash.
+/// After a crash, a file that was being created may be absent, short or complete.
 #[test]
 fn crash_leaves_new_file_absent_short_or_whole() {
     let mut lengths = BTreeSet::new();
@@ -274,7 +274,7 @@ fn crash_leaves_new_file_absent_short_or_whole() {
     assert_eq!(lengths, BTreeSet::from([None, Some(0), Some(BLOCK), Some(2 * BLOCK)]));
 }
 
-/// A file being removed may be there after a crash and one removed is not.
+/// A crash may undo an in-flight removal, but never a completed one.
 #[test]
 fn crash_undoes_only_unfinished_removals() {
     let mut outcomes = BTreeSet::new();
@@ -292,7 +292,7 @@ fn crash_undoes_only_unfinished_removals() {
     assert_eq!(outcomes, BTreeSet::from([0, 1]));
 }
 
-/// A file made in place of another is empty and durable.
+/// A file that replaces another is zeroed and durable.
 #[test]
 fn replaced_file_is_empty_and_durable() {
     let mut disk = disk(5, 1);
@@ -312,7 +312,7 @@ fn operations_on_a_missing_file_fail() {
     done(&mut disk, create(1));
     let late = run(&mut disk, read(1, 1));
     assert_eq!(late.result.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
-    // A file under creation does not exist yet; one under removal does not exist any more.
+    // Operations fail while the file is still being created or is already being removed.
     disk.start(DELETE);
     let refused = disk.start(SYNC);
     loop {
@@ -324,7 +324,7 @@ fn operations_on_a_missing_file_fail() {
     }
 }
 
-/// A read that began before its file was removed is answered.
+/// A read submitted before its file was removed succeeds.
 #[test]
 fn read_outlives_removal_of_its_file() {
     for seed in 0..SEED_COUNT {
@@ -341,7 +341,7 @@ fn read_outlives_removal_of_its_file() {
     }
 }
 
-/// What a failed sync has forgotten is read and not brought back by the next sync.
+/// Blocks dropped by a failed sync remain readable, but the next sync does not make them durable.
 #[test]
 fn failed_sync_loses_its_blocks_for_good() {
     let mut lost = 0;
@@ -395,7 +395,7 @@ fn reads_fail_when_told_to() {
     assert_eq!(disk.counts().failed_read_count, 2);
 }
 
-/// A file that does not fit is refused and not there.
+/// Creating a file that does not fit fails and leaves no file.
 #[test]
 fn file_without_room_is_refused() {
     let mut disk = disk(1, 2);
@@ -426,7 +426,7 @@ fn slow_operation_takes_many_polls() {
     assert_eq!(disk.counts().slow_count, 10);
 }
 
-/// A killed process leaves what was written durable or not.
+/// Killing the process preserves written data, whether or not it is durable.
 #[test]
 fn killed_process_keeps_unsynced_writes() {
     let (mut under_way_seen, mut lost_later) = (false, false);
@@ -467,7 +467,7 @@ fn damage_is_seen_by_reads_and_survives_crash() {
     assert_eq!(SimulatedDisk::new(1, Faults::NONE).flip_random_bit(&mut Rng::with_seed(1)), None);
 }
 
-/// An image holds what is durable and begins the same disk again.
+/// An image contains the durable data and recreates the same disk.
 #[test]
 fn image_reproduces_the_durable_disk() {
     let mut disk = disk(1, 2);
@@ -486,7 +486,7 @@ fn image_reproduces_the_durable_disk() {
     assert_eq!(copies[1].files(), [(FILE, 2 * BLOCK)]);
 }
 
-/// A run with all kinds of events.
+/// Runs a random workload that triggers every kind of event.
 fn story(seed: u64) -> (u64, Counts, Image) {
     let mut rng = Rng::with_seed(seed);
     let faults = Faults {
@@ -531,7 +531,7 @@ fn same_seed_is_the_same_run() {
 }
 
 #[test]
-#[should_panic(expected = "nothing is under way on it")]
+#[should_panic(expected = "cannot create a file with operations in flight")]
 fn file_is_not_made_while_it_is_read() {
     let mut disk = disk(1, 1);
     disk.start(read(0, 1));
@@ -539,7 +539,7 @@ fn file_is_not_made_while_it_is_read() {
 }
 
 #[test]
-#[should_panic(expected = "does not make its file longer")]
+#[should_panic(expected = "must not extend its file")]
 fn write_behind_the_end_is_the_callers_mistake() {
     disk(1, 1).start(write(1, filled(1, 1), false));
 }

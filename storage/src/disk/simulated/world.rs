@@ -1,9 +1,11 @@
-//! The shared state of a simulated disk's handles: files, operations under way, time and randomness.
+//! The state shared by a simulated disk's handles: files, in-flight operations, time and
+//! randomness.
 //!
 //! # Invariants
 //!
-//! - An operation takes effect when it ends; before that, parts of it may be visible.
-//! - All random decisions come from one generator, in an order that depends on the calls alone.
+//! - An operation takes effect when it completes. Before that, parts of it may be visible.
+//! - All random decisions come from one generator, in an order that depends only on the sequence of
+//!   calls.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -16,17 +18,17 @@ use super::file::File;
 use super::{Counts, Faults};
 use crate::disk::{BLOCK_BYTES, Buffer, Completion, FileId, Op, OpId};
 
-/// Most polls that a normal operation takes; the least is one.
+/// Maximum number of polls that a normal operation takes. The minimum is one.
 const POLL_COUNT_MAX: u64 = 8;
-/// Most polls that a slow operation takes in addition.
+/// Maximum number of additional polls that a slow operation takes.
 const SLOW_POLL_COUNT_MAX: u64 = 1_000;
 
-/// An operation that has not ended.
+/// An in-flight operation.
 struct UnderWay {
     id: OpId,
     op: Op,
     started_at: u64,
-    /// The error of the operation, decided at its start.
+    /// The error with which the operation will fail, if that was decided at submission.
     refusal: Option<io::Error>,
     /// True for a read whose buffer is already filled.
     is_filled: bool,
@@ -35,9 +37,9 @@ struct UnderWay {
 /// The cause of an interruption.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
-    /// The machine loses its power.
+    /// The machine loses power.
     Crash,
-    /// The process is killed; the machine goes on.
+    /// The process is killed while the machine keeps running.
     Kill,
 }
 
@@ -45,18 +47,18 @@ pub(super) struct DiskState {
     pub(super) faults: Faults,
     pub(super) counts: Counts,
     pub(super) files: BTreeMap<FileId, File>,
-    /// Bytes of removed files that were not given back.
+    /// Bytes of removed files that have not been released yet.
     pub(super) unfreed_bytes: u64,
-    /// The present epoch: handles of earlier ones have no effect.
+    /// The current epoch. Handles from earlier epochs are inert.
     pub(super) epoch: u64,
-    /// The poll from which on no operation ends, until the crash.
+    /// The poll at which power is lost. No operation completes from then until the crash.
     powerless_from: Option<u64>,
     pub(super) event_hash: u64,
     rng: Rng,
     /// Number of polls so far.
     now: u64,
     next_id: u64,
-    /// Operations by the poll in which they end, then in random order.
+    /// In-flight operations, ordered by the poll at which they complete, with random tie-breaking.
     under_way: BTreeMap<(u64, u64, OpId), UnderWay>,
     ended: VecDeque<Completion>,
 }
@@ -103,7 +105,8 @@ impl DiskState {
         self.count(&op);
         let refusal = self.refusal(&op);
         let mut it = UnderWay { id, op, started_at: self.now, refusal, is_filled: false };
-        // A concurrent write may be visible to a read or not, so the buffer is filled now or at the end.
+        // A read may or may not see a concurrent write, so fill the buffer either now or on
+        // completion.
         let is_filled = self.rng.bool() && it.refusal.is_none();
         if let Op::Read { file, offset, buffer } = &mut it.op
             && is_filled
@@ -133,7 +136,7 @@ impl DiskState {
                 return Err(Errno::IO.into());
             }
             if self.under_way.is_empty() {
-                return Err(io::Error::other("an operation is under way"));
+                return Err(io::Error::other("cannot wait for I/O: no operation is in flight"));
             }
             self.pass();
         }
@@ -162,7 +165,8 @@ impl DiskState {
         Ok(())
     }
 
-    /// Interrupts all operations, each done in part, and applies the losses of a crash.
+    /// Interrupts all in-flight operations, applying each partially. For a crash, also drops
+    /// unsynced data.
     pub(super) fn cut_off(&mut self, end: End) {
         self.ended.clear();
         if end == End::Crash {
@@ -325,7 +329,8 @@ impl DiskState {
         Ok(())
     }
 
-    /// Fills a buffer with the content after all finished writes, and perhaps with blocks of writes under way.
+    /// Fills a buffer with the contents after all completed writes, plus random blocks of in-flight
+    /// writes.
     fn fill(&mut self, id: FileId, offset: u64, buffer: &mut Buffer) {
         let file = self.files.get(&id).expect("a file outlives its reads");
         let start = to_usize(offset);
@@ -345,7 +350,7 @@ impl DiskState {
         }
     }
 
-    /// Fills the buffers of reads that began before their file was removed.
+    /// Fills the buffers of reads that were submitted before their file was removed.
     fn fill_reads_of(&mut self, id: FileId) {
         let mut under_way = std::mem::take(&mut self.under_way);
         for it in under_way.values_mut().filter(|it| it.refusal.is_none() && !it.is_filled) {
@@ -359,12 +364,13 @@ impl DiskState {
         self.under_way = under_way;
     }
 
-    /// Operations under way on a file, without those that will fail.
+    /// Returns the in-flight operations on a file, excluding those already known to fail.
     fn on_file(&self, file: FileId) -> impl Iterator<Item = &UnderWay> {
         self.under_way.values().filter(move |it| it.op.file() == file && it.refusal.is_none())
     }
 
-    /// The error of an operation that cannot be done, if its caller could not know that.
+    /// Returns the error for an operation that cannot succeed, in cases that are not a bug in the
+    /// caller.
     fn refusal(&self, op: &Op) -> Option<io::Error> {
         match op {
             Op::Create { .. } => None,
@@ -399,14 +405,17 @@ impl DiskState {
             Op::Create { file, bytes, .. } => {
                 assert!(*bytes > 0);
                 assert!(bytes.is_multiple_of(BLOCK_BYTES as u64));
-                // A read of a removed file does not touch the next file of its name.
+                // A read of a removed file does not conflict with a new file of the same name.
                 let is_gone = !self.files.contains_key(file);
                 let is_quiet = self.on_file(*file).all(|it| is_gone && it.is_filled);
-                assert!(is_quiet, "a file is created while nothing is under way on it");
+                assert!(is_quiet, "cannot create a file with operations in flight");
             }
             Op::Delete { file } => {
                 let is_quiet = self.on_file(*file).all(|it| matches!(it.op, Op::Read { .. }));
-                assert!(is_quiet, "a file is removed while nothing but reads is under way on it");
+                assert!(
+                    is_quiet,
+                    "cannot remove a file with operations other than reads in flight"
+                );
             }
             Op::Write { file, offset, buffer, .. } => {
                 assert!(offset.is_multiple_of(BLOCK_BYTES as u64));
@@ -414,7 +423,7 @@ impl DiskState {
                 assert!(!buffer.is_empty());
                 if let Some(file) = self.files.get(file) {
                     let end = to_usize(*offset) + buffer.len();
-                    assert!(end <= file.len(), "a write does not make its file longer");
+                    assert!(end <= file.len(), "a write must not extend its file");
                 }
             }
             Op::Sync { .. } | Op::Read { .. } => {}
@@ -435,7 +444,8 @@ impl DiskState {
     }
 
     fn chance(&mut self, probability: f64) -> bool {
-        // A number is always drawn, so that the random stream does not depend on the faults that are on.
+        // Always draw a number, so that the random stream does not depend on which faults are
+        // enabled.
         self.rng.f64() < probability
     }
 

@@ -1,9 +1,11 @@
-//! Slots that leave a store, and come back with records of other nodes, which may be older.
+//! Slots that move away from a store and later return with records from other nodes, which may be
+//! older.
 
 use super::*;
 
 impl Run {
-    /// Forgets a stretch of tokens, as if their slots left the store, and takes some back with older versions.
+    /// Purges a token range as if its slots had moved away, then rewrites some keys with older
+    /// versions.
     pub(super) fn forget(&mut self) {
         let (one, other) = (self.key(), self.key());
         let (one, other) = (contract::token_of(&one), contract::token_of(&other));
@@ -13,7 +15,7 @@ impl Run {
         while let Some(at) = from {
             from = self.store.forget(at, last, budget);
             if from == Some(at) {
-                // The log has no room: a part is forgotten.
+                // The WAL is out of space, so only part of the range was purged.
                 break;
             }
         }
@@ -21,7 +23,7 @@ impl Run {
         if end < first {
             return;
         }
-        // What was written together is there in part.
+        // A purge may remove part of a batch.
         self.joined.clear();
         let position = self.store.appended();
         let floor = self.store.floor();

@@ -1,11 +1,11 @@
-//! Several keys written together: after a crash all of them are there, or none.
+//! Atomic batches: after a crash, either all of their writes are present or none.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 
 impl Run {
-    /// Writes several keys together.
+    /// Writes several keys as one batch.
     pub(super) fn write_joined(&mut self) {
         let keys: BTreeSet<Vec<u8>> = (0..self.rng.u32(2..12)).map(|_| self.key()).collect();
         let mut written = Vec::new();
@@ -38,7 +38,8 @@ impl Run {
         self.done.joined += 1;
     }
 
-    /// Checks that each group is there as a whole or not at all, except for keys deleted since.
+    /// Checks that each batch is present either completely or not at all, ignoring keys deleted
+    /// since.
     pub(super) fn check_joined(&mut self, found: &BTreeMap<Vec<u8>, Version>) {
         for (first, keys) in std::mem::take(&mut self.joined) {
             let versions: Vec<_> = keys.iter().filter_map(|key| found.get(key)).collect();

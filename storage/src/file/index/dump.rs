@@ -1,4 +1,4 @@
-//! The index as bytes: its parts in the order of their positions.
+//! Serialization of the index: its partitions in position order.
 //!
 //! ```text
 //!  0        4          8         12     16
@@ -7,9 +7,10 @@
 //!  +--------+----------+---------+------+------------------+-----------------+
 //! ```
 //!
-//! The depths of the parts determine their prefixes: the first part begins at 0, each other one where
-//! the one before it ends, and the last one ends where the positions do. A dump is invalid if the
-//! parts do not fit together, or if entries are not in order or outside the prefix of their part.
+//! The depths of the partitions determine their prefixes: the first partition starts at 0, each
+//! subsequent one starts where its predecessor ends, and the last one ends at the end of the
+//! position space. A dump is invalid if the partitions do not tile that space, or if entries are
+//! unsorted or outside their partition's prefix.
 
 use super::entry::{ENTRY_DUMP_BYTES, EXTRA_DUMP_BYTES, Entry, Extra, ROOT_BITS};
 use super::part::Part;
@@ -17,12 +18,12 @@ use super::{DEPTH_MAX, Index};
 use crate::file::format::u32_at;
 
 const HEADER_BYTES: usize = 16;
-/// Most entries of a part in a valid dump, which bounds the memory used before the dump is
-/// verified.
+/// Maximum number of entries per partition in a valid dump. It bounds the memory allocated before
+/// the dump is verified.
 const COUNT_MAX: usize = 1 << 16;
 
 impl Index {
-    /// Size of the dump, in bytes.
+    /// Returns the size of the dump, in bytes.
     pub(crate) fn dump_bytes(&self) -> u64 {
         let bytes = self.parts.iter().map(|part| {
             HEADER_BYTES
@@ -32,7 +33,7 @@ impl Index {
         bytes.sum::<usize>() as u64
     }
 
-    /// Writes the index, a part at a time.
+    /// Serializes the index, one partition at a time.
     pub(crate) fn dump<E>(&self, write: &mut dyn FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
         let mut out = Vec::new();
         let mut position = 0;
@@ -54,22 +55,22 @@ impl Index {
     }
 }
 
-/// An index that is being read from a dump in pieces. Before the checksum is verified, its data is
-/// used for bounds only: memory is at most a few times the number of bytes read.
+/// Incrementally rebuilds an index from a dump. The data is untrusted until the checksum is
+/// verified, so memory use is bounded by a small multiple of the bytes read.
 pub(crate) struct Dumped {
     index: Index,
-    /// Position at which the next part begins; `None` at the end.
+    /// Position at which the next partition starts; `None` after the last one.
     next: Option<u64>,
     rest: Vec<u8>,
 }
 
 impl Dumped {
-    /// The state before the first piece.
+    /// Creates a reader that expects the first chunk.
     pub(crate) fn new() -> Self {
         Self { index: Index::without_parts(), next: Some(0), rest: Vec::new() }
     }
 
-    /// Adds the next piece; `None` when it cannot be part of a dump.
+    /// Consumes the next chunk. Returns `None` if the dump is invalid.
     pub(crate) fn take(&mut self, piece: &[u8]) -> Option<()> {
         let mut bytes = std::mem::take(&mut self.rest);
         bytes.extend_from_slice(piece);
@@ -97,7 +98,7 @@ impl Dumped {
         Some(())
     }
 
-    /// Adds the next part, if it begins at the right position.
+    /// Adds the next partition, provided that its position is aligned to its depth.
     fn add(
         &mut self,
         depth: u8,
@@ -118,7 +119,7 @@ impl Dumped {
         Some(())
     }
 
-    /// The index, if its parts are complete.
+    /// Returns the index if the dump is complete.
     pub(crate) fn finish(self) -> Option<Index> {
         (self.next.is_none() && self.rest.is_empty()).then_some(self.index)
     }

@@ -1,4 +1,4 @@
-//! The index entry of a key, in 26 bytes.
+//! The 26-byte index entry of a key.
 //!
 //! ```text
 //!            63                                 8 7              0
@@ -11,25 +11,26 @@
 //!  half      fingerprint, low
 //! ```
 //!
-//! The first byte of the position is that of the entry's part of the index. `t` marks a tombstone.
-//! `e` marks an entry with an [`Extra`] for values that do not fit: an expiry, a payload of 16 KiB
-//! or more, a node number from 64 on, a timestamp after the year 2500. Entries are ordered by
-//! position, then by fingerprint.
+//! The first byte of the position is implied by the entry's partition. `t` marks a tombstone. `e`
+//! marks an entry with an [`Extra`], which holds the fields that do not fit: an expiry, a payload
+//! of 16 KiB or more, a node id of 64 or more, or a timestamp after the year 2500. Entries are
+//! ordered by position, then by fingerprint.
 //!
-//! # Probability of a collision
+//! # Collision probability
 //!
-//! Keys of one hash tag share 14 bits of their position, which leaves 50 bits and the 28 of the fingerprint.
-//! Among ten million such keys, some two have the same bits with a probability of 10^14 / 2 / 2^78, which is
-//! below 10^-9 (2 in 10^10). Among ten million keys without a common tag, the probability is 10^-14.
+//! Keys with the same hash tag share 14 bits of their position, which leaves 50 bits plus the 28
+//! bits of the fingerprint. Among ten million such keys, the probability that any two collide is
+//! 10^14 / 2 / 2^78, or about 2 in 10^10, which is below 10^-9. Among ten million keys without a
+//! common tag, the probability is 10^-14.
 
 use gridkv_cluster::{NodeId, Timestamp, Version, WallTime};
 
 use crate::disk::FileId;
 use crate::file::format::{self, GRANULE_BYTES, SEGMENT_BYTES_MAX, u64_at};
 
-/// First bits of a position, which entries do not store.
+/// Number of leading position bits that entries do not store.
 pub(super) const ROOT_BITS: u32 = 8;
-/// Bits of a key's second hash.
+/// Number of bits of a key's second hash.
 pub(crate) const FINGERPRINT_BITS: u32 = 28;
 
 /// Bits of a fingerprint in word 0, in word 1, and in the half word.
@@ -54,7 +55,7 @@ const NODE_MASK: u64 = (1 << NODE_BITS) - 1;
 const TOMBSTONE: u64 = 2;
 const HAS_EXTRA: u64 = 1;
 
-/// Most files that entries can refer to.
+/// Maximum number of files that entries can refer to.
 pub(crate) const FILE_COUNT_MAX: u32 = 1 << FILE_BITS;
 
 const _: () = assert!(size_of::<Entry>() == ENTRY_DUMP_BYTES);
@@ -63,12 +64,12 @@ const _: () = assert!(format::FINGERPRINT_BITS <= FINGERPRINT_BITS);
 const _: () = assert!(FILE_SHIFT + FILE_BITS == u64::BITS);
 const _: () = assert!(SEGMENT_BYTES_MAX <= (GRANULE_MASK as usize + 1) * GRANULE_BYTES);
 
-/// Identifies a key; two keys share it with a probability of one in 2^92.
+/// Identifies a key in the index. Two given keys collide with probability 2^-92.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Ident {
     /// Position of the key's token in the shard.
     pub(crate) position: u64,
-    /// [`FINGERPRINT_BITS`] bits of another hash.
+    /// [`FINGERPRINT_BITS`] bits of a second hash of the key.
     pub(crate) fingerprint: u32,
 }
 
@@ -79,7 +80,7 @@ pub(crate) struct Place {
     pub(crate) offset: u32,
 }
 
-/// The data of a record in the index.
+/// The metadata that the index holds for a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Indexed {
     pub(crate) place: Place,
@@ -92,7 +93,7 @@ pub(crate) struct Indexed {
 }
 
 impl Indexed {
-    /// True when there is a value that can expire.
+    /// Returns true if the record has a value with an expiry.
     pub(super) const fn can_expire(&self) -> bool {
         self.expires_at.is_some() && !self.is_tombstone
     }
@@ -106,7 +107,7 @@ impl Indexed {
     }
 }
 
-/// The part of an [`Ident`] that an entry stores, which defines the order of entries.
+/// The bits of an [`Ident`] that an entry stores. They define the sort order of entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Sort {
     /// The position without its first byte, then the first bits of the fingerprint.
@@ -126,7 +127,7 @@ impl Sort {
         }
     }
 
-    /// The ident, in the part of the index whose positions begin with `root`.
+    /// Reconstructs the full key id for a partition whose positions start with the byte `root`.
     pub(super) const fn ident(self, root: u8) -> Ident {
         let high = (self.high & ((1 << HIGH_BITS) - 1)) as u32;
         Ident {
@@ -136,14 +137,14 @@ impl Sort {
     }
 }
 
-/// The values that do not fit into an entry.
+/// Overflow storage for the fields that do not fit into an entry.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Extra {
     pub(super) sort: Sort,
     version: Version,
     expires_at: Option<WallTime>,
     payload_bytes: u32,
-    /// True when the value was freed, so that it does not expire any more.
+    /// True if the value has been freed, so that it no longer needs to expire.
     has_ended: bool,
 }
 
@@ -151,11 +152,11 @@ pub(super) struct Extra {
 pub(super) struct Entry([u8; ENTRY_DUMP_BYTES]);
 
 impl Entry {
-    /// Stands where an entry will be.
+    /// Placeholder for an entry that is about to be written.
     pub(super) const ZERO: Self = Self([0; ENTRY_DUMP_BYTES]);
 
-    /// The entry of a record, with the values that do not fit.
-    // As for `Gathered::add`, which needs it.
+    /// Packs a record's metadata into an entry and, if it does not fit, an extra.
+    // Inlined for the same reason as its caller, `Gathered::add`.
     #[inline(always)]
     pub(super) fn new(sort: Sort, known: &Indexed) -> (Self, Option<Extra>) {
         let (mut middle, mut rest) = (u64::from(sort.low >> LOW_BITS), place_bits(known.place));
@@ -179,7 +180,7 @@ impl Entry {
         bytes[..8].copy_from_slice(&sort.high.to_le_bytes());
         bytes[8..16].copy_from_slice(&middle.to_le_bytes());
         bytes[16..24].copy_from_slice(&rest.to_le_bytes());
-        #[expect(clippy::cast_possible_truncation, reason = "the lower half is meant")]
+        #[expect(clippy::cast_possible_truncation, reason = "keeps the low half intentionally")]
         bytes[24..].copy_from_slice(&(sort.low as u16).to_le_bytes());
         (Self(bytes), extra)
     }
@@ -211,13 +212,13 @@ impl Entry {
         }
     }
 
-    /// Changes the place of the record.
+    /// Changes the location of the record.
     pub(super) fn set_place(&mut self, place: Place) {
         let kept = self.word(2) & ((1 << GRANULE_SHIFT) - 1);
         self.0[16..24].copy_from_slice(&(kept | place_bits(place)).to_le_bytes());
     }
 
-    /// The data of the entry and its extra.
+    /// Unpacks the metadata from the entry and its extra.
     #[inline]
     pub(super) fn known(&self, extra: Option<&Extra>) -> Indexed {
         let place = self.place();
@@ -244,9 +245,9 @@ fn place_bits(place: Place) -> u64 {
     u64::from(place.file.0) << FILE_SHIFT | granule << GRANULE_SHIFT
 }
 
-/// Bytes of an entry, in a dump and in memory.
+/// Size of an entry in bytes, both in a dump and in memory.
 pub(super) const ENTRY_DUMP_BYTES: usize = 26;
-/// Bytes of an extra in a dump.
+/// Size of an extra in a dump, in bytes.
 pub(super) const EXTRA_DUMP_BYTES: usize = 40;
 
 impl Entry {
@@ -257,7 +258,7 @@ impl Entry {
 
     /// Reads an entry from a dump.
     pub(super) fn read(bytes: &[u8]) -> Self {
-        Self(bytes.try_into().expect("an entry is cut out of a dump whole"))
+        Self(bytes.try_into().expect("the slice holds exactly one entry"))
     }
 }
 
@@ -279,7 +280,7 @@ impl Extra {
     }
 
     /// Reads an extra from a dump.
-    #[expect(clippy::cast_possible_truncation, reason = "the fields were of these types")]
+    #[expect(clippy::cast_possible_truncation, reason = "the fields were written from these types")]
     pub(super) fn read(bytes: &[u8]) -> Self {
         let (expires_at, node) = (u64_at(bytes, 8), u64_at(bytes, 24));
         Self {

@@ -1,15 +1,15 @@
-//! Records on their way into the index, many at a time.
+//! Bulk loading of records into the index.
 //!
-//! Recovery finds records in the order of the log, which is a random one for the index: put one by
-//! one, nearly each of them would miss the processor's cache. So they are gathered by the first byte
-//! of their positions. Each of these groups is then sorted and merged into its parts, all within the
-//! cache, and a part gets an array of the right size at once.
+//! Recovery finds records in WAL order, which is random with respect to the index, so inserting
+//! them one by one would cause a CPU cache miss for nearly every record. Instead, they are grouped
+//! by the first byte of their position. Each group is then sorted and merged into its partitions
+//! while it fits in the cache, and each partition allocates an array of the right size once.
 
 use super::entry::{Entry, Extra, Ident, Indexed, ROOT_BITS, Sort};
 
 /// Records for [`Index::merge`](super::Index::merge), in compact form.
 pub(crate) struct Gathered {
-    /// The records of each first byte.
+    /// The records, grouped by the first byte of their position.
     groups: Vec<Group>,
     len: usize,
 }
@@ -18,22 +18,22 @@ pub(crate) struct Gathered {
 #[derive(Default)]
 pub(super) struct Group {
     pub(super) entries: Vec<Entry>,
-    /// The extras of those entries that have one, in the same order.
+    /// The extras of the entries that have one, in the same order.
     pub(super) extras: Vec<Extra>,
 }
 
-/// A change that a merge makes.
+/// A change made by a merge.
 pub(crate) enum Merged<'a> {
-    /// The index refers to this record from here on.
+    /// The index now refers to this record.
     Added(&'a Indexed),
-    /// It no longer refers to this one, which it was said to before.
+    /// The index no longer refers to this record, which was previously reported as added.
     Outdated(&'a Indexed),
 }
 
 impl Gathered {
-    /// Without records, but with memory for about `count`.
+    /// Creates an empty batch with capacity for about `count` records.
     pub(crate) fn with_room(count: usize) -> Self {
-        // Nearly no group has more than this, unless positions crowd.
+        // Almost no group exceeds this size, unless positions are clustered.
         let room = (count >> ROOT_BITS) + 4 * (count >> ROOT_BITS).isqrt();
         let group = || Group { entries: Vec::with_capacity(room), extras: Vec::new() };
         Self { groups: (0..1 << ROOT_BITS).map(|_| group()).collect(), len: 0 }
@@ -43,7 +43,7 @@ impl Gathered {
         self.len
     }
 
-    // Recovery calls this for each record: without a call, the record stays in registers.
+    // Recovery calls this for every record. Inlining keeps the record in registers.
     #[inline(always)]
     pub(crate) fn add(&mut self, ident: Ident, known: &Indexed) {
         let (entry, extra) = Entry::new(Sort::of(ident), known);
@@ -65,8 +65,8 @@ impl Group {
         entry.known(extra.map(|at| &self.extras[at]))
     }
 
-    /// Fills the group with the newest record of each key in `all`, in order. Of two with the same
-    /// version, the later one is used.
+    /// Fills this group with the newest record of each key in `all`, in sorted order. If two
+    /// records have the same version, the later one wins.
     pub(super) fn fill_sorted(
         &mut self,
         all: &Self,
@@ -104,19 +104,19 @@ impl Group {
         assert!(self.entries.is_empty() == all.entries.is_empty(), "each key has a newest record");
     }
 
-    /// Bits for the place of an entry in the group.
+    /// Returns a mask that covers any array index into the group.
     const fn place_mask(&self) -> u64 {
         (self.entries.len().next_power_of_two() - 1) as u64
     }
 
-    /// Sorts the places of the entries by the entries, and then by themselves. The upper bits of each
-    /// value in `order` are those of the entry's position.
+    /// Fills `order` with the indices of the entries, sorted by entry and then by index. The upper
+    /// bits of each element hold the upper bits of the entry's position.
     fn sort_places(&self, order: &mut Vec<u64>) {
         let mask = self.place_mask();
         order.clear();
         order.extend((0..).zip(&self.entries).map(|(at, entry)| entry.sort().high & !mask | at));
         order.sort_unstable();
-        // Few entries share these bits, unless they are those of one key.
+        // Few entries share these bits, unless they belong to the same key.
         for alike in order.chunk_by_mut(|one, next| (one ^ next) & !mask == 0) {
             if alike.len() > 1 {
                 alike
@@ -125,7 +125,8 @@ impl Group {
         }
     }
 
-    /// For each entry the number of extras before it; nothing if there are none at all.
+    /// Returns, for each entry, the number of extras that precede it. Empty if the group has no
+    /// extras.
     fn extra_places(&self) -> Vec<u32> {
         if self.extras.is_empty() {
             return Vec::new();
@@ -137,7 +138,7 @@ impl Group {
             place
         };
         let places = self.entries.iter().map(place_of).collect();
-        assert_eq!(count as usize, self.extras.len(), "an entry that says so has an extra");
+        assert_eq!(count as usize, self.extras.len(), "every flagged entry has an extra");
         places
     }
 }

@@ -1,17 +1,20 @@
-//! The index: the place of each key's record, and the data that must be known without reading it.
+//! The in-memory index: the location of each key's record, and the metadata needed without reading
+//! it.
 //!
-//! The keys themselves are on disk. The index distinguishes them by 92 bits: the key's position in
-//! the shard, which is its token, and 28 bits of a second hash whose seed is a secret of the
-//! directory. Keys of one hash tag share 14 of these bits. Even then the probability that any two
-//! of ten million keys collide is below 10^-9, less than that of a memory error; a lookup also
-//! compares the key that it has read. See [`entry`] for the numbers.
+//! The keys themselves stay on disk. The index identifies a key by 92 bits: its position in the
+//! shard, derived from its token, and 28 bits of a second hash seeded with a per-directory secret.
+//! Keys with the same hash tag share 14 of these bits. Even then, the probability that any two of
+//! ten million keys collide is below 10^-9, which is less than that of a memory error. A lookup
+//! also compares the key that it reads from disk. See [`entry`] for the calculation.
 //!
-//! As in the [table](crate::table), the first bits of a position select a part through a
-//! [trie](crate::table::trie). A full part splits in two at the first bit in which its positions
-//! differ, and prefixes skipped by this get empty parts. So millions of positions with the same
-//! first bits cost no more than others. A walk over the index is in token order.
+//! As in the [table](crate::table), the leading bits of a position select a partition through a
+//! [trie](crate::table::trie). A full partition splits in two at the first bit in which its
+//! positions differ, and any prefixes skipped in the process get empty partitions. Millions of
+//! positions with a common prefix therefore cost no more than uniformly distributed ones. A scan of
+//! the index is in token order.
 //!
-//! A new entry moves at most the entries of one part that splits. A cleared index is freed in steps.
+//! An insertion moves at most the entries of one splitting partition. A cleared index is freed
+//! incrementally.
 
 mod dump;
 mod entry;
@@ -35,17 +38,17 @@ use self::part::{ENTRY_COUNT_MAX, Part};
 use crate::table::chunks::{Chunks, Elements};
 use crate::table::trie::Trie;
 
-/// Longest prefix of a part, in bits. Only keys whose tokens are nearly equal share more bits, and
-/// hardly more than two do so by chance; their part grows instead.
+/// Maximum prefix length of a partition, in bits. Only keys with nearly equal tokens share more
+/// bits, and rarely do more than two by chance. Their partition grows instead of splitting.
 const DEPTH_MAX: u8 = 48;
-/// Number of parts per chunk.
+/// Number of partitions per chunk.
 const CHUNK_LEN: usize = 64;
 
-/// Positions that [`Index::prefetch`] handles at once.
+/// Number of positions that [`Index::prefetch`] handles per batch.
 const PREFETCH_BATCH: usize = 32;
 
-/// Cost of a due entry in the budget of a search: removing and handling it takes longer than
-/// checking some that are not due.
+/// Budget charged for finding an expired entry. Removing and handling it costs as much as checking
+/// several unexpired ones.
 const FOUND_COST: usize = 8;
 
 const _: () = assert!(size_of::<Part>() <= 72);
@@ -57,7 +60,7 @@ pub(crate) struct Totals {
     pub(crate) expiring_key_count: u64,
     pub(crate) expiry_sum_ms: u128,
     pub(crate) tombstone_count: u64,
-    /// Bytes of keys and values, without tombstones.
+    /// Bytes of keys and values, excluding tombstones.
     pub(crate) payload_bytes: u64,
 }
 
@@ -88,24 +91,24 @@ pub(crate) struct Index {
     parts: Chunks<Part, CHUNK_LEN>,
     totals: Totals,
     part_bytes: u64,
-    /// An upper bound of all timestamps in the index.
+    /// An upper bound on all timestamps in the index.
     timestamp_max: Timestamp,
-    /// Number of the part at which the search for due entries continues.
+    /// Number of the partition at which the expiry sweep resumes.
     sweep: u32,
-    /// The part and the place of the last search: an entry is mostly looked up just before it is
-    /// changed.
+    /// Partition and array index of the most recent search. An entry is usually looked up just
+    /// before it is changed.
     latest: Cell<(u32, usize)>,
-    /// Cleared indexes, the oldest first.
+    /// Cleared indexes that are not fully freed yet, oldest first.
     leaving: VecDeque<Leaving>,
 }
 
-/// A cleared index, which is freed part by part.
+/// A cleared index that is being freed one partition at a time.
 struct Leaving {
     trie: Trie,
     parts: Elements<Part>,
-    /// Memory of the list of parts.
+    /// Memory used by the list of partitions, in bytes.
     list_bytes: u64,
-    /// Memory of the remaining parts, in bytes.
+    /// Memory used by the remaining partitions, in bytes.
     part_bytes: u64,
 }
 
@@ -114,7 +117,7 @@ impl Leaving {
         self.trie.bytes() + self.list_bytes + self.part_bytes
     }
 
-    /// Frees one part, or a node of the trie. Returns true when nothing is left.
+    /// Frees one partition or one trie node. Returns true once nothing is left.
     fn step(&mut self) -> bool {
         if let Some(part) = self.parts.next() {
             self.part_bytes -= part.bytes();
@@ -126,7 +129,7 @@ impl Leaving {
 }
 
 impl Index {
-    /// An index without entries.
+    /// Creates an empty index.
     pub(crate) fn new() -> Self {
         let mut index = Self::without_parts();
         for root in 0..1_u64 << ROOT_BITS {
@@ -149,7 +152,8 @@ impl Index {
         }
     }
 
-    /// Adds a part for the positions with the prefix of `position`, which belonged to one other part.
+    /// Adds a partition for the prefix of `position`. That prefix previously belonged to a single
+    /// other partition.
     fn add(&mut self, position: u64, part: Part) {
         self.part_bytes += part.bytes();
         let depth = part.depth();
@@ -161,7 +165,7 @@ impl Index {
         self.parts.at(self.trie.leaf(position))
     }
 
-    /// The data of a key.
+    /// Returns the metadata of a key.
     #[inline]
     pub(crate) fn find(&self, ident: Ident) -> Option<Indexed> {
         let number = self.trie.leaf(ident.position);
@@ -172,7 +176,8 @@ impl Index {
         found.ok().map(|at| part.known(at))
     }
 
-    /// Place of an entry in its part, or the place where it would be inserted.
+    /// Returns the array index of an entry in its partition, or the index at which it would be
+    /// inserted.
     fn search(&self, number: u32, sort: Sort) -> Result<usize, usize> {
         let part = self.parts.at(number);
         match self.latest.get() {
@@ -181,7 +186,7 @@ impl Index {
         }
     }
 
-    /// Prefetches the memory that searches for these positions will touch. A hint.
+    /// Prefetches the memory that searches for these positions will access. This is only a hint.
     pub(crate) fn prefetch(&self, positions: impl IntoIterator<Item = u64>) {
         let mut positions = positions.into_iter().peekable();
         while positions.peek().is_some() {
@@ -196,7 +201,7 @@ impl Index {
         }
     }
 
-    /// Sets the data of a key. Returns the old data.
+    /// Sets the metadata of a key and returns the previous metadata.
     pub(crate) fn put(&mut self, ident: Ident, known: &Indexed) -> Option<Indexed> {
         let sort = Sort::of(ident);
         let mut number = self.trie.leaf(ident.position);
@@ -228,8 +233,8 @@ impl Index {
         before
     }
 
-    /// Adds the gathered records that are the newest of their keys. Of two with the same version, the one that was added
-    /// later is used.
+    /// Inserts each batched record that is the newest of its key. If two records have the same
+    /// version, the one added later wins.
     pub(crate) fn merge(&mut self, gathered: &mut Gathered, tell: &mut dyn FnMut(Merged<'_>)) {
         let (mut sorted, mut order) = (Group::default(), Vec::new());
         for (root, group) in gathered.take() {
@@ -239,7 +244,7 @@ impl Index {
         }
     }
 
-    /// Merges entries that are in order, each for another key.
+    /// Merges sorted entries with distinct keys.
     fn merge_sorted(
         &mut self,
         root: u8,
@@ -279,18 +284,18 @@ impl Index {
         assert!(extras.is_empty(), "each extra has an entry");
     }
 
-    /// Most bytes of memory that a new key at a position adds to the index, without values that do
-    /// not fit into an entry.
+    /// Returns the maximum number of bytes by which a new key at `position` can grow the index,
+    /// excluding any extra.
     pub(crate) fn growth_bytes_max(&self, position: u64) -> u64 {
         let part = self.part(position);
         let Some(depth) = split_depth(part) else { return part.growth_bytes() };
         let count = usize::from(depth - part.depth());
-        // Two arrays waste more by rounding than one does, and one of them gets another entry.
+        // Two arrays lose more to rounding than one, and one of them also receives the new entry.
         let rounding = part.bytes() / 2;
         self.trie.growth_bytes_max(position, depth) + self.parts.growth_bytes_max(count) + rounding
     }
 
-    /// Changes the place of a key's record, if it is still `from`.
+    /// Changes the location of a key's record, provided that it is still `from`.
     pub(crate) fn relocate(&mut self, ident: Ident, from: Place, to: Place) -> bool {
         let number = self.trie.leaf(ident.position);
         let found = self.search(number, Sort::of(ident));
@@ -304,7 +309,7 @@ impl Index {
         }
     }
 
-    /// Removes a key. Returns its data.
+    /// Removes a key and returns its metadata.
     pub(crate) fn remove(&mut self, ident: Ident) -> Option<Indexed> {
         let number = self.trie.leaf(ident.position);
         let at = self.search(number, Sort::of(ident)).ok()?;
@@ -317,7 +322,8 @@ impl Index {
         Some(known)
     }
 
-    /// Frees the spare capacity of the part that has this position, which would count against the memory limit.
+    /// Frees the spare capacity of the partition that contains `position`, so that it does not
+    /// count against the memory limit.
     pub(crate) fn shrink(&mut self, position: u64) {
         let part = self.parts.at_mut(self.trie.leaf(position));
         self.part_bytes -= part.bytes();
@@ -325,16 +331,16 @@ impl Index {
         self.part_bytes += part.bytes();
     }
 
-    /// Splits a part in two, whose prefixes have `depth` bits. They differ in the last one and have the others in common
-    /// with the position `inside`. If the part's prefix was shorter by more than this bit, the prefixes in between get
-    /// empty parts.
+    /// Splits a partition into two with prefixes of `depth` bits. The prefixes differ in their last
+    /// bit and share the others with the position `inside`. If the original prefix was more than
+    /// one bit shorter, the prefixes in between get empty partitions.
     fn split(&mut self, number: u32, inside: u64, depth: u8) {
         let part = self.parts.at_mut(number);
         let before = part.depth();
         self.part_bytes -= part.bytes();
         let upper = part.split(depth);
         self.part_bytes += part.bytes();
-        // The longest prefix comes first, so that each node of the trie gets its final size at once.
+        // Add the longest prefix first, so that each trie node is allocated at its final size.
         self.add(inside | last_bit(depth), upper);
         for depth in (before + 1..depth).rev() {
             let other = inside ^ last_bit(depth);
@@ -342,8 +348,9 @@ impl Index {
         }
     }
 
-    /// Visits entries in the order of their positions, from `from` to `to` and perhaps some after that,
-    /// until about `budget` were visited; always whole parts. Returns the next position; `None` at the end.
+    /// Visits entries in position order from `from` to `to`, until about `budget` have been
+    /// visited. Always finishes a partition, so it may visit entries past `to`. Returns the
+    /// position at which to resume, or `None` at the end.
     pub(crate) fn walk(
         &self,
         from: u64,
@@ -371,24 +378,26 @@ impl Index {
         }
     }
 
-    /// A random entry, chosen by `part_choice` and `choice`; `None` when the chosen place is empty.
-    /// All entries have the same probability, however positions crowd: each part is chosen equally
-    /// often, and one with few entries mostly yields none.
+    /// Samples an entry using the random numbers `part_choice` and `choice`. Returns `None` if the
+    /// chosen slot is empty. This is rejection sampling: every partition is chosen equally often
+    /// and a sparse one usually yields nothing, so all entries are equally likely however the
+    /// positions cluster.
     pub(crate) fn draw(&self, part_choice: u64, choice: u64) -> Option<(Ident, Indexed)> {
         let part = self.parts.at(self.part_at_random(part_choice));
         let at = usize::try_from(choice % part.len().max(ENTRY_COUNT_MAX) as u64).ok()?;
         (at < part.len()).then(|| (part.ident(at), part.known(at)))
     }
 
-    /// The number of a random part, each with the same probability.
+    /// Returns the number of a uniformly random partition.
     fn part_at_random(&self, choice: u64) -> u32 {
         let product = u128::from(choice) * u128::from(self.parts.len());
-        u32::try_from(product >> 64).expect("a product with a fraction is below the count")
+        u32::try_from(product >> 64).expect("the scaled value is below the partition count")
     }
 
-    /// A random entry that `accept`s, from at most `budget` parts in a row. `part_choice` selects the first
-    /// part, and `choice` the entry at which the search begins; it goes round, over at most `budget` entries.
-    /// If the parts are the whole index, and every entry is accepted, all have the same probability.
+    /// Returns a random entry that satisfies `accept`, from at most `budget` consecutive
+    /// partitions. `part_choice` selects the first partition and `choice` the first entry. The
+    /// search wraps around and examines at most `budget` entries. If the partitions cover the
+    /// entire index and every entry is accepted, the choice is uniform.
     pub(crate) fn entry_from(
         &self,
         part_choice: u64,
@@ -415,8 +424,8 @@ impl Index {
         None
     }
 
-    /// A key that is due. Reduces `budget` by about the number of entries checked, and by
-    /// [`FOUND_COST`] for the key. Repeated calls go round the whole index.
+    /// Returns an expired key. Deducts from `budget` roughly the number of entries examined, plus
+    /// [`FOUND_COST`] for the key. Repeated calls cycle through the entire index.
     pub(crate) fn next_due(&mut self, budget: &mut usize, now: WallTime) -> Option<Ident> {
         if self.totals.expiring_key_count == 0 {
             return None;
@@ -437,16 +446,18 @@ impl Index {
         None
     }
 
-    /// True when an entry has a version up to `version`. May have to check all entries.
+    /// Returns true if any entry has a version up to `version`. May examine all entries.
     pub(crate) fn has_through(&self, version: Version) -> bool {
         let is_old = |part: &Part| (0..part.len()).any(|at| part.known(at).version <= version);
         self.parts.iter().any(is_old)
     }
 
-    /// Removes all entries with versions up to `version`. Returns the remaining ones, whose number
-    /// also bounds the time. The memory of removed entries is freed later, by [`Index::free_some`].
+    /// Removes all entries with versions up to `version` and returns the remaining ones, whose
+    /// number also bounds the running time. The memory of the removed entries is freed later by
+    /// [`Index::free_some`].
     ///
-    /// Only parts that may have newer entries are searched, and none if the index has no newer entry.
+    /// Only partitions that may contain newer entries are searched, and none at all if the index
+    /// has no newer entry.
     pub(crate) fn clear(&mut self, version: Version) -> Vec<(Ident, Indexed)> {
         let mut before = std::mem::replace(self, Self::new());
         let mut left = Vec::new();
@@ -468,7 +479,7 @@ impl Index {
         left
     }
 
-    /// Frees about `budget` parts of cleared indexes.
+    /// Frees about `budget` partitions of cleared indexes.
     pub(crate) fn free_some(&mut self, budget: usize) {
         for _ in 0..budget {
             let Some(leaving) = self.leaving.front_mut() else { return };
@@ -478,33 +489,35 @@ impl Index {
         }
     }
 
-    /// True when cleared memory remains to be freed.
+    /// Returns true if memory of a cleared index remains to be freed.
     pub(crate) fn is_freeing(&self) -> bool {
         !self.leaving.is_empty()
     }
 
-    /// The sums over all entries.
+    /// Returns the sums over all entries.
     pub(crate) const fn totals(&self) -> &Totals {
         &self.totals
     }
 
-    /// Memory of the index in bytes, with cleared memory that is not freed yet.
+    /// Returns the memory used by the index in bytes, including cleared memory that is not freed
+    /// yet.
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.bytes() + self.leaving.iter().map(Leaving::bytes).sum::<u64>()
     }
 
-    /// Memory of the index in bytes, without cleared memory.
+    /// Returns the memory used by the index in bytes, excluding cleared memory.
     pub(crate) const fn bytes(&self) -> u64 {
         self.trie.bytes() + self.parts.bytes() + self.part_bytes
     }
 }
 
-/// Length of the prefixes into which a part splits before its next entry; `None` when it grows instead.
+/// Returns the prefix length at which a partition must split before its next insertion, or `None`
+/// if it should grow instead.
 fn split_depth(part: &Part) -> Option<u8> {
     if part.len() < ENTRY_COUNT_MAX { None } else { part.split_depth(&[]) }
 }
 
-/// The last bit of a prefix of `depth` bits.
+/// Returns the mask of the last bit of a `depth`-bit prefix.
 const fn last_bit(depth: u8) -> u64 {
     1 << (64 - depth as u32)
 }

@@ -1,8 +1,8 @@
-//! The entries whose positions have a common prefix, as one sorted array.
+//! A partition of the index: a sorted array of the entries whose positions share a prefix.
 //!
-//! The bits after the common prefix are spread evenly, so a search begins at the place that the
-//! entry would have if they were spread perfectly: a few entries from its actual place. Arrays grow
-//! along the size classes of the allocator, and on average an eighth of them is unused.
+//! The bits after the prefix are uniformly distributed, so lookups use interpolation search, which
+//! starts within a few entries of the target. Arrays grow along the allocator's size classes,
+//! leaving an eighth of their capacity unused on average.
 
 use std::ops::Range;
 
@@ -14,22 +14,22 @@ use super::gather::Merged;
 use crate::processor::prefetch_line;
 use crate::table::heap::allocation_bytes;
 
-/// Number of entries at which a part splits.
+/// Number of entries at which a partition splits.
 pub(super) const ENTRY_COUNT_MAX: usize = 256;
 
-/// A search checks this many entries one by one, then halves the rest: positions of a hash tag
-/// crowd in parts with other entries.
+/// A search scans this many entries linearly and then falls back to binary search. The fallback is
+/// needed because the positions of one hash tag can cluster within a partition.
 const STEPS_MAX: usize = 12;
 
-/// Nine of ten entries are at most this far from the second guess.
+/// Nine out of ten entries are within this distance of the second guess.
 const AROUND: usize = 3;
 
 pub(super) struct Part {
     entries: Vec<Entry>,
     extras: Vec<Extra>,
-    /// An upper bound of all timestamps in the part.
+    /// An upper bound on all timestamps in the partition.
     timestamp_max: Timestamp,
-    /// A lower bound of all expiries in the part.
+    /// A lower bound on all expiries in the partition.
     expiry_next: WallTime,
     /// Number of bits that the positions share.
     depth: u8,
@@ -38,7 +38,8 @@ pub(super) struct Part {
 }
 
 impl Part {
-    /// An empty part for the positions that share the first `depth` bits with `position`.
+    /// Creates an empty partition for the positions that share their first `depth` bits with
+    /// `position`.
     pub(super) const fn new(position: u64, depth: u8) -> Self {
         assert!(depth as u32 >= ROOT_BITS);
         Self {
@@ -51,9 +52,9 @@ impl Part {
         }
     }
 
-    /// A part from the entries and extras of a dump, for the positions that share the first `depth`
-    /// bits with `position`. `None` when they are not in order or outside that range, or when an
-    /// extra is missing.
+    /// Builds a partition from the entries and extras of a dump, for the positions that share their
+    /// first `depth` bits with `position`. Returns `None` if the entries are unsorted or out of
+    /// range, or if an extra is missing.
     pub(super) fn of(
         position: u64,
         depth: u8,
@@ -75,7 +76,8 @@ impl Part {
         Some(part)
     }
 
-    /// True when all extras are present, and all entries are in order and within the part.
+    /// Returns true if all extras are present and all entries are sorted and within the partition's
+    /// range.
     fn is_consistent(&self, position: u64) -> bool {
         let with_extra = self.entries.iter().filter(|entry| entry.has_extra());
         let ends = [self.entries.first(), self.entries.last()].into_iter().flatten();
@@ -90,18 +92,19 @@ impl Part {
         self.depth
     }
 
-    /// The first position after the part that contains `inside`; 0 stands for the end.
+    /// Returns the first position after the partition, given any position `inside` it. Wraps to 0
+    /// for the last partition.
     pub(super) const fn end(&self, inside: u64) -> u64 {
         let span = 1_u64 << (64 - self.depth as u32);
         (inside & !(span - 1)).wrapping_add(span)
     }
 
-    /// The identity of the key at a place.
+    /// Returns the key id of the entry at index `at`.
     pub(super) fn ident(&self, at: usize) -> Ident {
         self.entries[at].sort().ident(self.root)
     }
 
-    /// The data of all entries, in order.
+    /// Returns the metadata of all entries, in order.
     pub(super) fn all_known(&self) -> impl Iterator<Item = Indexed> {
         (0..self.len()).map(|at| self.known(at))
     }
@@ -122,21 +125,21 @@ impl Part {
         self.timestamp_max
     }
 
-    /// Memory of the arrays, in bytes.
+    /// Returns the memory used by the arrays, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         let entries = allocation_bytes(self.entries.capacity() * size_of::<Entry>());
         let extras = allocation_bytes(self.extras.capacity() * size_of::<Extra>());
         (entries + extras) as u64
     }
 
-    /// Place of an entry if positions were spread perfectly.
+    /// Returns the index that an entry would have if positions were perfectly uniform.
     #[inline]
     pub(super) fn first_guess(&self, sort: Sort) -> usize {
         self.expected(sort.high)
     }
 
-    /// A better estimate of an entry's place, from the entry at `guess` and the distance of its
-    /// position. The error of the first guess mostly comes from distant entries.
+    /// Refines a guess by interpolating from the entry at `guess`. Most of the first guess's error
+    /// is accumulated from distant entries.
     #[inline]
     pub(super) fn second_guess(&self, guess: usize, sort: Sort) -> usize {
         let Some(entry) = self.entries.get(guess) else { return guess };
@@ -148,17 +151,18 @@ impl Part {
         }
     }
 
-    /// Number of entries expected below a position, given as the bits after its first byte.
+    /// Returns the expected number of entries below a position, given as the bits after its first
+    /// byte.
     #[inline]
     fn expected(&self, high: u64) -> usize {
-        // The bits after the prefix of the part, as a fraction of its range.
+        // The bits after the partition's prefix, as a fraction of its range.
         let fraction = high << (u32::from(self.depth) - ROOT_BITS);
         #[expect(clippy::cast_possible_truncation, reason = "the product is below the length")]
         let count = ((u128::from(fraction) * self.entries.len() as u128) >> 64) as usize;
         count
     }
 
-    /// Prefetches the first entry that a search for a position reads. Returns its place.
+    /// Prefetches the first entry that a search for `position` reads, and returns its index.
     #[inline]
     pub(super) fn prefetch_first(&self, position: u64) -> usize {
         let guess = self.first_guess(Sort::of(Ident { position, fingerprint: 0 }));
@@ -166,7 +170,7 @@ impl Part {
         guess
     }
 
-    /// Prefetches the entry at which the search continues.
+    /// Prefetches the entries around the second guess.
     #[inline]
     pub(super) fn prefetch_second(&self, guess: usize, position: u64) {
         let guess = self.second_guess(guess, Sort::of(Ident { position, fingerprint: 0 }));
@@ -186,13 +190,13 @@ impl Part {
         }
     }
 
-    /// The place of `sort` in the array, or where it would be.
+    /// Returns the index of `sort` in the array, or the index at which it would be inserted.
     #[inline]
     pub(super) fn search(&self, sort: Sort) -> Result<usize, usize> {
         self.search_from(self.second_guess(self.first_guess(sort), sort), sort)
     }
 
-    /// As [`Part::search`], beginning at a place that may be the right one.
+    /// Like [`Part::search`], starting at the index `guess`.
     #[inline]
     pub(super) fn search_from(&self, guess: usize, sort: Sort) -> Result<usize, usize> {
         let entries = &self.entries;
@@ -219,18 +223,18 @@ impl Part {
         self.extras.binary_search_by_key(&sort, |extra| extra.sort)
     }
 
-    /// The data of the entry at a place.
+    /// Returns the metadata of the entry at index `at`.
     #[inline]
     pub(super) fn known(&self, at: usize) -> Indexed {
         let entry = &self.entries[at];
         if !entry.has_extra() {
             return entry.known(None);
         }
-        let index = self.extra_index(entry.sort()).expect("an entry that says so has an extra");
+        let index = self.extra_index(entry.sort()).expect("every flagged entry has an extra");
         entry.known(Some(&self.extras[index]))
     }
 
-    /// Changes the place of an entry's record.
+    /// Changes the location of an entry's record.
     pub(super) fn set_place(&mut self, at: usize, place: Place) {
         self.entries[at].set_place(place);
     }
@@ -243,20 +247,20 @@ impl Part {
         self.take_in(known, extra);
     }
 
-    /// Memory of the next larger array, in bytes.
+    /// Returns the size of the next larger array, in bytes.
     const fn array_bytes_next(&self) -> usize {
         let count = self.entries.len() + self.entries.len() / 8 + 1;
         allocation_bytes(count * size_of::<Entry>())
     }
 
-    /// Memory that another entry adds to the array, in bytes.
+    /// Returns the memory that inserting one more entry would add, in bytes.
     pub(super) const fn growth_bytes(&self) -> u64 {
         let is_full = self.entries.len() == self.entries.capacity();
         let bytes = allocation_bytes(self.entries.capacity() * size_of::<Entry>());
         if is_full { (self.array_bytes_next() - bytes) as u64 } else { 0 }
     }
 
-    /// Inserts an entry at the place where its search ended.
+    /// Inserts an entry at the index returned by its search.
     pub(super) fn insert(&mut self, at: usize, sort: Sort, known: &Indexed) {
         if self.entries.len() == self.entries.capacity() {
             let count = self.array_bytes_next() / size_of::<Entry>();
@@ -267,8 +271,8 @@ impl Part {
         self.take_in(known, extra);
     }
 
-    /// Adds entries that are in order, each for another key, with the extras that they have. An entry that the part has for
-    /// the same key is replaced, unless it is newer.
+    /// Merges sorted entries with distinct keys, together with their extras. An existing entry for
+    /// the same key is replaced unless it is newer.
     ///
     /// Moves each entry at most once.
     pub(super) fn merge(
@@ -277,7 +281,8 @@ impl Part {
         extras: &[Extra],
         tell: &mut dyn FnMut(Merged<'_>),
     ) {
-        // What is before `from` was not moved yet, and what is from `to` on is in its place.
+        // Merge from the back: entries before `from` have not moved yet, and entries from `to` on
+        // are final.
         let mut from = self.entries.len();
         let mut to = from + new.len();
         if to > self.entries.capacity() {
@@ -309,7 +314,7 @@ impl Part {
             self.take_in(&known, extra.copied());
             tell(Merged::Added(&known));
         }
-        assert!(from <= to, "each new entry has a place");
+        assert!(from <= to, "every new entry has a slot");
         assert!(extras.next().is_none(), "each extra has an entry");
         self.entries.drain(from..to);
     }
@@ -328,7 +333,7 @@ impl Part {
     fn remove_extra(&mut self, at: usize) {
         if self.entries[at].has_extra() {
             let sort = self.entries[at].sort();
-            let index = self.extra_index(sort).expect("an entry that says so has an extra");
+            let index = self.extra_index(sort).expect("every flagged entry has an extra");
             self.extras.remove(index);
         }
     }
@@ -347,8 +352,9 @@ impl Part {
         self.extras.shrink_to_fit();
     }
 
-    /// Length of the shortest prefix in which the positions of the part and of `more`, which are in order, differ: the one
-    /// after a split. `None` when it would be longer than [`DEPTH_MAX`].
+    /// Returns the prefix length after a split: the shortest at which the positions of the
+    /// partition and of the sorted entries `more` are not all equal. Returns `None` if it would
+    /// exceed [`DEPTH_MAX`].
     pub(super) fn split_depth(&self, more: &[Entry]) -> Option<u8> {
         let firsts = [self.entries.first(), more.first()].into_iter().flatten();
         let lasts = [self.entries.last(), more.last()].into_iter().flatten();
@@ -358,8 +364,8 @@ impl Part {
         u8::try_from(depth).ok().filter(|depth| *depth <= DEPTH_MAX)
     }
 
-    /// Splits at the last bit of prefixes of `depth` bits; the positions share the bits before it. Keeps the lower half, and
-    /// returns the upper one.
+    /// Splits at the last bit of a `depth`-bit prefix; all positions must share the preceding bits.
+    /// Keeps the lower half and returns the upper half.
     pub(super) fn split(&mut self, depth: u8) -> Self {
         assert!(depth > self.depth, "the positions of a part share its prefix");
         let bit = 64 - (u32::from(depth) - ROOT_BITS);
@@ -382,12 +388,13 @@ impl Part {
         self.extras.iter().filter_map(Extra::expires_at).min().unwrap_or(WallTime::MAX)
     }
 
-    /// Number of extras that a search for due entries has to check; 0 when none can be due.
+    /// Returns the number of extras that an expiry sweep must examine, or 0 if none can have
+    /// expired.
     pub(super) fn due_count(&self, now: WallTime) -> usize {
         if self.expiry_next <= now { self.extras.len() } else { 0 }
     }
 
-    /// An entry that is due. Without one, the part notes when the next one will be.
+    /// Returns an expired entry. If none exists, updates the partition's earliest expiry.
     pub(super) fn due(&mut self, now: WallTime) -> Option<Ident> {
         let is_due = |extra: &&Extra| extra.expires_at().is_some_and(|at| at <= now);
         let found = self.extras.iter().find(is_due).map(|extra| extra.sort);

@@ -30,7 +30,7 @@ fn known(rng: &mut Rng) -> Indexed {
 enum Crowd {
     /// Spread over the index, few of them equal.
     None,
-    /// Below the 14 bits of one hash tag.
+    /// Sharing the 14-bit prefix of one hash tag.
     HashTag,
     /// Adjacent, so that no split separates them.
     Neighbours,
@@ -47,7 +47,7 @@ fn ident(rng: &mut Rng, crowd: Crowd) -> Ident {
             return ident(rng, crowd);
         }
     };
-    // Uses each of the places that an entry has for bits of a fingerprint.
+    // Exercises each of the three fields in which an entry stores fingerprint bits.
     let fingerprint = [0, 15, 16, 19, 20, 27].map(|bit| rng.u32(..2) << bit).iter().sum();
     Ident { position, fingerprint }
 }
@@ -57,7 +57,8 @@ fn plain(rng: &mut Rng) -> Indexed {
     Indexed { version: Version::ZERO, ..known }
 }
 
-/// `count` entries at positions that share their first 14 bits, or none.
+/// Builds an index of `count` entries whose positions either share their first 14 bits or are
+/// uniform.
 fn filled(count: usize, crowd: Crowd) -> Index {
     let mut rng = Rng::with_seed(3);
     let (mut index, plain) = (Index::new(), plain(&mut rng));
@@ -89,7 +90,7 @@ impl Index {
     }
 }
 
-/// The index read from a dump in pieces of `piece_len` bytes.
+/// Reads an index from a dump in chunks of `piece_len` bytes.
 fn read_dump(bytes: &[u8], piece_len: usize) -> Option<Index> {
     let mut dumped = Dumped::new();
     for piece in bytes.chunks(piece_len) {
@@ -176,7 +177,7 @@ fn keys_of_one_tag_cost_no_more() {
     let (one, other) = (uniform.memory_bytes() as f64, crowded.memory_bytes() as f64);
     assert!(other / one < 1.02, "{other} bytes of one tag, {one} of none");
     let (one, other) = (uniform.parts.len(), crowded.parts.len());
-    // The parts at the beginning, and some more on the way to the common prefix.
+    // Allow for the initial partitions and the empty ones on the path to the common prefix.
     assert!(other <= one + 300, "{other} parts of one tag, {one} of none");
 }
 
@@ -197,7 +198,7 @@ fn new_key_grows_the_index_as_announced() {
     }
 }
 
-/// A search begins near its entry in a part of any depth.
+/// A search starts near its target in a partition of any depth.
 #[test]
 fn search_begins_near_its_entry() {
     for index in [Crowd::None, Crowd::HashTag].map(|crowd| filled(100_000, crowd)) {
@@ -214,7 +215,7 @@ fn search_begins_near_its_entry() {
     }
 }
 
-/// A search finds where an entry is or would be however far from its guess.
+/// A search finds an entry or its insertion point, however far that is from the guess.
 #[test]
 fn search_succeeds_far_from_its_guess() {
     let mut rng = Rng::with_seed(8);
@@ -245,7 +246,7 @@ fn search_succeeds_far_from_its_guess() {
     }
 }
 
-/// All entries are as likely to be drawn wherever they crowd.
+/// Sampling is uniform however the positions cluster.
 #[test]
 fn draws_are_uniform_in_crowded_parts() {
     const DRAWS_PER_KEY: usize = 40;
@@ -269,7 +270,7 @@ fn draws_are_uniform_in_crowded_parts() {
     }
 }
 
-/// A search for an entry goes round and gives up at its bound.
+/// The search for a random entry wraps around and stops at its budget.
 #[test]
 fn search_wraps_and_stops_at_its_bound() {
     let mut index = filled(3_000, Crowd::HashTag);
@@ -292,7 +293,7 @@ fn search_wraps_and_stops_at_its_bound() {
     assert_eq!(Index::new().entry_from(7, 7, 300, |_| true), None);
 }
 
-/// A damaged dump is refused or read as a sound index.
+/// A corrupt dump is either rejected or yields an index that satisfies its invariants.
 #[test]
 fn damaged_dump_is_refused_or_sound() {
     let mut rng = Rng::with_seed(5);
@@ -353,7 +354,7 @@ fn inconsistent_parts_are_no_dump() {
     }
 }
 
-/// What was read of a dump is cleared without a look at it.
+/// An index loaded from a dump can be cleared without examining its entries.
 #[test]
 fn partly_loaded_dump_is_cleared_unread() {
     let index = filled(10_000, Crowd::None);
@@ -377,7 +378,7 @@ fn partly_loaded_dump_is_cleared_unread() {
     assert_eq!(read.memory_bytes(), empty);
 }
 
-/// What is due is found once with a bounded number of looks.
+/// Each expired entry is found once, with bounded work per call.
 #[test]
 fn due_entries_are_found_once_and_cheaply() {
     let mut rng = Rng::with_seed(7);
@@ -389,7 +390,7 @@ fn due_entries_are_found_once_and_cheaply() {
         model.insert(ident, known);
     }
     let now = WallTime::from_millis(500);
-    // A value that was freed does not expire again.
+    // A freed value does not expire again.
     let is_due =
         |known: &&Indexed| !known.is_tombstone && known.expires_at.is_some_and(|at| at <= now);
     let due = model.values().filter(is_due).count();
@@ -434,7 +435,8 @@ fn key_costs_less_than_32_bytes() {
     assert!(largest < 32.0, "{largest:.2} bytes a key");
 }
 
-/// The index has the newest record of each key, the later one of two with the same version, and has told which it refers to.
+/// After a bulk merge, the index holds the newest record of each key (the later one if versions are
+/// equal), and the reported events match its contents.
 #[test]
 fn many_records_go_in_at_once() {
     for crowd in [Crowd::None, Crowd::HashTag, Crowd::Neighbours, Crowd::Mixed] {

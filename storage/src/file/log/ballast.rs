@@ -1,18 +1,19 @@
-//! The ballast: a free file that a replica's log sets aside for repairs on a full disk.
+//! The ballast: a free file that a replica's WAL reserves for repairs on a full disk.
 //!
-//! Replicas whose disks fill up stop at different writes. Until they are equal again, no tombstone is collected, and
-//! nothing makes room. So repairs and deletions may release the ballast, and client writes wait until it is restored.
+//! Replicas whose disks fill up stop at different writes. Until they converge, no tombstone can be
+//! garbage-collected and no space is reclaimed. Repairs and deletions may therefore release the
+//! ballast, and client writes are held back until it is restored.
 
 use super::{Log, Priority};
 use crate::disk::Disk;
 
 impl<D: Disk> Log<D> {
-    /// True when the log should have a ballast and has none.
+    /// Returns true if the WAL should have a ballast but has none.
     pub(super) fn lacks_ballast(&self) -> bool {
         self.keeps_ballast && self.ballast.is_none()
     }
 
-    /// Sets the largest free file aside, once the next segment is ready.
+    /// Reserves the largest free file as the ballast, once the next segment is ready.
     pub(super) fn take_ballast(&mut self) {
         if !self.keeps_ballast || self.spare.is_none() {
             return;
@@ -26,7 +27,8 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// Adds the ballast to the free files, if an append of this priority needs it and no file can be created.
+    /// Returns the ballast to the free list if an append of this priority needs it and no file can
+    /// be created.
     pub(super) fn release_ballast(&mut self, priority: Priority) {
         if priority != Priority::Ordinary && self.lacks_file() && !self.may_roll(priority) {
             self.free.extend(self.ballast.take());

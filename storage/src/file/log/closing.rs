@@ -1,4 +1,4 @@
-//! The end of a segment: its contents are written behind its records.
+//! Sealing a segment: its table of contents is written after its records.
 
 use std::collections::VecDeque;
 use std::io;
@@ -9,12 +9,12 @@ use crate::disk::{Buffer, Disk, FileId, Op, is_no_room};
 use crate::file::contents::Contents;
 use crate::file::format::{Entry, SegmentId, contents_bytes};
 
-/// A segment whose contents are being written.
+/// A segment that is being sealed.
 pub(super) struct Closing {
     pub(super) id: SegmentId,
     file: FileId,
     data_end: usize,
-    /// All commits of the segment are durable from this position on.
+    /// All commits of the segment are durable once the WAL is durable up to this position.
     pub(super) after: LogPosition,
     progress: ClosingProgress,
     is_writing: bool,
@@ -23,12 +23,13 @@ pub(super) struct Closing {
 enum ClosingProgress {
     /// Some commits may not be durable yet.
     Making(Contents),
-    /// The remaining contents, and the offset for the next piece.
+    /// The chunks of the table of contents that remain to be written, and the offset of the next
+    /// one.
     Writing { pieces: VecDeque<Buffer>, offset: u64 },
 }
 
 impl Closing {
-    /// Memory of the contents, in bytes.
+    /// Returns the memory used by the table of contents, in bytes.
     pub(super) fn bytes(&self) -> usize {
         match &self.progress {
             ClosingProgress::Making(contents) => contents.bytes(),
@@ -39,7 +40,7 @@ impl Closing {
 
 impl<D: Disk> Log<D> {
     pub(super) fn begin_closing(&mut self, active: Active) {
-        assert!(self.open.is_none(), "the last commit of a segment is closed before it");
+        assert!(self.open.is_none(), "the open commit must be closed before its segment");
         assert_eq!(self.file(active.file).state, State::Active);
         self.file_mut(active.file).state = State::Closing;
         self.closing.push_back(Closing {
@@ -52,7 +53,7 @@ impl<D: Disk> Log<D> {
         });
     }
 
-    /// Closes a segment that was not sealed when the log was opened, from its recovered entries.
+    /// Starts sealing a segment that recovery found unsealed, using its recovered entries.
     pub(in crate::file) fn close_recovered(&mut self, file: FileId, entries: &[Entry]) {
         let File { id, data_end, bytes, .. } = *self.file(file);
         let mut contents = Contents::new(bytes as usize);
@@ -68,7 +69,7 @@ impl<D: Disk> Log<D> {
         });
     }
 
-    /// Makes a segment active again, with these records and no data after them.
+    /// Reactivates a segment that contains these records and no data after them.
     pub(in crate::file) fn take_up<'e>(
         &mut self,
         file: FileId,
@@ -81,19 +82,21 @@ impl<D: Disk> Log<D> {
         let mut contents = Contents::new(bytes as usize);
         entries.for_each(|entry| contents.push(entry));
         self.file_mut(file).state = State::Active;
-        // The log before this run continues, so it has no end to store.
+        // This run continues the previous run's segment, so no header needs to record where that
+        // run ended.
         self.before = None;
         let (bytes, end) = (bytes as usize, data_end as usize);
         self.active = Some(Active { file, id, bytes, end, commit_index, contents });
     }
 
-    /// True when all segments are sealed, no operation is under way, and no file is free.
+    /// Returns true if the WAL cannot make progress: no operation is in flight, and either writes
+    /// are blocked or all segments are sealed and no file is free.
     pub(in crate::file) fn is_stuck(&self) -> bool {
         let is_over = self.closing.is_empty() && self.free.is_empty();
         (is_over || self.is_blocked()) && !self.is_busy()
     }
 
-    /// Writes the next piece of contents of a segment whose records are durable.
+    /// Writes the next chunk of the table of contents of a segment whose records are durable.
     pub(super) fn write_contents(&mut self) {
         let version_max = self.version_max;
         let Some(closing) = self.closing.front_mut() else { return };

@@ -1,4 +1,4 @@
-//! The files of a log: prepared in advance, marked as free, and reused.
+//! The lifecycle of WAL files: preallocation, freeing and recycling.
 
 use std::io;
 use std::time::Duration;
@@ -10,30 +10,32 @@ use crate::disk::{Disk, FileId, Op, is_no_room};
 use crate::file::format::{SegmentHeader, SegmentId};
 use crate::file::index::FILE_COUNT_MAX;
 
-/// Pause after the removal of a free file, and after each step in which its space is given back.
+/// Pause after removing a free file, and after each step that releases its space.
 const DELETE_INTERVAL: Duration = Duration::from_millis(100);
-/// Bytes given back in a step, unless there are hardly any reads and writes, or no room: see [`Disk::free_some`].
+/// Bytes released per step, unless the store is idle or the disk is out of space. See
+/// [`Disk::free_some`].
 const FREED_BYTES: u64 = 1 << 20;
-/// The pause where space is wanted.
+/// The pause used while any WAL needs space.
 const DELETE_INTERVAL_SHORT: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::file) enum State {
-    /// The file can be reused, and its header says so durably.
+    /// The file can be recycled, and its header durably marks it as free.
     Free,
-    /// The file is being created, or gets a header.
+    /// The file is being created, or its header is being written.
     Preparing,
     /// The file is ready for records.
     Spare,
     /// Records are appended to the file.
     Active,
-    /// No more records are appended; some may not be durable, or the contents are not written yet.
+    /// The segment accepts no more records. Some may not be durable, or the table of contents is
+    /// not written yet.
     Closing,
-    /// The segment is complete.
+    /// The segment is complete, including its table of contents.
     Sealed,
-    /// Part of the file could not be read, at the start or later: it is kept as it is.
+    /// Part of the file was unreadable, during recovery or later. The file is kept unchanged.
     Damaged,
-    /// All live records were appended elsewhere.
+    /// Compaction has copied all live records elsewhere.
     Emptied,
     /// The file is being marked as free, or deleted.
     Leaving,
@@ -49,18 +51,18 @@ pub(in crate::file) struct File {
     pub(in crate::file) data_end: u32,
     /// Bytes of the records that the index points to.
     pub(in crate::file) live_bytes: u64,
-    /// Bytes, of these, of expired values that only the index has as tombstones. May be too large
-    /// if such a record was replaced.
+    /// The share of `live_bytes` taken by expired values that are tombstones only in the index. May
+    /// be an overestimate if such a record was replaced.
     pub(in crate::file) buried_bytes: u64,
-    /// Bytes of tombstones that are not in the index, and their latest origin.
+    /// Bytes of the tombstones that are not in the index, and the newest origin among them.
     pub(in crate::file) tombstone_bytes: u64,
     pub(in crate::file) tombstone_origin: SegmentId,
-    /// Number of reads under way: the file cannot be reused meanwhile.
+    /// Number of reads in flight. The file cannot be recycled until they complete.
     pub(in crate::file) reader_count: u32,
 }
 
 impl File {
-    /// A file of `bytes` bytes without data that counts.
+    /// Creates the state of a file of `bytes` bytes that holds no records.
     pub(in crate::file) const fn new(state: State, id: SegmentId, bytes: u32) -> Self {
         Self {
             state,
@@ -75,7 +77,7 @@ impl File {
         }
     }
 
-    /// Approximate size of the live records after a move.
+    /// Returns the approximate size of the live records after compaction.
     pub(in crate::file) const fn kept_bytes(&self) -> u64 {
         self.live_bytes.saturating_sub(self.buried_bytes)
     }
@@ -93,7 +95,7 @@ impl File {
     }
 }
 
-/// The oldest segments.
+/// The two oldest segments.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::file) struct Ages {
     oldest: Option<(SegmentId, FileId)>,
@@ -101,12 +103,12 @@ pub(in crate::file) struct Ages {
 }
 
 impl Ages {
-    /// The oldest segment.
+    /// Returns the oldest segment.
     pub(in crate::file) fn oldest(&self) -> SegmentId {
         self.oldest.map_or(self.second, |(id, _)| id)
     }
 
-    /// The oldest segment outside the file `apart`.
+    /// Returns the oldest segment other than the one in the file `apart`.
     pub(in crate::file) fn oldest_but(&self, apart: FileId) -> SegmentId {
         match self.oldest {
             Some((id, file)) if file != apart => id,
@@ -116,7 +118,7 @@ impl Ages {
 }
 
 impl<D: Disk> Log<D> {
-    /// Prepares a file for the next segment, and one more.
+    /// Prepares a spare file for the next segment, plus one free file.
     pub(super) fn prepare_files(&mut self) {
         if self.has_ended || self.is_preparing {
             return;
@@ -134,18 +136,19 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// Returns whether a spare file is needed, and whether a free one is needed besides.
+    /// Returns whether a spare file is needed, and whether an additional free file is needed.
     pub(super) fn needs(&self) -> (bool, bool) {
         let Some(active) = &self.active else { return (true, false) };
-        // Writes are refused until the ballast is back.
+        // Writes are rejected until the ballast is restored.
         let is_wanted = self.wanted_bytes.is_some() || (self.lacks_ballast() && self.lacks_file());
         let lacks_spare = self.spare.is_none_or(|spare| !self.suits(spare));
         let needs_spare = lacks_spare && (is_wanted || active.end > active.bytes / 8);
-        // The free file is needed later, so that compaction may provide it.
+        // The free file is requested later than the spare, to give compaction a chance to supply
+        // it.
         (needs_spare, is_wanted || active.end > active.bytes / 2)
     }
 
-    /// Time to retry the creation of a file, if one is still needed.
+    /// Returns the time at which to retry creating a file, if one is still needed.
     pub(super) fn create_due_at(&self) -> Option<Instant> {
         let (needs_spare, needs_free) = self.needs();
         let is_needed = needs_spare || (needs_free && self.free.is_empty());
@@ -154,7 +157,7 @@ impl<D: Disk> Log<D> {
             .filter(|_| is_needed && !self.has_ended && !self.is_preparing)
     }
 
-    /// True when a file is large enough for the record that waits for the next segment.
+    /// Returns true if a file is large enough for the record that is waiting for the next segment.
     fn suits(&self, file: FileId) -> bool {
         self.wanted_bytes.is_none_or(|bytes| fits(self.file(file).bytes as usize, bytes))
     }
@@ -171,7 +174,8 @@ impl<D: Disk> Log<D> {
             if !self.disk.is_shared(file) {
                 return Some(file);
             }
-            // A snapshot also has this file, from before it was marked as free.
+            // A snapshot linked this file before it was marked as free, so it must not be
+            // overwritten.
             self.file_mut(file).state = State::Leaving;
             self.start(Purpose::Delete(file), Op::Delete { file });
         }
@@ -179,7 +183,7 @@ impl<D: Disk> Log<D> {
 
     /// Creates another file.
     fn create(&mut self) {
-        assert!(!self.is_preparing, "one file is made ready at a time");
+        assert!(!self.is_preparing, "only one file is prepared at a time");
         let wait_until = self.full_until.or(self.coming_at);
         if wait_until.is_some_and(|until| self.now < until) {
             return;
@@ -194,7 +198,8 @@ impl<D: Disk> Log<D> {
         if vacant == self.files.len() {
             self.files.push(None);
         }
-        // Most of the disk that a store with little data takes is files that are ready for more.
+        // In a store with little data, preallocated files would dominate disk usage, so size them
+        // by the live data.
         let live_bytes: u64 = self.files.iter().flatten().map(|file| file.live_bytes).sum();
         let mut bytes = self.next_file_bytes;
         while bytes >= 2 * FIRST_FILE_BYTES && bytes as u64 > live_bytes {
@@ -213,20 +218,20 @@ impl<D: Disk> Log<D> {
         self.start(Purpose::Create(file), op);
     }
 
-    /// Notes that the disk has room.
+    /// Records that the disk has free space again.
     fn tell_room(&mut self) {
         (self.coming_at, self.awaits_since) = (None, None);
         if self.full_until.take().is_some() {
-            tracing::info!("the log has room again");
+            tracing::info!("disk space is available again; the write-ahead log can grow");
         }
     }
 
-    /// Adds a file to the free ones.
+    /// Adds a file to the free list.
     pub(in crate::file) fn set_free(&mut self, file: FileId) {
         let File { bytes, reader_count, .. } = *self.file(file);
         assert_eq!(reader_count, 0, "a reused file has no readers");
         *self.file_mut(file) = File::new(State::Free, SegmentId(0), bytes);
-        assert!(!self.free.contains(&file), "a file is free once");
+        assert!(!self.free.contains(&file), "the file is already on the free list");
         self.free.push(file);
     }
 
@@ -244,7 +249,7 @@ impl<D: Disk> Log<D> {
                     return;
                 }
                 if self.full_until.is_none() {
-                    tracing::error!(%error, "the log cannot be extended: is the disk full?");
+                    tracing::error!(%error, "cannot create a WAL segment; the disk may be full");
                 }
                 self.full_until = Some(self.now + FULL_RETRY);
             }
@@ -252,7 +257,7 @@ impl<D: Disk> Log<D> {
     }
 
     fn write_header(&mut self, file: FileId) {
-        assert!(!self.is_preparing, "one file is made ready at a time");
+        assert!(!self.is_preparing, "only one file is prepared at a time");
         assert_eq!(self.file(file).state, State::Free);
         self.is_preparing = true;
         let id = self.next_id;
@@ -283,11 +288,12 @@ impl<D: Disk> Log<D> {
         self.tell_writable();
         self.stated = self.stating;
         if self.active.is_none() {
-            // This is the first header of the run, and has stored the end of the log before.
+            // This is the first header of the run, and it has recorded where the preceding WAL
+            // ends.
             self.before = None;
             return self.activate(file);
         }
-        assert!(self.spare.is_none(), "one is ready at a time");
+        assert!(self.spare.is_none(), "only one spare file exists at a time");
         self.file_mut(file).state = State::Spare;
         self.spare = Some(file);
         if !self.free.is_empty() {
@@ -295,13 +301,13 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// True when a file may be freed. A file that a snapshot also has is deleted without a last
-    /// header, so another header must contain floor and promise.
+    /// Returns true if a file may be freed. A file shared with a snapshot is deleted without
+    /// writing a final header, so another header must already carry the floor and the promise.
     pub(in crate::file) fn may_free(&self, file: FileId) -> bool {
         !self.disk.is_shared(file) || self.is_stated()
     }
 
-    /// True when a header that is durable has floor and promise.
+    /// Returns true if a durable header carries the current floor and promise.
     fn is_stated(&self) -> bool {
         let (floor, promised) = self.stated;
         floor >= self.floor && promised >= self.promised
@@ -313,7 +319,7 @@ impl<D: Disk> Log<D> {
         assert_eq!(self.file(file).live_bytes, 0);
         self.file_mut(file).state = State::Leaving;
         if self.disk.is_shared(file) {
-            // A snapshot also has this file.
+            // A snapshot links to this file, so it must not be overwritten.
             return self.start(Purpose::Delete(file), Op::Delete { file });
         }
         self.mark_free(file);
@@ -333,7 +339,7 @@ impl<D: Disk> Log<D> {
             }
             self.lack_room(error);
             if self.is_stated() && self.has_active() {
-                // To remove it makes room.
+                // Removing the file frees space.
                 return self.start(Purpose::Delete(file), Op::Delete { file });
             }
             return self.half_free.push(file);
@@ -346,22 +352,24 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// Time of the next removal, if there are too many free files, or of the next step after one.
+    /// Returns the time of the next removal of a surplus free file, or of the next step that
+    /// releases a removed file's space.
     pub(super) fn delete_due_at(&self) -> Option<Instant> {
-        // Before the first segment exists, a free file may be the only one with the promise.
+        // Until the first segment exists, a free file may hold the only copy of the promise.
         let is_begun = self.active.is_some() && !self.has_ended;
         let has_more = self.free.len() > 1 && is_begun;
         let pause = if self.is_space_wanted() { DELETE_INTERVAL_SHORT } else { DELETE_INTERVAL };
         (has_more || self.holds_removed).then_some(self.deleted_at + pause)
     }
 
-    /// Sets whether there are hardly any reads and writes.
+    /// Records whether the store is nearly idle.
     pub(in crate::file) fn set_unused(&mut self, is_unused: bool) {
         self.is_unused = is_unused;
     }
 
-    /// Gives back space of the last removed file, or removes a free one, when it is time. One is kept for the next segment: the
-    /// one freed last, whose header has the highest version.
+    /// When due, releases space of the last removed file or removes a surplus free file. The most
+    /// recently freed file is kept for the next segment, because its header has the highest
+    /// version.
     pub(super) fn delete_free(&mut self) {
         if self.delete_due_at().is_none_or(|at| self.now < at) {
             return;
@@ -386,7 +394,7 @@ impl<D: Disk> Log<D> {
         self.start(Purpose::Delete(file), Op::Delete { file });
     }
 
-    /// The two oldest segments.
+    /// Returns the two oldest segments.
     pub(in crate::file) fn ages(&self) -> Ages {
         let mut ages = Ages { oldest: None, second: SegmentId(u32::MAX) };
         for (number, file) in self.files.iter().enumerate() {

@@ -1,4 +1,5 @@
-//! The log of a shard: records are appended in memory, and written to disk one commit at a time.
+//! The write-ahead log (WAL) of a shard. Records are appended in memory and written to disk one
+//! group commit at a time.
 //!
 //! ```text
 //!   append -> open commit -> closed commits -> in flight -> written -> durable
@@ -7,29 +8,31 @@
 //!
 //! # Invariants
 //!
-//! - One commit is written at a time, and each begins at a new block: a block with records is never
-//!   written again.
-//! - A record gets a place only in a file that is ready for it, so appended records can always be
-//!   written.
+//! - Only one commit is written at a time, and each starts at a new block, so a block that holds
+//!   records is never rewritten.
+//! - A record is assigned a location only in a file that is already prepared, so an appended record
+//!   can always be written.
 //! - After a failed write or sync, nothing more is written or becomes durable. Records in memory
-//!   stay readable. A write that only finds [no room](shortage) has not failed: it is repeated as a whole.
-//! - A segment is sealed only when all of its commits are durable.
-//! - Appends other than those of compaction move on to the next file only if another file is free
-//!   after that: so compaction has a whole file for its records, however full the disk is.
+//!   stay readable. A write that only runs [out of space](shortage) does not count as failed, and
+//!   is retried in full.
+//! - A segment is sealed only after all of its commits are durable.
+//! - Appends other than compaction's roll over to the next file only if another free file remains,
+//!   so compaction always has an entire file available, however full the disk is.
 //!
-//! # Why files are filled with zeros first, and reused
+//! # Why files are zero-filled and recycled
 //!
-//! A write to blocks that were written before changes data only. Otherwise the file system also
-//! records the new blocks in its journal with each sync. Measured on ext4: 8,000 durable writes of
-//! 4 KiB per second against 5,500. Filling a first file of 64 MiB would take long, and a store with
-//! little data does not need it, so files begin small, and each is at most twice as large as the last, and as the live
-//! data.
+//! Overwriting previously written blocks changes no metadata. Otherwise, every sync must also
+//! record the new blocks in the file system's journal. Measured on ext4, this gives 8,000 instead
+//! of 5,500 durable 4 KiB writes per second. Zero-filling a first file of 64 MiB would be slow, and
+//! is unnecessary for a small store. Files therefore start small, and each is at most twice the
+//! size of the previous file and of the live data.
 //!
-//! # The guarantee of `interval`
+//! # The guarantee of `interval` durability
 //!
-//! After half of the interval, data that is not durable is made so before anything else is written. If it is
-//! not durable after the whole interval, clients wait. So a crash loses only writes that were acknowledged
-//! within one interval before the last acknowledgement, whatever the load, and however slow the disk.
+//! After half of the interval, unsynced data is made durable before anything else is written. If it
+//! is still not durable after the full interval, clients must wait. A crash therefore loses only
+//! writes acknowledged within one interval before the last acknowledgement, regardless of the load
+//! and the speed of the disk.
 
 mod ballast;
 mod closing;
@@ -62,17 +65,17 @@ use super::index::Place;
 use crate::backend::{Durability, LogPosition};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, OpId, Room};
 
-/// Largest size of a commit to which another record is added.
+/// A commit is closed when another record would take it beyond this size.
 const COMMIT_BYTES_MAX: usize = 512 << 10;
-/// Size at which a commit is written when no client waits for durability.
+/// Size at which a commit is written even if no client is waiting for durability.
 const COMMIT_BYTES_LAZY: usize = 128 << 10;
-/// Approximate limit for the memory of closed commits that wait.
+/// Approximate memory limit for closed commits that are waiting to be written.
 const QUEUE_BYTES_MAX: usize = 16 << 20;
-/// Pause after a disk was found full, before the next attempt.
+/// Delay before retrying after the disk was found full.
 const FULL_RETRY: Duration = Duration::from_millis(500);
-/// Time after which a commit is written without a client that waits, whatever its size.
+/// Time after which a commit of any size is written even if no client is waiting.
 const LAZY_INTERVAL: Duration = Duration::from_secs(1);
-/// Largest size of a directory's first file.
+/// Maximum size of a directory's first file.
 const FIRST_FILE_BYTES: usize = 4 << 20;
 
 /// The segment to which records are appended.
@@ -87,7 +90,7 @@ struct Active {
     contents: Contents,
 }
 
-/// The purpose of an operation under way.
+/// The purpose of an in-flight operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     Log,
@@ -98,21 +101,21 @@ pub(super) enum Purpose {
     Delete(FileId),
 }
 
-/// Reason why a record was not appended.
+/// The reason why a record was not appended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
-    /// There will be room later.
+    /// Space will become available later.
     Busy,
     /// The disk is full.
     Full,
-    /// The disk has no room for writes into files that are there.
+    /// The disk has no space even for writes into existing files.
     Unwritable,
-    /// The log has failed.
+    /// The WAL has failed.
     Failed,
 }
 
-/// The origin of a record. On a full disk, part of the last segment is reserved for deletions, and
-/// a whole file for compaction.
+/// The source of a record, which determines its claim on scarce space. On a full disk, part of the
+/// last segment is reserved for deletions, and an entire file for compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Priority {
     /// A client's write.
@@ -121,12 +124,12 @@ pub(super) enum Priority {
     Repair,
     /// A deletion.
     MakesRoom,
-    /// A record moved by compaction, so that its old file can be freed.
+    /// A record copied by compaction so that its old file can be freed.
     Compaction,
 }
 
 impl Priority {
-    /// True for records that make the live data larger.
+    /// Returns true for records that can increase the live data.
     const fn adds_data(self) -> bool {
         matches!(self, Self::Ordinary | Self::Repair)
     }
@@ -145,10 +148,10 @@ pub(super) struct Append<'a> {
 pub(super) struct Counters {
     pub(super) commit_count: u64,
     pub(super) sync_count: u64,
-    /// Records that clients have appended, and their size.
+    /// Number and total size of the records appended by clients.
     pub(super) record_count: u64,
     pub(super) record_bytes: u64,
-    /// Size of all commits.
+    /// Total size of all commits.
     pub(super) written_bytes: u64,
     pub(super) sync_nanos_last: u64,
     pub(super) sync_nanos_max: u64,
@@ -156,7 +159,7 @@ pub(super) struct Counters {
 
 pub(super) struct FoundLog {
     pub(super) files: Vec<Option<File>>,
-    /// The highest segment that any file names.
+    /// The highest segment number in any file header.
     pub(super) segment_max: SegmentId,
     pub(super) version_max: Version,
     pub(super) floor: Version,
@@ -170,13 +173,13 @@ pub(super) struct Log<D> {
     operations: BTreeMap<OpId, Purpose>,
     active: Option<Active>,
     spare: Option<FileId>,
-    /// Files that can be reused.
+    /// Files that can be recycled.
     free: Vec<FileId>,
-    /// Free files whose headers do not say so yet.
+    /// Free files whose headers are not yet marked as free.
     pub(super) half_free: Vec<FileId>,
     is_preparing: bool,
-    /// Size of a record that did not fit: it needs the next segment, even if this one is nearly
-    /// empty.
+    /// Size of a record that did not fit. It needs the next segment, even if the active one is
+    /// nearly empty.
     wanted_bytes: Option<usize>,
     /// Size of the next new file.
     next_file_bytes: usize,
@@ -190,47 +193,50 @@ pub(super) struct Log<D> {
     position: LogPosition,
     written: LogPosition,
     durable: LogPosition,
-    /// End of the durable part of the log.
+    /// End of the durable part of the WAL.
     durable_end: (SegmentId, u32),
     written_end: (SegmentId, u32),
     /// Files with writes that need a sync.
     unsynced: Vec<FileId>,
-    /// Position up to which the log should be durable as soon as possible.
+    /// Position up to which the WAL should become durable as soon as possible.
     wanted: LogPosition,
-    /// Time since when written data waits to become durable.
+    /// Time since which written data has been waiting to become durable.
     written_since: Option<Instant>,
     pub(super) version_max: Version,
     pub(super) floor: Version,
     pub(super) promised: Version,
     /// The segment that contains the latest promise.
     promise_in: SegmentId,
-    /// Identifier of the key from which tokens are computed.
+    /// Id of the hash key used to compute tokens.
     pub(super) token_key: u64,
-    /// End of the log before this run, until a header contains it durably.
+    /// End of the WAL before this run. Cleared once a header records it durably.
     pub(super) before: Option<(SegmentId, u32)>,
-    /// Floor and promise in the header that is being written, and in the last durable header.
+    /// The floor and promise in the header being written, and in the last durable header.
     stating: (Version, Version),
     stated: (Version, Version),
-    /// True while records are appended that belong together, and so into the open commit.
+    /// True while the records of an atomic batch are appended. They must all go into the open
+    /// commit.
     is_joined: bool,
     pub(super) full_until: Option<Instant>,
-    /// A free file that client writes cannot use, and whether the log keeps one: see [`ballast`].
+    /// A free file that client writes cannot use, and whether this WAL keeps one. See [`ballast`].
     ballast: Option<FileId>,
     pub(super) keeps_ballast: bool,
-    /// Time of the next attempt to create a file, while files of this node are being removed; and since when there is none.
+    /// While this node is releasing space: when to retry creating a file, and when the first
+    /// attempt failed.
     coming_at: Option<Instant>,
     awaits_since: Option<Instant>,
-    /// Time of the next write after one has found no room.
+    /// Time at which to retry after a write ran out of space.
     blocked_until: Option<Instant>,
-    /// True when the disk has no room for writes into files.
+    /// True if the disk is too low on space for writes into existing files.
     is_short: bool,
     room: Room,
-    /// True when compaction is about to free files.
+    /// True if compaction is about to free files.
     expects_room: bool,
-    /// Bytes that clients may append until compaction has caught up; `None` when it is not behind.
+    /// Bytes that clients may append until compaction catches up; `None` if compaction is not
+    /// lagging.
     credit: Option<u64>,
     has_failed: bool,
-    /// True when nothing more is appended.
+    /// True once the WAL is closed to appends.
     has_ended: bool,
     now: Instant,
     pub(super) counters: Counters,
@@ -239,14 +245,14 @@ pub(super) struct Log<D> {
     freed_last: Option<FileId>,
     /// Time of the last removal of a free file.
     deleted_at: Instant,
-    /// True when there are hardly any reads and writes.
+    /// True if the store is nearly idle.
     is_unused: bool,
-    /// True while removed files may still have their space.
+    /// True while removed files may still occupy space.
     holds_removed: bool,
 }
 
 impl<D: Disk> Log<D> {
-    /// A log on the files found by recovery. It has no active segment yet.
+    /// Creates a WAL from the files found by recovery. It has no active segment yet.
     pub(super) fn new(
         disk: D,
         segment_bytes: usize,
@@ -330,30 +336,30 @@ impl<D: Disk> Log<D> {
         self.has_failed
     }
 
-    /// True when the disk has no room for more values.
+    /// Returns true if the disk has no space for more values.
     pub(super) fn is_full(&self) -> bool {
         self.lacks_file() || self.is_blocked() || self.is_short
     }
 
-    /// True when no file can be created.
+    /// Returns true if no file can be created.
     fn lacks_file(&self) -> bool {
         self.full_until.is_some()
     }
 
     pub(super) fn file(&self, file: FileId) -> &File {
-        self.files[file.0 as usize].as_ref().expect("a place is in a file that is there")
+        self.files[file.0 as usize].as_ref().expect("a location refers to an existing file")
     }
 
     pub(super) fn file_mut(&mut self, file: FileId) -> &mut File {
-        self.files[file.0 as usize].as_mut().expect("a place is in a file that is there")
+        self.files[file.0 as usize].as_mut().expect("a location refers to an existing file")
     }
 
-    /// True when a record of `bytes` bytes fits into a segment.
+    /// Returns true if a record of `bytes` bytes fits into a segment.
     pub(super) fn may_hold(&self, bytes: usize) -> bool {
         fits(self.segment_bytes, bytes)
     }
 
-    /// Appends a record. Returns its place.
+    /// Appends a record and returns its location.
     pub(super) fn append(&mut self, append: &Append<'_>) -> Result<Place, Refusal> {
         let payload = payload_bytes(append.mutation);
         let bytes = match append.origin {
@@ -402,7 +408,7 @@ impl<D: Disk> Log<D> {
         Ok(place)
     }
 
-    /// The place behind the last record; `None` when nothing more is appended.
+    /// Returns the location after the last record, or `None` if no segment is active.
     pub(super) fn next_place(&self) -> Option<(SegmentId, u32)> {
         let active = self.active.as_ref()?;
         let end = self.open.as_ref().map_or(active.end, |open| open.offset + open.bytes.len());
@@ -411,7 +417,7 @@ impl<D: Disk> Log<D> {
 
     fn open_commit(&mut self) {
         let active = self.active.as_ref().expect("a commit is opened in the active segment");
-        assert!(active.end.is_multiple_of(BLOCK_BYTES), "a commit has blocks of its own");
+        assert!(active.end.is_multiple_of(BLOCK_BYTES), "a commit starts at a block boundary");
         let mut bytes = self.pool.pop().unwrap_or_else(|| Buffer::with_capacity(BLOCK_BYTES * 4));
         bytes.clear();
         bytes.resize(COMMIT_HEADER_BYTES, 0);
@@ -443,14 +449,14 @@ impl<D: Disk> Log<D> {
         self.file_mut(file).data_end = end;
     }
 
-    /// Moves on to the next segment, for a record of `bytes` bytes.
+    /// Rolls over to the next segment to make space for a record of `bytes` bytes.
     fn roll(&mut self, priority: Priority, bytes: usize) -> Result<(), Refusal> {
         self.release_ballast(priority);
         let spare = self.spare.filter(|_| self.may_roll(priority));
         let fits = |spare: &FileId| fits(self.file(*spare).bytes as usize, bytes);
         let Some(spare) = spare.filter(fits) else {
             self.wanted_bytes = Some(self.wanted_bytes.unwrap_or(0).max(bytes));
-            // A deletion waits for the room that compaction is about to make.
+            // A deletion waits for the space that compaction is about to free.
             let waits = !priority.adds_data() && self.expects_room;
             let is_full = self.full_until.is_some() && !waits;
             return Err(if is_full { Refusal::Full } else { Refusal::Busy });
@@ -466,7 +472,10 @@ impl<D: Disk> Log<D> {
     }
 
     fn activate(&mut self, file: FileId) {
-        assert!(self.active.is_none() && self.open.is_none(), "one segment at a time");
+        assert!(
+            self.active.is_none() && self.open.is_none(),
+            "only one segment is active at a time"
+        );
         let File { id, bytes, .. } = *self.file(file);
         *self.file_mut(file) = File::new(State::Active, id, bytes);
         self.file_mut(file).data_end = DATA_START as u32;
@@ -480,7 +489,7 @@ impl<D: Disk> Log<D> {
         });
     }
 
-    /// End of the written commits of a file, durable or not.
+    /// Returns the end of a file's written commits, whether or not they are durable.
     pub(super) fn written_end(&self, file: FileId) -> usize {
         let writing = match &self.in_flight {
             Some(InFlight::Commit { commit, .. }) => Some(commit),
@@ -491,7 +500,8 @@ impl<D: Disk> Log<D> {
         first.map_or_else(|| self.file(file).data_end as usize, |commit| commit.offset)
     }
 
-    /// Moves on to the next segment even if there is room, so that the present one does not change any more.
+    /// Rolls over to the next segment even if the active one has space, so that it no longer
+    /// changes.
     pub(super) fn force_roll(&mut self) -> Result<(), Refusal> {
         if self.has_failed {
             return Err(Refusal::Failed);
@@ -502,12 +512,12 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// True when the active segment contains the latest promise.
+    /// Returns true if the active segment contains the latest promise.
     pub(super) fn has_promise(&self) -> bool {
         self.active.as_ref().is_some_and(|active| active.id == self.promise_in)
     }
 
-    /// Ends the log: nothing more is appended, and the last segment is sealed, too.
+    /// Closes the WAL to appends and starts sealing the last segment.
     pub(super) fn end(&mut self) {
         self.has_ended = true;
         self.close_commit();
@@ -565,7 +575,7 @@ impl<D: Disk> Log<D> {
         self.operations.insert(id, purpose);
     }
 
-    /// Handles the end of an operation of the log. Returns false for another operation.
+    /// Handles a disk completion. Returns false if the operation does not belong to the WAL.
     pub(super) fn complete(
         &mut self,
         id: OpId,
@@ -582,8 +592,8 @@ impl<D: Disk> Log<D> {
             Purpose::Delete(file) => {
                 self.holds_removed = true;
                 if let Err(error) = result {
-                    // Its number is not reused, since a snapshot may have the file, too.
-                    tracing::warn!(file = self.disk.name(file), %error, "a file stays behind");
+                    // Do not reuse the file number, because a snapshot may also link to the file.
+                    tracing::warn!(file = self.disk.name(file), %error, "cannot remove a WAL file");
                 } else if file != FileId::CHECKPOINT {
                     self.files[file.0 as usize] = None;
                 }
@@ -592,24 +602,25 @@ impl<D: Disk> Log<D> {
         true
     }
 
-    /// Stops all writes: the state of the kernel's pages is unknown, and a second sync would not
-    /// reveal it.
+    /// Stops all writes. After a failed write or sync, the state of the kernel's pages is unknown,
+    /// and a second sync would not reveal it.
     fn fail(&mut self, error: &io::Error) {
         self.has_failed = true;
         let directory = self.active.as_ref().map(|active| self.disk.name(active.file));
         tracing::error!(
             file = directory.unwrap_or_default(),
             %error,
-            "a write to the log has failed: the shard takes no more writes"
+            "a write to the write-ahead log failed; the shard is now read-only"
         );
     }
 
-    /// True while an operation of the log is under way.
+    /// Returns true while a WAL operation is in flight.
     pub(super) fn is_busy(&self) -> bool {
         !self.operations.is_empty()
     }
 
-    /// True when all appended records are on disk, and each segment but the last is sealed.
+    /// Returns true if the WAL has nothing left to do: it has failed, or no operation is in flight
+    /// and either all records are durable and all closed segments sealed, or writes are blocked.
     pub(super) fn is_quiet(&self) -> bool {
         let is_written = self.durable == self.position && self.closing.is_empty();
         self.has_failed || ((is_written || self.is_blocked()) && !self.is_busy())
@@ -619,7 +630,7 @@ impl<D: Disk> Log<D> {
         self.active.is_some()
     }
 
-    /// The time of the present turn.
+    /// Returns the time of the current event loop iteration.
     pub(super) fn now(&self) -> Instant {
         self.now
     }

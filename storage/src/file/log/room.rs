@@ -1,17 +1,18 @@
-//! Admission to the log: who may append how much, and the move to the next segment.
+//! Admission control for the WAL: how much each priority may append, and when to roll over to the
+//! next segment.
 
 use super::{COMMIT_BYTES_MAX, Log, Priority, Purpose, QUEUE_BYTES_MAX, Refusal};
 use crate::disk::{BLOCK_BYTES, Disk};
 use crate::file::format::{COMMIT_HEADER_BYTES, DATA_START, contents_bytes};
 
 impl<D: Disk> Log<D> {
-    /// Makes sure that the active segment has room for `bytes` bytes of records in one commit.
+    /// Ensures that the active segment has space for `bytes` bytes of records in one commit.
     pub(super) fn admit(&mut self, bytes: usize, priority: Priority) -> Result<(), Refusal> {
         if self.has_failed {
             return Err(Refusal::Failed);
         }
         if self.is_unwritable(priority) {
-            // What compaction moves can wait.
+            // Compaction can retry later.
             let is_moved = priority == Priority::Compaction;
             return Err(if is_moved { Refusal::Busy } else { Refusal::Unwritable });
         }
@@ -35,8 +36,8 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
-    /// As [`Log::admit`], for `count` records that belong together: after a crash, a commit is
-    /// there as a whole or not at all.
+    /// Like [`Log::admit`], for an atomic batch of `count` records. The batch goes into a single
+    /// commit, which is recovered either completely or not at all.
     pub(in crate::file) fn admit_all(
         &mut self,
         bytes: usize,
@@ -46,13 +47,13 @@ impl<D: Disk> Log<D> {
         self.admit(bytes + contents_bytes(count), priority)
     }
 
-    /// Sets whether the following records were admitted together.
+    /// Sets whether the following records belong to an admitted batch.
     pub(in crate::file) fn set_joined(&mut self, is_joined: bool) {
-        assert_ne!(self.is_joined, is_joined, "a shard has one overlay at a time");
+        assert_ne!(self.is_joined, is_joined, "batches cannot be nested");
         self.is_joined = is_joined;
     }
 
-    /// True when a record fits into the active segment, with its entry in the contents.
+    /// Returns true if a record and its table of contents entry fit into the active segment.
     pub(super) fn has_room(&self, bytes: usize, priority: Priority) -> bool {
         let Some(active) = &self.active else { return false };
         let open_bytes = self.open.as_ref().map_or(COMMIT_HEADER_BYTES, |open| open.bytes.len());
@@ -61,14 +62,14 @@ impl<D: Disk> Log<D> {
         end + contents + self.kept_bytes(active.bytes, priority) <= active.bytes
     }
 
-    /// Bytes of an active segment that are reserved for higher priorities.
+    /// Returns the bytes of the active segment that are reserved for higher priorities.
     pub(super) fn kept_bytes(&self, bytes: usize, priority: Priority) -> usize {
         let is_last = self.is_last();
         match priority {
             Priority::Compaction => 0,
-            // There is nothing to move.
+            // Compaction has nothing to copy.
             Priority::MakesRoom if self.is_alone() => 0,
-            // Compaction needs all of the segment for the records that it moves.
+            // Compaction needs the entire segment for the records that it copies.
             Priority::MakesRoom if is_last && self.expects_room => bytes,
             Priority::MakesRoom if is_last => bytes - reserve_bytes(bytes),
             Priority::MakesRoom => 0,
@@ -79,30 +80,30 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// True when all records are in one file.
+    /// Returns true if all records are in one file.
     fn is_alone(&self) -> bool {
         self.files.iter().flatten().filter(|file| file.has_records()).count() <= 1
     }
 
-    /// True when compaction has no other file after the active one.
+    /// Returns true if no file is available after the active one, even for compaction.
     pub(super) fn is_last(&self) -> bool {
         self.lacks_file() && self.spare.is_none() && self.free.is_empty() && !self.is_preparing
     }
 
-    /// True when appends of this priority may move on to the next segment.
+    /// Returns true if appends of this priority may roll over to the next segment.
     pub(super) fn may_roll(&self, priority: Priority) -> bool {
         self.spare.is_some()
             && (priority == Priority::Compaction || !self.free.is_empty())
             && (priority != Priority::Ordinary || !self.lacks_ballast())
     }
 
-    /// True when deletions have no room, and only compaction can make some.
+    /// Returns true if even deletions have no space, and only compaction can free some.
     pub(in crate::file) fn is_starving(&self) -> bool {
         self.lacks_file() && self.wanted_bytes.is_some() && !self.may_roll(Priority::MakesRoom)
     }
 
-    /// Bytes of records that can be moved into the active segment, if there is none after it. Half
-    /// of the room is left for their entries in the contents.
+    /// If the active segment is the last, returns how many bytes of records compaction can copy
+    /// into it. Half of the free space is left for their table of contents entries.
     pub(in crate::file) fn last_room(&self) -> Option<u64> {
         let active = self.active.as_ref().filter(|_| self.is_last())?;
         let contents = contents_bytes(active.contents.count() as usize);
@@ -110,12 +111,12 @@ impl<D: Disk> Log<D> {
         Some(active.bytes.saturating_sub(taken) as u64 / 2)
     }
 
-    /// True while a file is being marked as free.
+    /// Returns true while a file is being marked as free.
     pub(in crate::file) fn is_freeing(&self) -> bool {
         self.operations.values().any(|purpose| matches!(purpose, Purpose::Free(_)))
     }
 
-    /// True when waiting clients may try again.
+    /// Returns true if waiting clients may retry.
     pub(in crate::file) fn takes_more(&self) -> bool {
         let is_coming = self.is_preparing
             || self.coming_at.is_some()
@@ -125,7 +126,7 @@ impl<D: Disk> Log<D> {
             && self.queue_bytes <= QUEUE_BYTES_MAX / 2
             && self.credit != Some(0)
             && !self.is_late();
-        // After a failure they have to learn that there will be no room.
+        // After a failure, waiting clients must retry so that they receive the error.
         self.has_failed || self.is_blocked() || takes
     }
 
@@ -134,28 +135,29 @@ impl<D: Disk> Log<D> {
         self.expects_room = expects_room;
     }
 
-    /// Limits the bytes that clients may append until [`Log::add_credit`]; `None` ends the limit.
+    /// Limits the bytes that clients may append until [`Log::add_credit`] is called. `None` removes
+    /// the limit.
     pub(in crate::file) fn set_credit(&mut self, credit: Option<u64>) {
         self.credit = credit.map(|credit| self.credit.unwrap_or(credit));
     }
 
-    /// Lets clients append more, if there is a limit.
+    /// Grants clients more bytes, if a limit is in effect.
     pub(in crate::file) fn add_credit(&mut self, bytes: usize) {
         self.credit = self.credit.map(|credit| credit + bytes as u64);
     }
 
-    /// True when commits of clients queue up.
+    /// Returns true if client commits are queuing up.
     pub(in crate::file) fn has_backlog(&self) -> bool {
         self.queue_bytes > COMMIT_BYTES_MAX
     }
 }
 
-/// Bytes of a last segment that are reserved for deletions.
+/// Returns the bytes of a last segment that are reserved for deletions.
 pub(super) const fn reserve_bytes(bytes: usize) -> usize {
     bytes / 8
 }
 
-/// True when a record fits into a file of its own.
+/// Returns true if a record fits into an otherwise empty file.
 pub(super) fn fits(file_bytes: usize, bytes: usize) -> bool {
     let end = (DATA_START + COMMIT_HEADER_BYTES + bytes).next_multiple_of(BLOCK_BYTES);
     end + contents_bytes(1) + reserve_bytes(file_bytes) <= file_bytes

@@ -1,12 +1,12 @@
-//! The schedule of writes and syncs.
+//! Scheduling of WAL writes and syncs.
 //!
 //! | durability | written | durable |
 //! |---|---|---|
-//! | `commit` | at once | with the write |
-//! | `interval:T` | when there is much, or half of T has passed | at half of T, before more is written |
-//! | `none` | when there is much, or a second has passed | when a segment ends |
+//! | `commit` | immediately | with the write |
+//! | `interval:T` | when the commit is large, or after T/2 | after T/2, before anything else is written |
+//! | `none` | when the commit is large, or after one second | when the segment is sealed |
 //!
-//! Nothing is due while there is nothing to write or sync, so an idle core sleeps.
+//! No timer is set while nothing needs to be written or synced, so an idle core can sleep.
 
 use gridkv_cluster::Instant;
 
@@ -16,7 +16,7 @@ use crate::backend::Durability;
 use crate::disk::Disk;
 
 impl<D: Disk> Log<D> {
-    /// Time at which [`Log::turn`] has work, if no other event comes first.
+    /// Returns the time at which [`Log::turn`] next has work, if no other event occurs first.
     pub(in crate::file) fn due_at(&self) -> Option<Instant> {
         if self.has_failed {
             return None;
@@ -29,12 +29,12 @@ impl<D: Disk> Log<D> {
         [self.create_due_at(), commit, self.delete_due_at()].into_iter().flatten().min()
     }
 
-    /// Time since when a record waits to be written.
+    /// Returns the time since which the oldest unwritten record has been waiting.
     pub(super) fn unwritten_since(&self) -> Option<Instant> {
         self.queue.front().or(self.open.as_ref()).map(|commit| commit.since)
     }
 
-    /// Time since when a record waits to be durable.
+    /// Returns the time since which the oldest non-durable record has been waiting.
     pub(super) fn undurable_since(&self) -> Option<Instant> {
         let in_flight = match &self.in_flight {
             Some(InFlight::Commit { commit, .. }) => Some(commit.since),
@@ -43,7 +43,8 @@ impl<D: Disk> Log<D> {
         self.written_since.or(in_flight).or_else(|| self.unwritten_since())
     }
 
-    /// Time by which waiting records have to be written, and made durable if that was promised.
+    /// Returns the deadline for writing the waiting records and, if the durability mode requires
+    /// it, for syncing them.
     pub(super) fn overdue_at(&self) -> Option<Instant> {
         match self.durability {
             Durability::Commit => self.undurable_since(),
@@ -56,8 +57,8 @@ impl<D: Disk> Log<D> {
         self.overdue_at().is_some_and(|at| at <= self.now)
     }
 
-    /// True when acknowledged records should be durable by now and are not: no further write is
-    /// acknowledged until they are.
+    /// Returns true if acknowledged records have missed their durability deadline. No further write
+    /// is acknowledged until they are durable.
     pub(super) fn is_late(&self) -> bool {
         let Durability::Interval(interval) = self.durability else { return false };
         self.undurable_since().is_some_and(|since| since + interval <= self.now)
@@ -71,13 +72,13 @@ impl<D: Disk> Log<D> {
         self.wanted >= open.position || open.bytes.len() >= COMMIT_BYTES_LAZY || self.is_overdue()
     }
 
-    /// True when written records have to be made durable as soon as possible.
+    /// Returns true if written records must be made durable as soon as possible.
     pub(super) fn wants_sync(&self) -> bool {
         self.wanted > self.durable
     }
 
-    /// True when written records have to be made durable before more is written: under heavy writes
-    /// there is always another commit.
+    /// Returns true if written records must be synced before more is written. Under heavy load
+    /// another commit is always waiting, and the sync would otherwise starve.
     pub(super) fn needs_sync_first(&self) -> bool {
         let is_overdue = matches!(self.durability, Durability::Interval(_))
             && self.written_since.is_some()

@@ -1,17 +1,17 @@
-//! A disk without room: what a log does until there is some again.
+//! Out-of-space handling: the behaviour of a WAL until disk space is available again.
 //!
-//! | what finds no room | what follows |
+//! | operation that runs out of space | consequence |
 //! |---|---|
-//! | a new file | writes of values are refused; but they wait while space of removed files is about to be given back |
-//! | a write into a file that has its full size | all writes are refused, and what was to be written is tried again |
+//! | creating a file | writes of values are rejected, or wait if removed files are about to release space |
+//! | writing into a fully allocated file | all writes are rejected, and the pending write is retried |
 //!
-//! A shard is not alone on its disk. So the logs of a node tell each other who has space to give back, and who needs it:
-//! then it is given back at once rather than little by little.
+//! Shards share a disk, so the WALs of a node publish whether they can release space and whether
+//! they need it. While any WAL needs space, it is released immediately instead of gradually.
 //!
-//! # Why a write into a file may need room
+//! # Why an overwrite may need space
 //!
-//! btrfs writes each block to a new place. XFS does so for blocks that another file shares, and a plain `cp` of the
-//! directory makes it share all of them.
+//! btrfs writes every block to a new location. XFS does the same for blocks shared with another
+//! file, and a plain `cp` of the directory makes all blocks shared.
 
 use std::io;
 use std::time::Duration;
@@ -19,18 +19,19 @@ use std::time::Duration;
 use super::{FULL_RETRY, Log, Priority, Purpose};
 use crate::disk::{Disk, Room, SharedRoom};
 
-/// Time between two attempts to create a file while others are being removed.
+/// Interval between attempts to create a file while other files are being removed.
 const COMING_RETRY: Duration = Duration::from_millis(20);
-/// Writes wait no longer for space that is about to be given back.
+/// Maximum time that writes wait for space that is about to be released.
 const COMING_TIME_MAX: Duration = Duration::from_secs(10);
 
 impl<D: Disk> Log<D> {
-    /// Sets what the logs of a node share.
+    /// Connects this WAL to the free space state shared by the node's WALs.
     pub(in crate::file) fn share_room(&mut self, shared: SharedRoom) {
         self.room = Room::new(shared);
     }
 
-    /// Tells the other logs whether this one has space to give back. `has_emptied` says whether files wait to be freed.
+    /// Publishes whether this WAL can release space. `has_emptied` is true if compacted files are
+    /// waiting to be freed.
     pub(in crate::file) fn tell_surplus(&mut self, has_emptied: bool) {
         let is_leaving = |it: &Purpose| matches!(it, Purpose::Free(_) | Purpose::Delete(_));
         let gives = has_emptied
@@ -40,15 +41,16 @@ impl<D: Disk> Log<D> {
         self.room.set_giver(gives);
     }
 
-    /// True when space has to be given back as fast as possible.
+    /// Returns true if space must be released as fast as possible.
     pub(super) fn is_space_wanted(&self) -> bool {
         self.is_full() || self.room.is_wanted(self.now)
     }
 
-    /// Called when no file could be created. Returns true when there will be room soon, so that writes wait for it.
+    /// Handles a failure to create a file. Returns true if space will be available soon, in which
+    /// case writes wait for it.
     pub(super) fn awaits_space(&mut self) -> bool {
         let since = *self.awaits_since.get_or_insert(self.now);
-        // A start does not wait: reads are served without a segment.
+        // Startup does not wait, because reads can be served without an active segment.
         let is_coming = self.has_active()
             && self.now.saturating_since(since) < COMING_TIME_MAX
             && self.room.want(self.now);
@@ -56,32 +58,33 @@ impl<D: Disk> Log<D> {
         is_coming
     }
 
-    /// Called when a write into a file found no room. It is tried again later.
+    /// Handles a write into an existing file that ran out of space. The write is retried later.
     pub(in crate::file) fn lack_room(&mut self, error: &io::Error) {
         if self.blocked_until.is_none() {
-            tracing::error!(%error, "the disk has no room for the log, which takes no writes until there is some");
+            tracing::error!(%error, "the disk is full; rejecting writes until space is freed");
         }
         self.blocked_until = Some(self.now + FULL_RETRY);
     }
 
-    /// Called when a write has succeeded.
+    /// Handles a successful write, which ends any out-of-space condition.
     pub(super) fn tell_writable(&mut self) {
         if self.blocked_until.take().is_some() {
-            tracing::info!("the log is written again");
+            tracing::info!("disk space is available again; accepting writes");
         }
     }
 
-    /// True after a write has found no room, until one succeeds. What was appended is not durable meanwhile.
+    /// Returns true from the time a write runs out of space until one succeeds. Appended records
+    /// cannot become durable in the meantime.
     pub(in crate::file) const fn is_blocked(&self) -> bool {
         self.blocked_until.is_some()
     }
 
-    /// True when it is too early for the next attempt.
+    /// Returns true if it is too early to retry.
     pub(super) fn is_pausing(&self) -> bool {
         self.blocked_until.is_some_and(|until| self.now < until)
     }
 
-    /// Looks whether there is room again, where no write of its own would show it.
+    /// Rechecks for free space in the cases where no pending write would detect it.
     pub(super) fn look_for_room(&mut self) {
         if self.is_short {
             self.is_short = self.disk.lacks_room();
@@ -91,7 +94,7 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// True when something is to be written, and so will show whether there is room.
+    /// Returns true if a write is pending, whose outcome will show whether space is available.
     fn has_writes(&self) -> bool {
         let commits = self.queue.len() + usize::from(self.open.is_some());
         let (needs_spare, needs_free) = self.needs();
@@ -99,12 +102,12 @@ impl<D: Disk> Log<D> {
         commits > 0 || !self.closing.is_empty() || needs_file || self.is_busy()
     }
 
-    /// True when a write must not be appended, since it could not be written.
+    /// Returns true if a record must be rejected because it could not be written.
     pub(super) fn is_unwritable(&mut self, priority: Priority) -> bool {
         if self.is_blocked() {
             return true;
         }
-        // Once for each commit. Deletions may take the last blocks.
+        // Check once per commit. Deletions may use the last free blocks.
         if priority.adds_data() && self.open.is_none() {
             self.is_short = self.disk.lacks_room();
         }

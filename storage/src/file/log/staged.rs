@@ -1,4 +1,4 @@
-//! Records on the way to disk, which can be read from memory.
+//! Access to records that are still in memory on their way to disk.
 
 use super::closing::Closing;
 use super::{Commit, InFlight, Log};
@@ -7,13 +7,13 @@ use crate::disk::{Buffer, Disk};
 use crate::file::index::Place;
 
 impl<D: Disk> Log<D> {
-    /// The bytes of a record that is not on disk yet.
+    /// Returns the bytes of a record that has not been written yet.
     pub(in crate::file) fn staged(&self, place: Place) -> Option<&[u8]> {
         let commit = self.commit_of(place)?;
         Some(&commit.bytes[place.offset as usize - commit.offset..])
     }
 
-    /// The commit that contains a record, if it is not on disk yet.
+    /// Returns the commit that contains a record, if it has not been written yet.
     fn commit_of(&self, place: Place) -> Option<&Commit> {
         let offset = place.offset as usize;
         let in_flight = match &self.in_flight {
@@ -27,18 +27,19 @@ impl<D: Disk> Log<D> {
         })
     }
 
-    /// The position up to which the log must be durable for the record at `place` to be.
+    /// Returns the WAL position at which the record at `place` becomes durable, or `None` if it
+    /// already is.
     pub(in crate::file) fn unsettled(&self, place: Place) -> Option<LogPosition> {
         if self.durable == self.position
             || (self.file(place.file).id, place.offset) < self.durable_end
         {
             return None;
         }
-        // A record outside these commits is written, and waits for a sync.
+        // A record outside the in-memory commits has been written and is waiting for a sync.
         Some(self.commit_of(place).map_or(self.written, |commit| commit.position))
     }
 
-    /// Memory of data on the way to disk, in bytes.
+    /// Returns the memory used by write buffers, in bytes.
     pub(in crate::file) fn buffer_bytes(&self) -> u64 {
         let contents = self.active.as_ref().map_or(0, |active| active.contents.bytes());
         let closing: usize = self.closing.iter().map(Closing::bytes).sum();

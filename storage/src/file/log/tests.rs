@@ -1,13 +1,13 @@
-//! Tests of the log alone, on a simulated disk.
+//! Tests of the WAL in isolation, on a simulated disk.
 
 use super::*;
 use crate::contract::version;
 use crate::disk::{Faults, SimulatedDisk};
 
 const SEGMENT_BYTES: usize = 256 << 10;
-/// Time between two turns of a core.
+/// Time between two event loop iterations.
 const TURN: Duration = Duration::from_micros(100);
-/// More turns than any wait in these tests needs.
+/// Upper bound on the iterations that any wait in these tests needs.
 const TURNS_MAX: usize = 20_000;
 
 struct Rig {
@@ -18,7 +18,7 @@ struct Rig {
 }
 
 impl Rig {
-    /// A log with free files of these sizes, ready for records.
+    /// Creates a WAL with free files of the given sizes, ready for appends.
     fn with_files(segment_bytes: usize, durability: Durability, free: &[usize]) -> Self {
         let disk = SimulatedDisk::new(1, Faults::NONE);
         for (number, bytes) in (0..).zip(free) {
@@ -77,8 +77,8 @@ impl Rig {
         })
     }
 
-    /// Appends until records are refused for good, or for as long as room is expected. Returns the
-    /// used share of the active file, in 32nds, and the refusal.
+    /// Appends until a record is rejected as full, or stays rejected as busy for 1,000 iterations.
+    /// Returns the used share of the active file, in 32nds, and the rejection.
     fn fill(&mut self, priority: Priority) -> (usize, Refusal) {
         let mut tries = 0;
         loop {
@@ -101,7 +101,7 @@ impl Rig {
     }
 }
 
-/// A full disk has an eighth of a file for deletions and a whole one for compaction.
+/// On a full disk, an eighth of a file is reserved for deletions and an entire file for compaction.
 #[test]
 fn full_disk_reserves_room_for_deletions_and_compaction() {
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
@@ -112,7 +112,7 @@ fn full_disk_reserves_room_for_deletions_and_compaction() {
     assert_eq!(rig.fill(Priority::MakesRoom), (32, Refusal::Full));
     assert_eq!(rig.log.last_room(), None, "there is a file after this one");
     assert!(rig.log.is_starving());
-    // A deletion waits for the room that compaction is about to make.
+    // A deletion waits for the space that compaction is about to free.
     rig.log.set_expects_room(true);
     assert_eq!(rig.fill(Priority::MakesRoom), (32, Refusal::Busy));
     assert!(!rig.log.takes_more());
@@ -128,7 +128,8 @@ fn full_disk_reserves_room_for_deletions_and_compaction() {
     assert_eq!(rig.fill(Priority::Compaction), (32, Refusal::Full));
 }
 
-/// Compaction needs the next file.
+/// The first freed file is reserved for compaction, so the disk counts as full until a second is
+/// freed.
 #[test]
 fn freed_spare_file_ends_the_shortage() {
     for has_next in [true, false] {
@@ -158,7 +159,7 @@ fn freed_spare_file_ends_the_shortage() {
     }
 }
 
-/// A file has room for a record beside its headers its contents and an eighth.
+/// A record must fit alongside the headers, the table of contents and the reserve of one eighth.
 #[test]
 fn file_fits_record_headers_contents_and_reserve() {
     let rest = (64 << 10) - DATA_START - COMMIT_HEADER_BYTES - BLOCK_BYTES - (8 << 10);
@@ -166,7 +167,7 @@ fn file_fits_record_headers_contents_and_reserve() {
     assert!(!fits(64 << 10, rest + 1));
 }
 
-/// A disk that was full is tried again after a while and only if a file is needed.
+/// After the disk was full, file creation is retried after a delay, and only if a file is needed.
 #[test]
 fn full_disk_is_retried_only_when_needed() {
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
@@ -190,7 +191,7 @@ fn full_disk_is_retried_only_when_needed() {
     rig.append(500, Priority::Ordinary).unwrap();
 }
 
-/// The next file is made when the active one fills and another when it is half full.
+/// The next file is created once the active one starts to fill, and another when it is half full.
 #[test]
 fn spare_files_are_made_ahead_of_need() {
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
@@ -206,7 +207,7 @@ fn spare_files_are_made_ahead_of_need() {
     assert_eq!(made, [9, 33], "of 64 blocks");
 }
 
-/// The disk that a store takes follows from its data, not from how much was ever written.
+/// File sizes follow the amount of live data, not the total ever written.
 #[test]
 fn files_are_no_larger_than_the_live_data() {
     for (live_bytes, largest) in [(0, 4), (20 << 20, 16), (1 << 30, 32)] {
@@ -221,7 +222,7 @@ fn files_are_no_larger_than_the_live_data() {
     }
 }
 
-/// Files double until they are as large as one may be or as a record needs.
+/// File sizes double up to the segment size limit, or until a waiting record fits.
 #[test]
 fn file_sizes_double_up_to_the_limit() {
     let mut rig = Rig::new(64 << 20, Durability::None);
@@ -240,7 +241,7 @@ fn file_sizes_double_up_to_the_limit() {
     assert_eq!(sizes(&rig), [4, 16, 32, 64]);
 }
 
-/// A spare file that is too small for what waits gives way to a larger one.
+/// A spare file that is too small for the waiting record is replaced by a larger one.
 #[test]
 fn small_spare_file_yields_to_larger_one() {
     let mut rig = Rig::with_files(32 << 20, Durability::None, &[4 << 20; 2]);
@@ -251,7 +252,7 @@ fn small_spare_file_yields_to_larger_one() {
     rig.append(5 << 20, Priority::Ordinary).unwrap();
 }
 
-/// A disk that learns of freed space serves no client meanwhile.
+/// Space is released gradually, because a device may stall client I/O while it processes discards.
 #[test]
 fn surplus_files_go_singly_and_smallest_first() {
     let sizes = [1, 2, 3, 4, 5, 6].map(|size| size << 20);
@@ -274,7 +275,7 @@ fn surplus_files_go_singly_and_smallest_first() {
     }
 }
 
-/// Clients wait while much is queued and are told when half of it is written.
+/// Clients wait while the queue is full, and may retry once half of it is written.
 #[test]
 fn full_queue_blocks_clients_until_half_drains() {
     let mut rig = Rig::with_files(64 << 20, Durability::Commit, &[64 << 20]);
@@ -293,7 +294,7 @@ fn full_queue_blocks_clients_until_half_drains() {
     assert!(!rig.log.has_backlog());
 }
 
-/// Clients append no more than compaction lets them while it is behind.
+/// While compaction is lagging, clients may append only as much as their credit allows.
 #[test]
 fn lagging_compaction_throttles_clients() {
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
@@ -313,7 +314,8 @@ fn lagging_compaction_throttles_clients() {
     assert_eq!(taken(&mut rig), 100);
 }
 
-/// What is not durable is made so at half of the interval and at the whole clients wait.
+/// Data is synced after half of the interval, and clients wait if it is not durable after the full
+/// interval.
 #[test]
 fn interval_syncs_at_half_and_blocks_at_whole() {
     let interval = Duration::from_millis(100);
@@ -323,7 +325,7 @@ fn interval_syncs_at_half_and_blocks_at_whole() {
     assert_eq!(rig.log.due_at(), Some(start + interval / 2));
     rig.turn(interval / 2 - Duration::from_nanos(1));
     assert!(!rig.log.is_busy());
-    // From here on no disk operation ends.
+    // From here on, no disk operation completes.
     let (half, late) = (start + interval / 2, start + interval);
     rig.log.turn(half);
     assert!(rig.log.is_busy());
@@ -341,7 +343,7 @@ fn interval_syncs_at_half_and_blocks_at_whole() {
     rig.append(500, Priority::Ordinary).unwrap();
 }
 
-/// The scrub reads no further than this.
+/// The scrub does not read beyond `written_end`.
 #[test]
 fn written_prefix_ends_at_first_unfinished_commit() {
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
@@ -383,7 +385,7 @@ fn oldest_segment_is_known_beside_any_file() {
     }
 }
 
-/// Without a promise what is written becomes durable when its segment ends.
+/// With `Durability::None`, written data becomes durable when its segment is closed.
 #[test]
 fn closed_segment_is_durable_without_a_promise() {
     let mut rig = Rig::with_files(1 << 20, Durability::None, &[1 << 20; 3]);
@@ -407,7 +409,7 @@ fn closed_segment_is_durable_without_a_promise() {
     assert_eq!(rig.log.counters.sync_count, 1);
 }
 
-/// Under heavy writes there is always another commit.
+/// Under heavy writes another commit is always waiting, which must not delay syncs.
 #[test]
 fn steady_writes_do_not_starve_syncs() {
     let turn = Duration::from_millis(1);
@@ -443,7 +445,7 @@ fn sync_takes_until_its_end_is_seen() {
     assert_eq!((counters.sync_nanos_last, counters.sync_nanos_max), (last, longest));
 }
 
-/// Memory of what is on its way to disk is told.
+/// The memory of the write buffers is reported.
 #[test]
 fn log_reports_its_buffered_memory() {
     let mut rig = Rig::with_files(16 << 20, Durability::Commit, &[16 << 20; 3]);
@@ -487,7 +489,7 @@ fn record_waits_for_the_write_that_carries_it() {
     assert_eq!(rig.log.unsettled(place), Some(LogPosition(1)), "it was not synced");
 }
 
-/// After a crash all of them are there, or none.
+/// A batch must be in one commit so that a crash keeps all of it or none.
 #[test]
 fn admitted_writes_share_one_commit() {
     let mut rig = Rig::with_files(4 << 20, Durability::Commit, &[4 << 20]);

@@ -1,4 +1,4 @@
-//! Commits on their way to disk, one at a time.
+//! Writing group commits to disk, one at a time.
 
 use std::io;
 
@@ -9,7 +9,7 @@ use crate::backend::{Durability, LogPosition};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, is_no_room};
 use crate::file::format::{CommitHeader, SegmentId};
 
-/// Records on the way to disk.
+/// A group commit: records that are written to disk together.
 pub(super) struct Commit {
     pub(super) file: FileId,
     pub(super) id: SegmentId,
@@ -18,11 +18,11 @@ pub(super) struct Commit {
     pub(super) record_count: u32,
     pub(super) bytes: Buffer,
     pub(super) position: LogPosition,
-    /// Time at which the commit was opened: its oldest record waits since then.
+    /// Time at which the commit was opened, and since which its oldest record has been waiting.
     pub(super) since: Instant,
 }
 
-/// The operation that the log waits for.
+/// The write or sync that the WAL is waiting for.
 pub(super) enum InFlight {
     Commit { commit: Commit, is_durable: bool, started_at: Instant },
     Sync { covers: LogPosition, started_at: Instant },
@@ -44,7 +44,7 @@ impl<D: Disk> Log<D> {
         };
         header.write(commit.id, &mut commit.bytes);
         commit.bytes.resize(commit.bytes.len().next_multiple_of(BLOCK_BYTES), 0);
-        // If earlier writes also wait to be durable, a sync covers them all.
+        // If earlier writes are still unsynced, a later sync covers them together with this one.
         let is_durable = self.durability == Durability::Commit && self.unsynced.is_empty();
         let mut copy = self.pool.pop().unwrap_or_default();
         copy.clear();
@@ -60,7 +60,8 @@ impl<D: Disk> Log<D> {
     /// Makes written commits durable.
     pub(super) fn sync(&mut self) {
         assert!(self.in_flight.is_none(), "nothing is written during a sync");
-        // All files but the last were synced before the next one was written to, or are synced first.
+        // Sync the oldest file first. The durable position advances only when the last file is
+        // synced.
         let file = self.unsynced[0];
         let covers = if self.unsynced.len() == 1 { self.written } else { self.durable };
         self.start(Purpose::Log, Op::Sync { file });
@@ -68,7 +69,7 @@ impl<D: Disk> Log<D> {
     }
 
     pub(super) fn complete_log(&mut self, result: &io::Result<()>, buffer: Option<Buffer>) {
-        let in_flight = self.in_flight.take().expect("the log waited for an operation");
+        let in_flight = self.in_flight.take().expect("a WAL write or sync is in flight");
         if let Err(error) = result {
             return self.on_failed(in_flight, error);
         }
@@ -108,10 +109,11 @@ impl<D: Disk> Log<D> {
             self.counters.sync_nanos_max.max(self.counters.sync_nanos_last);
     }
 
-    /// The records of a commit that was not written stay readable in memory.
+    /// Handles a failed write or sync. The records of an unwritten commit stay readable in memory.
     fn on_failed(&mut self, in_flight: InFlight, error: &io::Error) {
         match in_flight {
-            // Nothing of it is acknowledged, and writing all of it again leaves no doubt about any part.
+            // None of the commit was acknowledged, and rewriting all of it leaves no part in an
+            // unknown state.
             InFlight::Commit { mut commit, .. } if is_no_room(error) => {
                 commit.bytes.resize(CommitHeader::bytes_of(&commit.bytes), 0);
                 self.queue_bytes += commit.bytes.len();
@@ -136,7 +138,8 @@ impl<D: Disk> Log<D> {
         assert!(position <= self.written, "a durable position was written");
         self.durable = position;
         self.durable_end = end;
-        // There is one write at a time, so all written data is durable, or still needs a sync.
+        // Only one write is in flight at a time, so all written data is now either durable or still
+        // tracked as unsynced.
         self.written_since = None;
     }
 }

@@ -1,4 +1,5 @@
-//! No call takes longer when the store holds more: large tasks are done in steps.
+//! The latency of a call does not grow with the size of the store, because large tasks are
+//! incremental.
 
 use super::kit::{Rig, SEGMENT_BYTES};
 use super::*;
@@ -30,7 +31,8 @@ fn filled(disk: &SimulatedDisk, count: u64) -> FileStorage<SimulatedDisk> {
     store
 }
 
-/// Turns the store at one point in time while it has work, at most `count` times.
+/// Runs event loop iterations at a fixed time while memory reclamation has work, at most `count`
+/// times.
 fn turns(store: &mut FileStorage<SimulatedDisk>, count: usize) -> usize {
     let now = Instant::from_nanos(1 << 40);
     for done in 0..count {
@@ -42,7 +44,7 @@ fn turns(store: &mut FileStorage<SimulatedDisk>, count: usize) -> usize {
     count
 }
 
-/// A bound that was lowered is reached in steps and without writes.
+/// A lowered memory limit is reached incrementally, without requiring writes.
 #[test]
 fn lowered_bound_is_reached_without_writes() {
     let mut store = filled(&SimulatedDisk::new(1, Faults::NONE), 30_000);
@@ -63,7 +65,8 @@ fn lowered_bound_is_reached_without_writes() {
     assert_eq!(store.stats().key_count, 30_001);
 }
 
-/// A bound below the index refuses new keys at once and lets the core rest.
+/// A limit below the size of the index rejects new keys immediately and does not keep the core
+/// busy.
 #[test]
 fn bound_below_the_index_refuses_without_spinning() {
     let mut store = filled(&SimulatedDisk::new(2, Faults::NONE), 5_000);
@@ -96,7 +99,7 @@ fn cleared_store_is_freed_beside_new_writes() {
     assert!(store.memory_bytes() < 1 << 18, "{} bytes are left", store.memory_bytes());
 }
 
-/// A search for what has expired collects so many and no more.
+/// The expiry sweep stays within its budget.
 #[test]
 fn expiry_collection_keeps_its_budget() {
     let disk = SimulatedDisk::new(4, Faults::NONE);
@@ -117,7 +120,7 @@ fn expiry_collection_keeps_its_budget() {
         let some = store.collect_expired(budget, later);
         assert!(some <= budget / 8 + 256, "{some} of the index in one call");
         assert!(cached - store.cache.stats().key_count <= (budget / 8) as u64);
-        // With this many the core searches again in its next turn.
+        // At this yield, the core sweeps again in its next iteration.
         assert!(some >= budget / 16 || collected + some == 20_000);
         collected += some;
     }

@@ -1,4 +1,5 @@
-//! Group commit: one write for all records that arrive during the last one, and no block written twice.
+//! Group commit: all records that arrive during a write share the next write, and no block is
+//! written twice.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -10,7 +11,7 @@ use super::*;
 use crate::disk::{BLOCK_BYTES, Buffer, Completion, Op, OpId};
 use crate::file::format::DATA_START;
 
-/// What comes while a write is under way goes out in one.
+/// Records that arrive while a write is in flight go into a single commit.
 #[test]
 fn writes_during_a_commit_are_grouped() {
     let disk = SimulatedDisk::new(1, Faults::NONE);
@@ -54,8 +55,8 @@ fn client_waits_for_two_commits_at_most() {
     assert!(rig.stats().sync_count > 100, "{} syncs", rig.stats().sync_count);
 }
 
-/// Blocks written since the header of their file, with a flag for those that belong to the
-/// segment's contents.
+/// The blocks written since their file's header, each flagged if it belongs to the table of
+/// contents.
 #[derive(Debug, Default)]
 struct Written {
     blocks: BTreeMap<(FileId, u64), bool>,
@@ -78,14 +79,15 @@ impl Written {
         for block in (offset..offset + bytes).step_by(BLOCK_BYTES) {
             self.block_count += 1;
             let before = self.blocks.insert((file, block), is_contents);
-            // A crash may have interrupted the write of contents, which hold no data of their own.
+            // A table of contents may be rewritten after a crash, because it holds no data of its
+            // own.
             let is_allowed = before.is_none_or(|before| before && is_contents);
             assert!(is_allowed, "block {block} of file {} is written twice", file.0);
         }
     }
 }
 
-/// A disk which checks that no block with records is written again.
+/// A disk wrapper which checks that no block with records is rewritten.
 struct Recorder {
     disk: SimulatedDisk,
     written: Rc<RefCell<Written>>,
@@ -121,7 +123,7 @@ impl Disk for Recorder {
     }
 }
 
-/// No block is written twice in a life of its file.
+/// No block is written twice until its file is recycled.
 #[test]
 fn blocks_are_written_once_per_file() {
     let mut compacted_bytes = 0;
@@ -159,7 +161,7 @@ fn blocks_are_written_once_per_file() {
     assert!(compacted_bytes > 1 << 20, "{compacted_bytes} bytes were moved");
 }
 
-/// A client that writes in each turn, once a millisecond, with its writes that are not durable.
+/// A client that writes once per millisecond and tracks which of its writes are not durable.
 struct Steady {
     rig: Rig<SimulatedDisk>,
     now: Duration,
@@ -184,12 +186,12 @@ impl Steady {
         Self { rig, now, waiting, rng, taken_count: 0, refused_count: 0 }
     }
 
-    /// Age of the oldest accepted write that is not durable.
+    /// Returns the age of the oldest accepted write that is not durable.
     fn oldest(&self) -> Duration {
         self.waiting.front().map_or(Duration::ZERO, |(_, at)| self.now - *at)
     }
 
-    /// Writes or deletes a key. Returns false when that was refused.
+    /// Writes or deletes a key. Returns false if the write was rejected.
     fn write(&mut self) -> bool {
         let key = self.rng.u32(..500).to_be_bytes();
         let value = (self.rng.u8(..5) > 0).then_some(&[7; 100][..]);
@@ -213,12 +215,12 @@ impl Steady {
     }
 }
 
-/// Under a steady load nothing is acknowledged for longer than the interval before it is durable.
+/// Under steady load, every acknowledged write becomes durable within the interval.
 #[test]
 fn steady_load_is_durable_within_the_interval() {
     let interval = Duration::from_millis(100);
     for seed in 0..8 {
-        // No operation takes longer than eight turns, so half of the interval is enough.
+        // No operation takes longer than eight iterations, so half of the interval is enough.
         let mut steady = Steady::new(seed, interval, Faults::NONE);
         for _ in 0..5_000 {
             assert!(steady.write(), "no client waits");
@@ -230,7 +232,7 @@ fn steady_load_is_durable_within_the_interval() {
     }
 }
 
-/// On a slow disk no write is taken while one older than the interval is not durable.
+/// On a slow disk, no write is accepted while a write older than the interval is not durable.
 #[test]
 fn slow_disk_blocks_writes_past_the_interval() {
     let interval = Duration::from_millis(100);

@@ -1,4 +1,4 @@
-//! Space is bounded by the live data and a few segments, under any load, and over restarts.
+//! Disk usage is bounded by the live data plus a few segments, under any load and across restarts.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ fn assert_is_bounded(rig: &Rig<SimulatedDisk>) {
     assert!(stats.disk_bytes <= bound, "{} bytes on disk, {stats:?}", stats.disk_bytes);
 }
 
-/// Checks that a crash preserves the data, and that the store needs no more space after it.
+/// Checks that the data survives a crash, and that disk usage is still bounded afterwards.
 fn assert_survives(mut rig: Rig<SimulatedDisk>, disk: &SimulatedDisk, model: &Model) {
     rig.assert_holds(model);
     rig.commit();
@@ -53,7 +53,7 @@ fn overwrites_cost_half_more_than_live_data() {
     assert_survives(rig, &disk, &model);
 }
 
-/// Compaction goes on by itself until it has caught up.
+/// Compaction keeps scheduling itself until it has caught up.
 #[test]
 fn compaction_catches_up_by_itself() {
     let (mut rig, disk) = Rig::new(2);
@@ -64,13 +64,14 @@ fn compaction_catches_up_by_itself() {
     assert_survives(rig, &disk, &model);
 }
 
-/// Live bytes moved per second while few clients write, and others read or do not.
+/// Returns compaction's throughput in live bytes per second under light write load, with or without
+/// readers and a full disk.
 fn calm_bytes_per_second(has_readers: bool, is_full: bool) -> f64 {
     let disk = SimulatedDisk::new(9, Faults::NONE);
     let mut rig = Rig::open(disk, setup(1 << 20, 0));
     let key = |number: u32| format!("key-{number}").into_bytes();
     for number in 0..30_000 {
-        // A third is overwritten: too little to be compacted while much is written.
+        // Overwrite a third, which is too little to trigger compaction under heavy writes.
         rig.set(&key(if number < 20_000 { number } else { number * 2 % 20_000 }), &[7; 1_000]);
         rig.turn();
     }
@@ -84,7 +85,7 @@ fn calm_bytes_per_second(has_readers: bool, is_full: bool) -> f64 {
         rig.turn_after(Duration::from_micros(10));
         if moved(&rig) > before {
             if is_full {
-                // As after the disk has refused a file.
+                // Simulate a failure to create a file.
                 rig.store.log.full_until = Some(Instant::from_nanos(u64::MAX));
             }
             let nanos = rig.clock - *began.get_or_insert(rig.clock);
@@ -175,8 +176,8 @@ fn expired_records_leave_the_disk() {
     assert_survives(rig, &disk, &Model::from([(b"stays".to_vec(), b"here".to_vec())]));
 }
 
-/// Restarts a store repeatedly, with some load before each restart. Returns the largest number of
-/// segments that it had at rest.
+/// Restarts a store repeatedly, with some load before each restart. Returns the largest segment
+/// count observed after a restart.
 fn segments_over_restarts(seed: u64, keys_a_round: u32, turns: u32, is_crash: bool) -> u64 {
     let (mut rig, disk) = Rig::new(seed);
     let (mut model, mut segment_count_max) = (Model::new(), 0);

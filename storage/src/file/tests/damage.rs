@@ -1,5 +1,5 @@
-//! Damage is distinguished from the traces of a crash: it is reported with its place, damaged files
-//! are kept, and all other records remain.
+//! Corruption is distinguished from torn writes. It is reported with its location, the corrupt
+//! files are kept, and all other records survive.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ pub(super) fn key(number: u32) -> Vec<u8> {
     format!("key-{number}").into_bytes()
 }
 
-/// Writes keys with one kilobyte each, five per commit.
+/// Writes keys with 1 kB values, five per commit.
 fn fill(rig: &mut Rig<SimulatedDisk>, model: &mut Model, numbers: std::ops::Range<u32>, byte: u8) {
     for number in numbers {
         rig.set(&key(number), &[byte; 1_000]);
@@ -30,18 +30,18 @@ fn fill(rig: &mut Rig<SimulatedDisk>, model: &mut Model, numbers: std::ops::Rang
     rig.commit();
 }
 
-/// A log of five segments, of which the last is not sealed.
+/// Creates a WAL of five segments, the last of which is not sealed.
 pub(super) fn written(seed: u64) -> (Rig<SimulatedDisk>, SimulatedDisk, Model) {
     let (mut rig, disk) = Rig::new(seed);
     let mut model = Model::new();
     fill(&mut rig, &mut model, 0..190, 1);
     (0..200).for_each(|_| rig.turn());
-    // The earlier segments are sealed, and these commits say so.
+    // The earlier segments are sealed by now, and these commits record that.
     fill(&mut rig, &mut model, 190..200, 1);
     (rig, disk, model)
 }
 
-/// A log of one segment that is not sealed, with ten commits.
+/// Creates a WAL of one unsealed segment with several commits.
 fn begun(seed: u64) -> (Rig<SimulatedDisk>, SimulatedDisk, Model) {
     let (mut rig, disk) = Rig::new(seed);
     let mut model = Model::new();
@@ -67,7 +67,7 @@ fn segment_of(rig: &Rig<SimulatedDisk>, file: FileId) -> u32 {
     rig.store.log.file(file).id.0
 }
 
-/// The damage found by a check of all values.
+/// Returns the damage found by an offline check of all values.
 fn checked(disk: &SimulatedDisk) -> Vec<Damage> {
     let options = contract::options(Tombstones::Drop);
     let cut = gridkv_cluster::Timestamp(u64::MAX);
@@ -94,7 +94,7 @@ fn sealed_segment_with_damaged_contents_is_scanned() {
         segment: Some(segment),
         offset: u64::from(SEGMENT_BYTES),
         bytes: 0,
-        what: "the contents of the segment",
+        what: "the table of contents of the segment",
     };
     assert_eq!(rig.recovered.damages, [damage]);
     assert_eq!(rig.stats().damaged_count, 1);
@@ -115,7 +115,7 @@ fn damaged_value_fails_its_reads_and_no_others() {
     assert_eq!(rig.recovered.damages, [], "values are not read at the start");
     let error = rig.read(&key(3)).unwrap_err();
     assert_eq!(error, ReadError::Damaged { file: name(file), offset });
-    // Compaction may have found the damage, too.
+    // Compaction may also have detected the corruption.
     assert!((1..=2).contains(&rig.stats().damaged_count));
     model.remove(&key(3));
     for (key, value) in &model {
@@ -123,7 +123,7 @@ fn damaged_value_fails_its_reads_and_no_others() {
     }
 }
 
-/// Damage in the middle of an unsealed segment is reported and the rest is kept.
+/// Corruption in the middle of an unsealed segment is reported, and the other records survive.
 #[test]
 fn damage_in_open_segment_spares_the_rest() {
     let (rig, disk, mut model) = begun(3);
@@ -160,8 +160,8 @@ fn damaged_header_of_durable_commit_costs_that_commit() {
     rig.assert_holds(&model);
 }
 
-/// Seed 0x604bb2: the headers of files contain the floor of unknown keys, also in files that begin
-/// after the removal.
+/// Regression test for seed 0x604bb2. Segments started after a clear carry its floor in their
+/// headers, which must not be taken as proof that the cleared records are gone.
 #[test]
 fn damaged_deletion_is_known_to_need_repair() {
     let disk = SimulatedDisk::new(11, Faults::NONE);
@@ -176,7 +176,7 @@ fn damaged_deletion_is_known_to_need_repair() {
     (0..200).for_each(|_| rig.turn());
     assert_eq!((rig.read(&key(0)), rig.store.cleared()), (Ok(None), removed));
     disk.crash();
-    // Damages the commit after that of the key, and the contents of its segment.
+    // Corrupt the commit that follows the key's commit, and the segment's table of contents.
     disk.flip_bit(file, offset + BLOCK_BYTES as u64 - COMMIT_HEADER_BYTES as u64 + 20, 1);
     disk.flip_bit(file, u64::from(SEGMENT_BYTES) - BLOCK_BYTES as u64 + 5, 0);
     let mut rig = rig.reopen(disk);
@@ -222,8 +222,8 @@ fn one_damaged_header_is_reported_and_costs_nothing() {
     }
 }
 
-/// The data in the file cannot be distinguished from that of an earlier segment, so its keys are
-/// absent, or have their older values. `gridkv check` and the log name the file.
+/// Without a header, the file's data cannot be distinguished from that of an earlier segment, so
+/// its keys are absent or have older values. `gridkv check` and the server log name the file.
 #[test]
 fn segment_without_headers_is_set_aside() {
     let (rig, disk, mut model) = written(5);
@@ -275,8 +275,8 @@ fn torn_tail_is_cut_and_no_damage() {
     assert_eq!(checked(&disk), []);
 }
 
-/// A log whose last commit was torn, in a segment whose contents take many pieces: the disk, the
-/// segment with the torn bytes, and the acknowledged data.
+/// Creates a WAL whose table of contents spans many chunks, for tests that tear its last commit.
+/// Returns the store, the disk, the active segment and the acknowledged data.
 fn torn(durability: Durability) -> (Rig<SimulatedDisk>, SimulatedDisk, SegmentId, Model) {
     let disk = SimulatedDisk::new(13, Faults::NONE);
     let mut rig = Rig::open(disk.clone(), Setup { durability, ..small() });
@@ -291,7 +291,7 @@ fn torn(durability: Durability) -> (Rig<SimulatedDisk>, SimulatedDisk, SegmentId
     (rig, disk, SegmentId(segment), model)
 }
 
-/// Writes `after`, and crashes as soon as it is durable.
+/// Writes the key `after` and crashes as soon as it is durable.
 fn acknowledge_and_crash(
     rig: &mut Rig<SimulatedDisk>,
     disk: &SimulatedDisk,
@@ -308,7 +308,8 @@ fn acknowledge_and_crash(
     disk.crash();
 }
 
-/// What is acknowledged after a torn tail survives a crash before that is sealed.
+/// A write acknowledged after recovery from a torn write survives a crash that occurs before the
+/// torn segment is sealed.
 #[test]
 fn write_after_a_torn_tail_survives_crashes() {
     let (mut rig, disk, segment, mut model) = torn(Durability::Commit);
@@ -329,7 +330,7 @@ fn write_after_a_torn_tail_survives_crashes() {
     assert_eq!(checked(&disk), []);
 }
 
-/// With a durability that does not wait, valid commits may follow a hole.
+/// If writes are not synced one by one, valid commits may follow a hole.
 #[test]
 fn records_after_a_hole_stay_absent() {
     let (mut rig, disk, segment, mut model) = torn(Durability::None);
@@ -365,7 +366,8 @@ fn file_that_was_cut_is_refused() {
     let (file, _) = rig.place_of(&key(0));
     disk.crash();
     disk.truncate(file, u64::from(SEGMENT_BYTES) - 4_096);
-    let expected = "has 61440 bytes in place of 65536: it was cut, or belongs elsewhere";
+    let expected =
+        "has 61440 bytes instead of 65536: it was truncated, or belongs to another store";
     assert_eq!(refusal(&disk), format!("{} {expected}", name(file)));
 }
 
@@ -377,11 +379,13 @@ fn file_of_another_format_is_refused() {
     [0, BLOCK_BYTES as u64]
         .into_iter()
         .for_each(|at| disk.corrupt(file, at + 16, &9_u32.to_le_bytes()));
-    let expected = "has format 9; this program reads 3 to 5: use the program that wrote it";
+    let expected =
+        "has format 9, but this version reads formats 3 to 5: use the version that wrote it";
     assert_eq!(refusal(&disk), format!("{} {expected}", name(file)));
 }
 
-/// A node trusts the contents of a segment without reading its records.
+/// Recovery trusts the table of contents without reading the records, so the offline check must
+/// compare them.
 #[test]
 fn check_finds_mismatched_contents() {
     let (rig, disk, _) = written(14);
@@ -396,7 +400,7 @@ fn check_finds_mismatched_contents() {
     let at = bytes.len() - contents_bytes(trailer.count as usize);
     let entries: Vec<Entry> = read_contents(segment, &aligned(&bytes[at..])).unwrap().collect();
     let mut contents = Contents::new(bytes.len());
-    // The entry of one record has the place of another.
+    // Give one entry the offset of another record.
     let moved = |(number, entry): (usize, &Entry)| match number {
         3 => Entry { offset: entries[4].offset, ..*entry },
         _ => *entry,
@@ -409,7 +413,7 @@ fn check_finds_mismatched_contents() {
     let found = checked(&disk);
     let [damage] = &found[..] else { panic!("one segment is damaged: {found:?}") };
     assert_eq!(damage.file, name(file));
-    assert_eq!(damage.what, "the contents of the segment, which are not those of its records");
+    assert_eq!(damage.what, "the table of contents, which does not match the segment's records");
 }
 
 #[test]
@@ -485,7 +489,7 @@ fn segment_that_is_there_twice_does_no_harm() {
             panic!("one file is too many: {:?}", rig.recovered.damages)
         };
         assert_eq!(found.file, name(copy));
-        assert_eq!(found.what, "the number of the segment, which another file has");
+        assert_eq!(found.what, "the segment number, which another file also has");
         rig.assert_holds(&model);
         disk.crash();
         assert_eq!(disk.bytes(copy), Some(bytes), "it is kept");

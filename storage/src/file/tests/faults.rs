@@ -1,16 +1,17 @@
-//! Failing and full disks: acknowledged writes stay, refused ones are reported, and reads go on.
+//! Failing and full disks: acknowledged writes survive, rejected writes are reported, and reads
+//! continue.
 
 use std::collections::BTreeMap;
 
 use super::kit::{Rig, SEGMENT_BYTES, small};
 use super::*;
 
-/// Number of turns in which the store may report room to clients.
+/// Number of event loop iterations that the store is given to react.
 const TURNS: usize = 2_000;
-/// Most attempts for a write that has to wait.
+/// Maximum number of attempts for a write that has to wait.
 const TRIES_MAX: usize = 20_000;
 
-/// Counts of all operations that change a disk.
+/// Returns the counts of all operations that modify a disk.
 fn changes(disk: &SimulatedDisk) -> [u64; 5] {
     let it = disk.counts();
     let writes = [it.write_count, it.durable_write_count, it.sync_count];
@@ -59,14 +60,14 @@ fn after_a_failure(durability: Durability, faults: Faults) {
     rig.commit();
 }
 
-/// After a failed durable write nothing more is written and all is read.
+/// After a failed durable write, nothing more is written and all data stays readable.
 #[test]
 fn failed_write_makes_the_store_read_only() {
     after_a_failure(Durability::Commit, Faults { sync_failure: 1.0, ..Faults::NONE });
     after_a_failure(Durability::Commit, Faults { write_failure: 1.0, ..Faults::NONE });
 }
 
-/// After a failed sync nothing more is written and all is read.
+/// After a failed sync, nothing more is written and all data stays readable.
 #[test]
 fn failed_sync_makes_the_store_read_only() {
     let durability = Durability::Interval(Duration::from_millis(5));
@@ -74,7 +75,7 @@ fn failed_sync_makes_the_store_read_only() {
     after_a_failure(Durability::None, Faults { sync_failure: 1.0, ..Faults::NONE });
 }
 
-/// Writes new keys until the disk is full. Returns their number.
+/// Writes new keys until the disk is full, and returns their number.
 fn fill_up(rig: &mut Rig<SimulatedDisk>, model: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> u32 {
     fill_up_with(rig, model, 1_000)
 }
@@ -102,7 +103,7 @@ fn full(segments: u64) -> Faults {
     Faults { capacity_bytes, ..Faults::NONE }
 }
 
-/// A full disk takes deletions and goes on when there is room.
+/// A full disk accepts deletions, and accepts writes again once space is available.
 #[test]
 fn full_disk_takes_deletions_and_recovers() {
     let (mut rig, disk) = Rig::new(2);
@@ -131,7 +132,7 @@ fn full_disk_takes_deletions_and_recovers() {
     rig.assert_holds(&model);
 }
 
-/// Repairs get about one file more than client writes, which do not use it before or afterwards.
+/// Repairs may use about one file more than client writes, which can never use that file.
 #[test]
 fn full_replica_has_room_for_repairs() {
     let disk = SimulatedDisk::new(2, full(8));
@@ -162,7 +163,7 @@ fn full_replica_has_room_for_repairs() {
     rig.reopen(disk).assert_holds(&model);
 }
 
-/// A failed creation of a file is not retried when the file is not needed any more.
+/// A failed file creation is not retried once the file is no longer needed.
 #[test]
 fn log_that_was_full_lets_its_core_rest() {
     let mut full_count = 0;
@@ -183,14 +184,14 @@ fn log_that_was_full_lets_its_core_rest() {
     assert!(full_count > 0, "it was full");
 }
 
-/// Deletes a key as a client does, which waits when it is told to. Returns false when the disk is
-/// full for deletions, too.
+/// Deletes a key, waiting and retrying like a client. Returns false if the disk is full even for
+/// deletions.
 fn delete(rig: &mut Rig<SimulatedDisk>, key: &[u8]) -> bool {
     for _ in 0..TRIES_MAX {
         match rig.write(key, None, None) {
             Ok(_) => return true,
             Err(Error::Busy(ticket)) => rig.wait_for(ticket).unwrap(),
-            // Crashes have left no segment with room for the live records of another.
+            // Crashes have left no segment with space for the live records of another.
             Err(Error::DiskFull) => return false,
             Err(error) => panic!("a deletion was refused: {error}"),
         }
@@ -198,7 +199,7 @@ fn delete(rig: &mut Rig<SimulatedDisk>, key: &[u8]) -> bool {
     panic!("a deletion waits for ever: {:?}", rig.stats());
 }
 
-/// Each start needs another file, until there is none.
+/// Each restart uses another file until none can be created, and then resumes the last one.
 #[test]
 fn restarts_on_full_disk_reuse_last_file() {
     let disk = SimulatedDisk::new(7, Faults::NONE);
@@ -219,11 +220,11 @@ fn restarts_on_full_disk_reuse_last_file() {
     rig.assert_holds(&model);
 }
 
-/// Every deletion is accepted in the end, however many and however small they are.
+/// Every deletion is eventually accepted, regardless of the number and size of the records.
 #[test]
 fn deletions_free_a_full_disk_across_crashes() {
     let mut stuck_count = 0;
-    // A seed takes four times as long as one of the crash test.
+    // One seed takes four times as long as a seed of the crash test.
     let seed_count = (crash::seed_count() / 5).min(200);
     for seed in 0..seed_count {
         let disk = SimulatedDisk::new(seed, Faults::NONE);
@@ -269,7 +270,7 @@ fn deletions_free_a_full_disk_across_crashes() {
     assert!(stuck_count < 4, "{stuck_count} times");
 }
 
-/// A read that the disk refuses fails and the next one does not.
+/// A read error fails that read but not the next one.
 #[test]
 fn failed_read_does_not_fail_the_next() {
     let (mut rig, disk) = Rig::new(4);
@@ -291,7 +292,7 @@ fn failed_read_does_not_fail_the_next() {
     assert!(!rig.store.has_failed());
 }
 
-/// Those who wait for room are told when there is some.
+/// Waiters are woken when space becomes available.
 #[test]
 fn freed_room_wakes_the_waiters() {
     let (mut rig, _) = Rig::new(5);
@@ -309,7 +310,7 @@ fn freed_room_wakes_the_waiters() {
     assert!(waited > 5, "it waited {waited} times");
 }
 
-/// Those who wait for room are told when the log fails.
+/// Waiters are woken when the WAL fails.
 #[test]
 fn failed_log_wakes_the_waiters() {
     let disk = SimulatedDisk::new(6, Faults::NONE);

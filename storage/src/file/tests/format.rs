@@ -1,16 +1,19 @@
-//! The bytes on disk equal the fixture, so that the format cannot change by accident.
+//! Compares the on-disk bytes with a fixture, so that the format cannot change by accident.
 //!
 //! # Intended changes
 //!
-//! Raise `FORMAT`, and add a fixture beside the old one, which the program must still read or
-//! refuse. This command writes the fixture of the present `FORMAT`: `UPDATE_FIXTURE=1 cargo test -p
-//! gridkv-storage log_is_written_as_ever`.
+//! Increment `FORMAT` and add a new fixture. Keep the old one, which GridKV must still either read
+//! or reject. This command writes the fixture of the current `FORMAT`:
+//!
+//! ```text
+//! UPDATE_FIXTURE=1 cargo test -p gridkv-storage written_log_matches_the_fixture
+//! ```
 //!
 //! # The fixture
 //!
 //! ```text
 //! file 0000000000.log of 65536 bytes
-//! 00000000 9f3c...        32 bytes from this offset; lines of zeros are left out
+//! 00000000 9f3c...        32 bytes from this offset; all-zero lines are omitted
 //! ```
 
 use std::fmt::Write as _;
@@ -35,7 +38,7 @@ fn long_key() -> Vec<u8> {
     (0..1_500_u32).map(|number| (number % 251) as u8).collect()
 }
 
-/// A directory with one sealed segment and one that is not sealed.
+/// Creates a directory with one sealed and one unsealed segment.
 fn write_directory() -> SimulatedDisk {
     let (mut rig, disk) = Rig::new(1);
     rig.set(b"cleared", b"gone");
@@ -86,7 +89,7 @@ fn dump(disk: &SimulatedDisk) -> String {
     text
 }
 
-/// A disk with the files of a format's fixture.
+/// Returns a disk with the files of a format's fixture.
 fn fixture(format: u32) -> SimulatedDisk {
     let text = std::fs::read_to_string(path(format)).expect("the fixture is checked in");
     restore_dump(&text)
@@ -131,7 +134,7 @@ fn log_is_written_as_ever() {
     );
 }
 
-/// A key, its value, its version's number, and its expiry.
+/// A key, its value, its version number, and its expiry.
 type Expected<'a> = (&'a [u8], &'a [u8], u64, Option<WallTime>);
 
 #[test]

@@ -1,4 +1,5 @@
-//! Arbitrary bytes on the disk: nothing panics, and no call takes more memory than a file has.
+//! Fuzz tests with arbitrary bytes on disk: nothing panics, and no call uses more memory than the
+//! size of a file.
 
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -13,7 +14,7 @@ use crate::file::format::{
 use crate::file::scan::scan;
 
 const FILES: u32 = 4;
-/// Most steps of a walk, and most reads that it may wait for.
+/// Maximum number of scan steps, and of reads that the scan may wait for.
 const WALK_STEPS_MAX: usize = 2_000;
 
 fn aligned(bytes: &[u8]) -> Buffer {
@@ -22,7 +23,7 @@ fn aligned(bytes: &[u8]) -> Buffer {
     buffer
 }
 
-/// The files of a log with sealed segments, an unsealed one, deletions and a clear.
+/// Returns the files of a WAL with sealed segments, an unsealed segment, deletions and a clear.
 fn valid_files() -> Vec<Vec<u8>> {
     thread_local! {
         static FILES: Vec<Vec<u8>> = write_files();
@@ -68,7 +69,7 @@ fn read_as_all(segment: SegmentId, bytes: &Buffer) {
     assert!(scanned.end <= bytes.len().max(DATA_START).next_multiple_of(BLOCK_BYTES));
 }
 
-/// Places in a file, and the bytes to write there.
+/// Generates offsets in a file and the bytes to write at them.
 fn patches() -> impl Strategy<Value = Vec<(prop::sample::Index, Vec<u8>)>> {
     vec((any::<prop::sample::Index>(), vec(any::<u8>(), 1..24)), 1..12)
 }
@@ -76,7 +77,7 @@ fn patches() -> impl Strategy<Value = Vec<(prop::sample::Index, Vec<u8>)>> {
 fn patch(bytes: &mut [u8], patches: &[(prop::sample::Index, Vec<u8>)]) {
     for (number, (index, new)) in patches.iter().enumerate() {
         let mut at = index.index(bytes.len());
-        // The beginnings of blocks, where the headers are, are hit as often as all other places.
+        // Aim half of the patches at the starts of blocks, where the headers are.
         if number % 2 == 0 {
             at = at / BLOCK_BYTES * BLOCK_BYTES + at % 64;
         }
@@ -85,7 +86,7 @@ fn patch(bytes: &mut [u8], patches: &[(prop::sample::Index, Vec<u8>)]) {
     }
 }
 
-/// Opens a store on any files, reads all its data, and writes to it.
+/// Opens a store on arbitrary files, reads all its data, and writes to it.
 fn open_and_use(disk: &SimulatedDisk) {
     let Ok(mut rig) = Rig::try_open(disk.clone(), small()) else { return };
     let mut from = Some(Token::MIN);
@@ -102,7 +103,7 @@ fn open_and_use(disk: &SimulatedDisk) {
                     Step::Loading(again) => {
                         rig.wait_for(again).ok();
                         rig.store.release(again);
-                        // A walk cannot continue after a record that cannot be read.
+                        // A scan cannot continue past an unreadable record.
                         from = from.filter(|_| !is_bad);
                     }
                 }

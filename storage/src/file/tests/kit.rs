@@ -1,18 +1,18 @@
-//! A store on a simulated disk, with the steps that many tests share.
+//! Test harness: a store on a simulated disk, with helpers shared by many tests.
 
 use std::collections::BTreeMap;
 
 use super::*;
 use crate::backend::OnDisk;
 
-/// More turns than any wait in these tests needs.
+/// Upper bound on the event loop iterations that any wait in these tests needs.
 const TURNS_MAX: usize = 20_000;
-/// Turns of ten milliseconds without work after which a store counts as idle.
+/// Number of 10 ms iterations without work after which a store counts as idle.
 const IDLE_TURNS: usize = 120;
 
 pub(super) const SEGMENT_BYTES: u32 = 64 << 10;
 
-/// Small segments and nearly no cache, so that reads go to the log.
+/// Returns a setup with small segments and almost no cache, so that reads go to the WAL.
 pub(super) fn small() -> Setup {
     setup(SEGMENT_BYTES, 0)
 }
@@ -30,7 +30,7 @@ pub(super) struct Rig<D> {
 }
 
 impl Rig<SimulatedDisk> {
-    /// A store on a new disk, and another handle to that disk.
+    /// Creates a store on a new disk, and returns it with a second handle to that disk.
     pub(super) fn new(seed: u64) -> (Self, SimulatedDisk) {
         let disk = SimulatedDisk::new(seed, Faults::NONE);
         (Self::open(disk.clone(), small()), disk)
@@ -53,13 +53,13 @@ impl<D: Disk> Rig<D> {
         Ok(Self { store, setup, recovered, now: START, tombstones, clock: 0, version: 0, ready })
     }
 
-    /// A store that keeps tombstones.
+    /// Opens a store that keeps tombstones.
     pub(super) fn open_keeping(disk: D) -> Self {
         let opened = Self::try_open_with(disk, small(), Tombstones::Keep);
         opened.unwrap_or_else(|error| panic!("{error}"))
     }
 
-    /// Opens the store again on the data of its disk.
+    /// Reopens the store from the data on its disk.
     pub(super) fn reopen(self, disk: D) -> Self {
         let opened = Self::try_open_with(disk, self.setup, self.tombstones);
         let opened = opened.unwrap_or_else(|error| panic!("{error}"));
@@ -78,12 +78,12 @@ impl<D: Disk> Rig<D> {
         self.store.apply(contract::token_of(key), &mutation, self.now)
     }
 
-    /// Leaves a version for a write that does not use this kit.
+    /// Reserves a version for a write made outside this harness.
     pub(super) fn skip_version(&mut self) {
         self.version += 1;
     }
 
-    /// Writes as a client does, which waits when it is told to.
+    /// Writes a key, waiting and retrying like a client.
     pub(super) fn apply(&mut self, key: &[u8], value: Option<&[u8]>, expires_at: Option<WallTime>) {
         loop {
             match self.write(key, value, expires_at) {
@@ -104,7 +104,7 @@ impl<D: Disk> Rig<D> {
         self.apply(key, None, None);
     }
 
-    /// Runs a turn, a tenth of a millisecond after the last one.
+    /// Runs an event loop iteration, 100 microseconds after the previous one.
     pub(super) fn turn(&mut self) {
         self.turn_after(Duration::from_micros(100));
     }
@@ -115,7 +115,7 @@ impl<D: Disk> Rig<D> {
         self.ready.extend(std::iter::from_fn(|| self.store.poll_ready()));
     }
 
-    /// Runs a turn, and returns the tickets that are ready after it.
+    /// Runs an iteration and returns the tickets that are ready after it.
     pub(super) fn turn_for_tickets(&mut self) -> Vec<Ticket> {
         self.turn();
         std::mem::take(&mut self.ready).into_keys().collect()
@@ -131,7 +131,7 @@ impl<D: Disk> Rig<D> {
         panic!("a ticket never becomes ready");
     }
 
-    /// Runs turns until all writes are durable.
+    /// Runs iterations until all writes are durable.
     pub(super) fn commit(&mut self) {
         for _ in 0..TURNS_MAX {
             if self.store.durable() == self.store.appended() {
@@ -142,7 +142,7 @@ impl<D: Disk> Rig<D> {
         panic!("a commit never ends");
     }
 
-    /// File and offset of a key's record.
+    /// Returns the file and offset of a key's record.
     pub(super) fn place_of(&self, key: &[u8]) -> (FileId, u64) {
         let known = self.store.index.find(self.store.ident(contract::token_of(key), key));
         let place = known.expect("a test asks for a key that is there").place;
@@ -167,7 +167,7 @@ impl<D: Disk> Rig<D> {
             match (result, found) {
                 (Err(error), _) => return Err(error),
                 (Ok(()), Ok(found)) => return Ok(found),
-                // The record was moved in the meantime.
+                // The record was relocated in the meantime.
                 (Ok(()), Err(OnDisk)) => {}
             }
         }
@@ -190,13 +190,13 @@ impl<D: Disk> Rig<D> {
 }
 
 impl Rig<SimulatedDisk> {
-    /// True while an operation is under way, or due at this time.
+    /// Returns true if an operation is in flight or work is due now.
     pub(super) fn is_at_work(&self, disk: &SimulatedDisk) -> bool {
         let now = Instant::from_nanos(self.clock);
         disk.under_way_count() > 0 || self.store.turn_due_at().is_some_and(|due| due <= now)
     }
 
-    /// Runs turns until no operation is under way or due, however long that takes.
+    /// Runs iterations until no operation is in flight and no work is scheduled.
     pub(super) fn settle(&mut self, disk: &SimulatedDisk) {
         let mut idle = 0;
         for _ in 0..TURNS_MAX {
@@ -210,8 +210,8 @@ impl Rig<SimulatedDisk> {
         panic!("the store never comes to rest: {:?}", self.stats());
     }
 
-    /// Runs turns as a node does: after finished disk operations, and when a turn is due. Returns
-    /// when neither will happen again.
+    /// Runs iterations as a node does: only after disk completions and at the store's deadlines.
+    /// Returns when neither is pending.
     pub(super) fn settle_by_due_times(&mut self, disk: &SimulatedDisk) {
         for _ in 0..TURNS_MAX {
             let at = Instant::from_nanos(self.clock);

@@ -1,4 +1,5 @@
-//! Files that leave the log: no snapshot includes them, and a file that a snapshot has is not written to.
+//! Releasing WAL files: a file that is being released is never listed for a snapshot, and a file
+//! that a snapshot links to is never written.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,17 +11,17 @@ use super::*;
 use crate::disk::{Buffer, Completion, Op, OpId};
 use crate::file::log::File;
 
-/// Data about the files that is not in their content.
+/// File metadata tracked by the test.
 #[derive(Debug, Default)]
 struct Names {
-    /// Files that another directory has, too.
+    /// Files that are also hard-linked elsewhere.
     shared: BTreeSet<FileId>,
     /// Files that are being deleted, or whose header is being written.
     leaving: BTreeMap<OpId, FileId>,
     deleted_shared_count: u64,
 }
 
-/// A disk with second names for files, which checks that such a file is not written to.
+/// A disk that simulates hard links and checks that linked files are not written.
 struct Linked {
     disk: SimulatedDisk,
     names: Rc<RefCell<Names>>,
@@ -72,7 +73,8 @@ impl Disk for Linked {
     }
 }
 
-/// A store that overwrites its keys, so that files are freed and deleted, with counts of what has happened.
+/// A store that keeps overwriting its keys so that files are freed and deleted, with event
+/// counters.
 struct Churn {
     rig: Rig<Linked>,
     names: Rc<RefCell<Names>>,
@@ -110,7 +112,7 @@ impl Churn {
         files.filter(|(_, file)| is_wanted(file)).map(|(number, _)| number).collect()
     }
 
-    /// Gives a file in one of these states a second name.
+    /// Hard-links a file that is in one of these states.
     fn share_one(&mut self, states: &[State]) -> Option<FileId> {
         let file = self.files_in(states).first().copied()?;
         let is_quiet = !self.names.borrow().leaving.values().any(|it| *it == file);
@@ -129,7 +131,7 @@ fn free_or_deleted_file_is_not_listed() {
     }
 }
 
-/// A free file with a second name is deleted and not used again.
+/// A free file that is hard-linked is deleted instead of being recycled.
 #[test]
 fn linked_free_file_is_deleted_not_reused() {
     for states in [&[State::Free][..], &[State::Sealed, State::Emptied]] {
@@ -147,7 +149,8 @@ fn linked_free_file_is_deleted_not_reused() {
     }
 }
 
-/// The file is deleted without another header.
+/// A linked file is deleted without a final header, so another header must carry the floor and
+/// promise first.
 #[test]
 fn linked_file_waits_for_floor_and_promise() {
     let (mut churn, file) = (Churn::new(1), FileId(0));

@@ -1,4 +1,4 @@
-//! Tests of a store on a simulated disk.
+//! Tests of the file store on a simulated disk.
 
 mod bounds;
 mod commits;
@@ -63,7 +63,7 @@ fn check_contract(segment_bytes: u32, cache_bytes: u64) {
     });
 }
 
-/// Records at the far end of the largest segment are found and overwritten.
+/// Records at the very end of a maximum-size segment can be read and overwritten.
 #[test]
 fn largest_segment_is_addressable_to_its_end() {
     let disk = SimulatedDisk::new(1, Faults::NONE);
@@ -71,7 +71,7 @@ fn largest_segment_is_addressable_to_its_end() {
     let (mut store, _) = open(&disk, &setup);
     let key = |number: u64| number.to_be_bytes();
     let value = |number: u64| vec![number as u8; 500 << 10];
-    // Files grow with the data, and the largest is filled, too.
+    // Files grow with the data, so write enough to fill one of the maximum size.
     let key_count = (4 * SEGMENT_BYTES_MAX as u64) / (500 << 10);
     for number in 0..key_count {
         set(&mut store, &key(number), &value(number), number + 1);
@@ -113,7 +113,7 @@ fn set(store: &mut FileStorage<SimulatedDisk>, key: &[u8], value: &[u8], number:
     }
 }
 
-/// After a clean stop nothing is scanned and after a crash the last segment.
+/// Recovery scans nothing after a clean shutdown, and only the last segment after a crash.
 #[test]
 fn recovery_scans_at_most_the_last_segment() {
     let disk = SimulatedDisk::new(1, Faults::NONE);

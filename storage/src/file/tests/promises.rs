@@ -1,4 +1,4 @@
-//! A promise survives all changes to the files that contain it.
+//! A promise survives every change to the files that contain it.
 
 use super::kit::{Rig, SEGMENT_BYTES, small};
 use super::*;
@@ -16,7 +16,8 @@ fn overwrite(rig: &mut Rig<SimulatedDisk>) {
     rig.commit();
 }
 
-/// A store whose promise is in headers only: the file with its record was reused.
+/// Creates a store whose promise exists only in headers, because the file with its record was
+/// recycled.
 fn promised_long_ago() -> (Rig<SimulatedDisk>, SimulatedDisk) {
     let (mut rig, disk) = Rig::new(1);
     rig.set(b"first", b"v");
@@ -30,7 +31,7 @@ fn promised_long_ago() -> (Rig<SimulatedDisk>, SimulatedDisk) {
     (rig, disk)
 }
 
-/// A promise survives crashes the compaction of its file and clean stops.
+/// A promise survives crashes, the compaction of its file, and clean shutdowns.
 #[test]
 fn promise_survives_crashes_compaction_and_stops() {
     let (mut rig, disk) = promised_long_ago();
@@ -48,7 +49,7 @@ fn promise_survives_crashes_compaction_and_stops() {
     }
 }
 
-/// The promise of a store that is restored from a snapshot.
+/// Returns the promise of a store that is restored from a snapshot.
 fn promised_by_a_snapshot(rig: &mut Rig<SimulatedDisk>, disk: &SimulatedDisk) -> Version {
     rig.store.pin();
     while let Err(error) = rig.store.roll() {
@@ -73,7 +74,8 @@ fn files_of_a_snapshot_tell_the_promise() {
     assert_eq!(promised_by_a_snapshot(&mut rig, &disk), PROMISED);
 }
 
-/// The next file was prepared before the promise, and the file with the promise is gone.
+/// Covers the case where the next file was prepared before the promise, and the file with the
+/// promise record is gone.
 #[test]
 fn snapshot_carries_the_latest_promise() {
     for count in (0..160).step_by(10) {

@@ -1,4 +1,4 @@
-//! Restores from the logs of several members.
+//! Restores from the WALs of several members.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::disk::SyncMethod;
 use crate::file::portions::{Portion, restore_portions};
 use crate::file::{Restored, Window, restore};
 
-/// One member has not heard of a flush, and the others keep no record of it any more (seed 0x817d6).
+/// One member missed a flush, and the others no longer have a record of it (seed 0x817d6).
 #[test]
 fn restore_leaves_out_what_a_flush_removed() {
     let place = tempfile::tempdir().unwrap();
@@ -37,7 +37,8 @@ fn restore_leaves_out_what_a_flush_removed() {
     }
 }
 
-/// One member has missed a deletion. The other has two shards, and only the first has wanted slots.
+/// One member missed a deletion. The other has two shards, and only the first contains wanted
+/// slots.
 #[test]
 fn portions_combine_the_wanted_slots_only() {
     let place = tempfile::tempdir().unwrap();

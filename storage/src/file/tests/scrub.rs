@@ -1,4 +1,4 @@
-//! The scrub reads data that no client reads, and damaged records can be recovered.
+//! The scrub reads data that no client reads, and corrupt records can be repaired.
 
 use gridkv_cluster::anti_entropy::Stretch;
 
@@ -9,7 +9,7 @@ use crate::file::format::DATA_START;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// A log of five segments, opened again after `harm` by a store with a scrub.
+/// Creates a WAL of five segments, reopens it with scrubbing enabled, and then applies `harm`.
 fn scrubbing(
     seed: u64,
     cache_bytes_max: u64,
@@ -32,12 +32,12 @@ fn flip_value(disk: &SimulatedDisk, file: FileId, offset: u64) {
     disk.flip_bit(file, offset + 500, 3);
 }
 
-/// Runs a hundred turns per second for `time`.
+/// Runs 100 event loop iterations per second for `time`.
 fn pass(rig: &mut Rig<SimulatedDisk>, time: Duration) {
     (0..time.as_millis() / 10).for_each(|_| rig.turn_after(Duration::from_millis(10)));
 }
 
-/// The versions that the store reports.
+/// Returns the versions that the store reports to anti-entropy.
 fn versions(rig: &Rig<SimulatedDisk>) -> BTreeSet<(Token, Version)> {
     let mut found = BTreeSet::new();
     let span = Stretch { first: rig.store.range.first(), last: rig.store.range.last() };
@@ -58,7 +58,7 @@ fn round_takes_its_interval_and_reads_everything() {
         pass(&mut rig, INTERVAL / 4);
         let read = rig.stats().scrubbed_bytes;
         assert!(read > before, "quarter {quarter}");
-        // A chunk covers a whole segment here, so the scrub is ahead by one at most.
+        // Here a chunk covers an entire segment, so the scrub is at most one segment ahead.
         assert!(read <= total * quarter / 4 + total / 3, "quarter {quarter}: {read} of {total}");
         before = read;
     }
@@ -66,7 +66,7 @@ fn round_takes_its_interval_and_reads_everything() {
     assert_eq!(rig.stats().damaged_count, 0);
 }
 
-/// A damaged record is missed from then on and taken again at its version.
+/// A corrupt record is reported as missing, and is accepted again with the same version.
 #[test]
 fn damaged_record_is_missing_until_repaired() {
     let (mut rig, _, model) = scrubbing(2, 0, flip_value);

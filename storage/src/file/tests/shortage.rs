@@ -1,10 +1,10 @@
-//! Disks on which not even a write into a file finds room, and disks that several logs share.
+//! Disks on which even overwrites run out of space, and disks shared by several WALs.
 
 use super::damage::key;
 use super::kit::*;
 use super::*;
 
-/// A disk that writes each block to a new place.
+/// Returns the fault settings of a copy-on-write disk.
 fn copying(capacity_bytes: Option<u64>) -> Faults {
     Faults { copies: true, capacity_bytes, ..Faults::NONE }
 }
@@ -47,7 +47,8 @@ fn write_that_finds_no_room_is_repeated() {
     }
 }
 
-/// All parts of a log's work find no room now and then: headers, contents, commits, files that are freed.
+/// Every kind of WAL write occasionally runs out of space: headers, tables of contents, commits,
+/// and marking files as free.
 #[test]
 fn recurring_shortage_loses_nothing() {
     for seed in 0..20 {
@@ -78,7 +79,7 @@ fn recurring_shortage_loses_nothing() {
     }
 }
 
-/// The reserve for compaction is for deletions where there is only one file.
+/// If the store has only one file, deletions may use the space reserved for compaction.
 #[test]
 fn small_store_takes_deletions_after_a_start() {
     let disk = SimulatedDisk::new(3, Faults::NONE);
@@ -122,8 +123,8 @@ fn store_starts_where_nothing_can_be_written() {
     assert_eq!(rig.store.stats().key_count, 501);
 }
 
-/// A log that needs a file waits for the space that another log of the node is about to give back, and is refused
-/// only when there is none.
+/// A WAL that needs a file waits for space that another WAL of the node is about to release. Writes
+/// are rejected only if no such space exists.
 #[test]
 fn write_waits_for_space_of_another_log() {
     let room = SharedRoom::default();
@@ -151,7 +152,7 @@ fn write_waits_for_space_of_another_log() {
     };
     (0..50).for_each(|_| taker.turn_after(Duration::from_millis(10)));
     assert_eq!(taker.stats().full_count, 0);
-    // It is in haste now, and leaves little.
+    // The other WAL now releases its space quickly, and keeps little.
     (0..200).for_each(|_| giver.turn_after(Duration::from_millis(10)));
     assert!(giver.stats().segment_count <= 3, "{:?}", giver.stats());
     disk.set_faults(Faults::NONE);

@@ -14,7 +14,7 @@ fn accepted(rig: &mut Rig<SimulatedDisk>, key: &[u8]) -> Option<Version> {
     accepted.version().ok().filter(|version| *version > Version::ZERO)
 }
 
-/// Moves on to the next file.
+/// Rolls over to the next segment.
 fn roll(rig: &mut Rig<SimulatedDisk>) {
     while let Err(error) = rig.store.roll() {
         let Error::Busy(ticket) = error else { panic!("{error}") };
@@ -54,7 +54,8 @@ fn values_of_the_expired_leave_the_disk() {
     }
 }
 
-/// A tombstone that is newer than a removal of everything, in the file with the record of that removal.
+/// Creates a store in which a clear record shares a file with a tombstone that is newer than the
+/// clear.
 fn cleared_beside_a_tombstone() -> (Rig<SimulatedDisk>, SimulatedDisk) {
     let (mut rig, disk) = keeping(2);
     rig.set(b"cleared", b"v");
@@ -67,7 +68,7 @@ fn cleared_beside_a_tombstone() -> (Rig<SimulatedDisk>, SimulatedDisk) {
     (rig, disk)
 }
 
-/// What was cleared stays so when the file that says it goes.
+/// Cleared records stay cleared after the file with the clear record is recycled.
 #[test]
 fn flush_outlives_the_file_that_records_it() {
     for is_reopened in [false, true] {
@@ -97,7 +98,7 @@ fn flush_outlives_the_file_that_records_it() {
     }
 }
 
-/// What was deleted after the version of a clearing stays so.
+/// A deletion with a version above that of a later clear stays in effect.
 #[test]
 fn deletion_after_a_flush_persists() {
     let (mut rig, disk) = Rig::new(3);
@@ -110,7 +111,7 @@ fn deletion_after_a_flush_persists() {
     let file = rig.place_of(b"often").0;
     let id = rig.store.log.file(file).id;
     roll(&mut rig);
-    // The removal comes from a node whose clock is behind.
+    // The clear comes from a node whose clock is behind.
     rig.store.clear(contract::version(0)).unwrap();
     for round in 0..400 {
         rig.set(b"often", &[round as u8; 1_000]);
@@ -126,7 +127,7 @@ fn deletion_after_a_flush_persists() {
     assert!(accepted(&mut rig, b"stays").is_some());
 }
 
-/// A node from a cluster is started alone: from then on it keeps no tombstones.
+/// A former cluster member is restarted standalone, and from then on keeps no tombstones.
 #[test]
 fn expired_record_keeps_covering_older_ones() {
     let (mut rig, disk) = keeping(4);
@@ -156,7 +157,8 @@ fn expired_record_keeps_covering_older_ones() {
     assert_eq!(rig.store.peek(token, b"ended", rig.now), Lookup::Absent);
 }
 
-/// Standalone seed 0x248: a DEL found nothing and was answered at once. A crash then took back the expiry.
+/// Regression test for standalone seed 0x248: a DEL found no key and replied immediately, and a
+/// crash then undid the expiry.
 #[test]
 fn expired_key_is_unsettled_like_its_expiry() {
     let (mut rig, _disk) = Rig::new(1);

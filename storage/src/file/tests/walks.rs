@@ -1,10 +1,10 @@
-//! Walks over records on disk, beside each other and beside writes.
+//! Scans of on-disk records, running concurrently with each other and with writes.
 
 use super::damage::key;
 use super::kit::*;
 use super::*;
 
-/// Steps of a walk that is run again after each wait, and keeps nothing in between.
+/// A scan that repeats its step after each wait and retains nothing in between.
 struct Walker {
     from: Option<Token>,
     waits_for: Option<Ticket>,
@@ -43,7 +43,7 @@ impl Walker {
             }
             Step::Loading(ticket) => self.waits_for = Some(ticket),
         }
-        // The worst that a caller may do: other walks cannot rely on what this one has read.
+        // Release immediately, the worst case: other scans cannot rely on what this one has read.
         ticket.into_iter().for_each(|ticket| rig.store.release(ticket));
     }
 
@@ -54,7 +54,8 @@ impl Walker {
     }
 }
 
-/// Runs walks to their ends, with `between` after each turn. Returns the number of turns.
+/// Runs scans to completion, calling `between` after each event loop iteration. Returns the number
+/// of iterations.
 fn run(
     rig: &mut Rig<SimulatedDisk>,
     walkers: &mut [Walker],
@@ -78,7 +79,7 @@ fn keys(count: u32) -> Vec<Vec<u8>> {
     keys
 }
 
-/// A store that was closed and opened again, so that it has nothing in memory.
+/// Creates a store that was closed and reopened, so that no records are in memory.
 fn cold(count: u32, value_bytes: usize) -> (Rig<SimulatedDisk>, SimulatedDisk) {
     let disk = SimulatedDisk::new(5, Faults::NONE);
     let mut rig = Rig::open(disk.clone(), setup(4 << 20, 0));
@@ -103,7 +104,8 @@ fn walks_beside_each_other_end() {
     walkers.into_iter().for_each(|walker| walker.assert_found(&keys));
 }
 
-/// The records of a step lie all over the log. Reading each by itself took 12,000 reads.
+/// The records of a step are scattered across the WAL. Reading them individually would take 12,000
+/// reads.
 #[test]
 fn walk_reads_in_the_order_of_the_log() {
     for is_replica in [false, true] {
@@ -161,12 +163,13 @@ fn unused_stretches_are_forgotten() {
     assert_eq!(rig.store.walks.bytes(), 0);
 }
 
-/// The first walk tells of it. Later ones leave the record out, and its key is not known any more.
+/// The first scan reports the corruption. Later scans skip the record, whose key is no longer
+/// known.
 #[test]
 fn damaged_key_fails_one_walk() {
     let (mut rig, disk) = cold(200, 50);
     let (file, offset) = rig.place_of(&key(7));
-    // Within the key.
+    // Corrupt a byte of the key.
     disk.flip_bit(file, offset + 13, 0);
     let mut from = Some(Token::MIN);
     let (mut found, mut failed) = (0, 0);

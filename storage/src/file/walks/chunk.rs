@@ -1,23 +1,25 @@
-//! One read for several records that lie close to each other.
+//! A single read that covers several records located close together.
 
 use super::super::index::{Ident, Indexed};
 use crate::disk::{BLOCK_BYTES, FileId};
 
-/// Most bytes of a read for several records.
+/// Maximum size of a read that covers several records.
 pub(super) const BYTES_MAX: usize = 512 << 10;
-/// Most records of a read: so many keys are taken out of it in a fraction of a millisecond.
+/// Maximum number of records per read. This many keys can be extracted in a fraction of a
+/// millisecond.
 const COUNT_MAX: usize = 2 << 10;
-/// Largest gap that is read rather than left out: about what a disk reads in the time of one more operation.
+/// Largest gap that is read through instead of starting a new read: roughly what a disk transfers
+/// in the time of one additional operation.
 const GAP_BYTES_MAX: usize = 32 << 10;
 
 /// A record in a read.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Part {
-    /// Its index in the stretch.
+    /// Index of the record in its window.
     pub(super) item: u32,
     pub(super) ident: Ident,
     pub(super) known: Indexed,
-    /// Bytes that are needed of it.
+    /// Number of bytes needed from the start of the record.
     pub(super) bytes: usize,
     pub(super) needs_value: bool,
 }
@@ -32,10 +34,10 @@ impl Part {
     }
 }
 
-/// A read, and its records in the order of their places.
+/// A read and its records, in offset order.
 #[derive(Debug)]
 pub(super) struct Chunk {
-    /// The number of the stretch that it is for.
+    /// Number of the window that the read belongs to.
     pub(super) stretch: u64,
     pub(super) file: FileId,
     /// Offset in the file, a multiple of [`BLOCK_BYTES`].
@@ -54,12 +56,12 @@ impl Chunk {
         self.end - self.offset
     }
 
-    /// The place of a record in the bytes that are read.
+    /// Returns the offset of a record within the bytes of the read.
     pub(super) fn place_of(&self, part: &Part) -> usize {
         part.offset() - self.offset
     }
 
-    /// Adds a record if it is close enough. Returns whether it was.
+    /// Adds a record if it is close enough. Returns true if it was added.
     pub(super) fn add(&mut self, part: Part) -> bool {
         let last = self.parts.last().map_or(0, Part::offset);
         let end = self.end.max(part.end());

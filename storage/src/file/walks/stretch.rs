@@ -1,4 +1,4 @@
-//! A stretch of the index, with the keys or records that were read for it.
+//! A window of the index, with the keys or records that have been read for it.
 
 use std::cmp::Reverse;
 
@@ -8,10 +8,10 @@ use super::chunk::Part;
 use crate::backend::{ReadError, Ticket};
 use crate::file::index::{Ident, Place};
 
-/// Bytes of keys beyond which a stretch of keys is shortened.
+/// A key window is shortened when its keys exceed this many bytes.
 const BYTES_MAX: usize = 2 << 20;
 
-/// What a stretch has of each record.
+/// Selects what a window retains of each record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::file) enum Content {
     Keys,
@@ -21,11 +21,11 @@ pub(in crate::file) enum Content {
 #[derive(Clone, Copy, Debug)]
 struct Item {
     ident: Ident,
-    /// Its key and value; `None` until they are read.
+    /// The key and value; `None` until they are read.
     bytes: Option<Bytes>,
 }
 
-/// Where key and value lie among the bytes of a stretch.
+/// The location of a key and value within the window's buffer.
 #[derive(Clone, Copy, Debug)]
 struct Bytes {
     start: u32,
@@ -35,13 +35,13 @@ struct Bytes {
     version: Version,
 }
 
-/// A record that has to be read.
+/// A record that must still be read.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Unread {
     pub(super) item: u32,
-    /// Its place when it was selected.
+    /// The record's location at the time it was selected.
     place: Place,
-    /// Set for a record that is read by itself: the number of its bytes that are sure to suffice.
+    /// Set for a record that is read on its own: a read length that is certain to suffice.
     pub(super) whole_bytes: Option<usize>,
 }
 
@@ -49,20 +49,20 @@ pub(super) struct Stretch {
     pub(super) number: u64,
     pub(super) content: Content,
     from: u64,
-    /// The position behind it; `None` if it goes to the end of the index.
+    /// The position after the window; `None` if it extends to the end of the index.
     pub(super) end: Option<u64>,
-    /// The position from which more keys are selected.
+    /// The position from which more keys are to be selected.
     pub(super) selecting: Option<u64>,
     pub(super) count_max: usize,
-    /// In the order of the index.
+    /// The records, in index order.
     items: Vec<Item>,
     bytes: Vec<u8>,
-    /// The next one to read is the last.
+    /// The records still to be read, with the next one last.
     pub(super) unread: Vec<Unread>,
     pub(super) reading_count: usize,
-    /// Tickets that are ready once all is read.
+    /// Tickets that become ready once the entire window is read.
     pub(super) waiting: Vec<Ticket>,
-    /// Tickets that were ready and are not released.
+    /// Number of tickets that are ready and not yet released.
     pub(super) held_count: usize,
     pub(super) error: Option<ReadError>,
     pub(super) used_at: Instant,
@@ -92,7 +92,7 @@ impl Stretch {
         self.items.len()
     }
 
-    /// True when more keys may be selected.
+    /// Returns true if more keys may be selected.
     pub(super) fn wants_more(&self) -> bool {
         self.items.len() < self.count_max && self.bytes.len() < BYTES_MAX
     }
@@ -105,7 +105,7 @@ impl Stretch {
         self.selecting.is_none() && self.unread.is_empty() && self.reading_count == 0
     }
 
-    /// True when nobody waits for it or uses it.
+    /// Returns true if the window is fully read and no ticket waits for it or holds it.
     pub(super) fn is_kept(&self) -> bool {
         self.is_read() && self.waiting.is_empty() && self.held_count == 0
     }
@@ -127,7 +127,7 @@ impl Stretch {
         spans.then(|| self.items.binary_search_by_key(&ident, |it| it.ident).ok()).flatten()
     }
 
-    /// What was read of a record: no expiry, and perhaps no value.
+    /// Returns what has been read of a record. It never has an expiry, and may lack the value.
     pub(super) fn find(&self, ident: Ident) -> Option<Mutation<'_>> {
         let Bytes { start, key_len, value_len, value_type, version } =
             self.items[self.place_of(ident)?].bytes?;
@@ -136,22 +136,23 @@ impl Stretch {
         Some(Mutation { key, value, value_type, version, expires_at: None })
     }
 
-    /// Memory in bytes.
+    /// Returns the memory used, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         self.items.capacity() * size_of::<Item>()
             + self.unread.capacity() * size_of::<Unread>()
             + self.bytes.capacity()
     }
 
-    /// Adds a record, which comes after all others in the index.
+    /// Adds a record, which must follow all others in index order.
     pub(super) fn add(&mut self, ident: Ident, place: Place) {
         assert!(self.items.last().is_none_or(|last| last.ident < ident));
-        let item = u32::try_from(self.items.len()).expect("a stretch is short");
+        let item = u32::try_from(self.items.len()).expect("a window has fewer than 2^32 records");
         self.items.push(Item { ident, bytes: None });
         self.unread.push(Unread { item, place, whole_bytes: None });
     }
 
-    /// Keeps the record that was added last, which is in memory.
+    /// Stores the contents of the most recently added record, which was already in memory and needs
+    /// no read.
     pub(super) fn put_last(&mut self, record: &Mutation<'_>) {
         let last = self.unread.pop().expect("an unread item was added");
         self.put(last.item, record);
@@ -162,10 +163,10 @@ impl Stretch {
         self.unread.sort_unstable_by_key(|unread| Reverse(unread.place));
     }
 
-    /// Keeps what was read of a record. Returns true.
+    /// Stores what was read of a record. Always returns true.
     pub(super) fn put(&mut self, item: u32, record: &Mutation<'_>) -> bool {
         let Mutation { key, value, value_type, version, .. } = *record;
-        // The stretch may have been shortened.
+        // The window may have been shortened.
         if let Some(item) = self.items.get_mut(item as usize) {
             let len = |bytes: &[u8]| u32::try_from(bytes.len()).expect("a record fits a segment");
             let start = len(&self.bytes);
@@ -177,13 +178,13 @@ impl Stretch {
         true
     }
 
-    /// Has a record read by itself.
+    /// Requeues a record to be read on its own.
     pub(super) fn put_back(&mut self, part: &Part, whole_bytes: usize) {
         let (item, place) = (part.item, part.known.place);
         self.unread.push(Unread { item, place, whole_bytes: Some(whole_bytes) });
     }
 
-    /// Forgets the second half of its keys as long as they take too much memory.
+    /// Halves a key window repeatedly until its keys fit the memory limit.
     pub(super) fn keep_within_bounds(&mut self) {
         while self.content == Content::Keys && self.bytes.len() > BYTES_MAX {
             let middle = self.items[self.items.len() / 2].ident.position;

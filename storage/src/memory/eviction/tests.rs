@@ -1,4 +1,4 @@
-//! Stores at their memory limit.
+//! Tests of stores at their memory limit.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -14,7 +14,7 @@ struct Cache {
     store: MemoryStorage,
     now: WallTime,
     write_count: u64,
-    /// Time to live of the next writes.
+    /// Time to live for subsequent writes.
     ttl: Option<Duration>,
 }
 
@@ -35,7 +35,7 @@ impl Cache {
         self.store.apply(token_of(key), &mutation, self.now).map(drop)
     }
 
-    /// Writes as a core does, which waits for tickets.
+    /// Writes a key, waiting for tickets as a core does.
     fn write(&mut self, number: u64, len: usize) -> Result<(), Error> {
         loop {
             match self.try_write(number, len) {
@@ -69,7 +69,8 @@ impl Cache {
     }
 }
 
-/// The bounds are what Valkey 9.1.2 keeps with `allkeys-lfu`, among 134,000 keys that were read once.
+/// The lower bounds are what Valkey 9.1.2 retains with `allkeys-lfu`, among 134,000 keys that were
+/// read once.
 #[test]
 fn new_keys_outlive_later_writes() {
     for eviction in [Eviction::Lfu, Eviction::Lru] {
@@ -87,7 +88,8 @@ fn new_keys_outlive_later_writes() {
     }
 }
 
-/// Redis 8.2.3 finds 77 % in the hundredth round with values of 10,000 bytes.
+/// For comparison, Redis 8.2.3 reaches a 77% hit rate in the hundredth round with 10,000-byte
+/// values.
 #[test]
 fn hot_keys_change_as_fast_at_any_size() {
     for len in [1_000, 10_000, 100_000] {
@@ -139,7 +141,8 @@ fn volatile_ttl_evicts_what_ends_first() {
     assert!(cache.percent_left(0..2_000) >= 99);
 }
 
-/// Small writes go on meanwhile, more of them than a turn evicts.
+/// The large write succeeds even though small writes continue, more per iteration than one
+/// iteration evicts.
 #[test]
 fn large_write_waits_for_its_room() {
     let mut cache = Cache::new(4 << 20, Eviction::Lfu);
@@ -173,11 +176,12 @@ fn cleared_memory_is_freed_before_any_record() {
     assert_eq!(cache.percent_left(0..30), 100);
 }
 
-/// Growing values leave blocks of every smaller size behind. Large values that evict small ones leave many holes.
+/// Growing values leave free blocks in every smaller size class, and large values that evict small
+/// ones leave many holes.
 #[test]
 fn physical_memory_stays_near_the_limit() {
     const LIMIT: u64 = 32 << 20;
-    // Each workload: the number of keys, and the most bytes that one write adds to a value.
+    // Each phase has a number of keys and a maximum number of bytes that one write adds to a value.
     let phases = [(400_000, 100), (1_000, 6_000), (40, 300_000), (30_000, 2_000), (200, 60_000)];
     let (mut cache, mut rng) = (Cache::new(LIMIT, Eviction::Lru), fastrand::Rng::with_seed(1));
     for (phase, (key_count, growth_max)) in (0..).zip(phases) {

@@ -1,4 +1,4 @@
-//! Answers to peers that compare their copies.
+//! Replies to anti-entropy requests from peers.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use gridkv_cluster::wire::comparison::{ComparisonAnswer, Own, Question};
 
 use super::*;
 
-/// The records of [`World::with_values_on_disk`], in token order.
+/// Returns the records of [`World::with_values_on_disk`], in token order.
 fn written() -> Vec<(Token, Version)> {
     let token = |number: u32| token_of(format!("key:{number}").as_bytes());
     let mut written: Vec<_> = (0..500).map(|it| (token(it), version(u64::from(it) + 1))).collect();
@@ -28,7 +28,8 @@ fn ask(world: &mut World, question: &Question) -> AlignedVec {
     answer
 }
 
-/// A peer that asks on is told exactly what it lacks also where that is on disk.
+/// A peer that follows the continuation tokens receives exactly the records that it is missing,
+/// including those on disk.
 #[test]
 fn comparison_finds_exactly_the_missing_records() {
     let mut world = World::with_values_on_disk();
@@ -68,7 +69,7 @@ fn peer_that_has_the_same_is_told_so() {
     }
 }
 
-/// The peer has lost the deletion, so it has the deleted record again.
+/// The peer has lost the tombstone, so the deleted record has reappeared there.
 #[test]
 fn peer_is_told_what_was_deleted_and_forgotten() {
     let mut world = World::with_values_on_disk();
@@ -92,7 +93,8 @@ fn peer_is_told_what_was_deleted_and_forgotten() {
     assert!(records.gone().eq([(gone, version(600))]), "not what may be news, nor what is here");
 }
 
-/// Asks again until the range is complete. Returns the number of records and bytes of each answer.
+/// Repeats the request until the range is complete. Returns the number of records and bytes in each
+/// reply.
 fn told(world: &mut World, newer_than: u64) -> Vec<(usize, usize)> {
     let (mut first, mut told) = (Token(0), Vec::new());
     loop {
@@ -109,7 +111,7 @@ fn told(world: &mut World, newer_than: u64) -> Vec<(usize, usize)> {
     }
 }
 
-/// The core has other work, and the peer merges each answer at once.
+/// Replies are bounded because the core has other work, and the peer merges each reply in one step.
 #[test]
 fn answer_is_bounded_in_size_and_work() {
     let mut world = World::with_cache(Durability::None, 64 << 20);

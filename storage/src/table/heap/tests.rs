@@ -6,7 +6,8 @@ use proptest::prelude::*;
 use super::*;
 
 impl Heap {
-    /// Does all that [`Heap::next_step`] asks for, for a model that maps each key to its slot.
+    /// Performs every move that [`Heap::next_step`] requests, updating a model that maps each key
+    /// to its slot.
     fn compact(&mut self, slots: &mut BTreeMap<Vec<u8>, HeapSlot>) {
         loop {
             match self.next_step() {
@@ -22,7 +23,8 @@ impl Heap {
         }
     }
 
-    /// Number of items, by the cells that are neither free nor holes. Checks that holes are marked.
+    /// Counts the items as the allocated cells that are not holes, and checks that all holes are
+    /// marked.
     pub(in crate::table) fn item_count(&self) -> u64 {
         let mut count = self.large.len() - self.free_large.len();
         for row in &self.rows {
@@ -35,7 +37,7 @@ impl Heap {
         count as u64
     }
 
-    /// Memory of all pages, in bytes.
+    /// Returns the memory used by all pages, in bytes.
     pub(in crate::table) fn page_bytes(&self) -> u64 {
         let pages = self.rows.iter().flat_map(|row| &row.pages);
         let bytes = |&(number, len): &(u32, u32)| {
@@ -59,7 +61,7 @@ fn assert_holds(heap: &Heap, slot: HeapSlot, mutation: &Mutation<'_>) {
     assert_eq!(slot.has_expiry(), mutation.expires_at.is_some() && mutation.value.is_some());
 }
 
-/// Lengths around the bounds of short headers, of cells and of pages.
+/// Generates lengths around the limits of short headers, cells and pages.
 fn len() -> impl Strategy<Value = usize> {
     prop_oneof![4 => 0_usize..140, 1 => 480_usize..530, 1 => 16_300_usize..16_500, 1 => 60_000_usize..70_000]
 }
@@ -83,7 +85,7 @@ proptest! {
         }
     }
 
-    /// Whatever is written, freed and moved, each key keeps its value and no memory is left over.
+    /// After any sequence of writes, frees and moves, each key has its value and no cell is leaked.
     #[test]
     fn heap_keeps_what_a_map_keeps(
         steps in proptest::collection::vec((0_u16..600, proptest::option::of(len()), 1_usize..300), 1..40),
@@ -131,7 +133,7 @@ proptest! {
         prop_assert!(row_of(bytes) < ROW_COUNT);
     }
 
-    /// An allocation is a class of its own and wastes at most a quarter.
+    /// A rounded size is itself a size class, and wastes at most a quarter.
     #[test]
     fn size_classes_waste_at_most_a_quarter(size in 1_usize..1 << 31) {
         let bytes = allocation_bytes(size);
@@ -168,7 +170,7 @@ fn longest_key_and_an_empty_one_fit() {
     }
 }
 
-/// When records change their sizes, the memory of the old sizes serves the new ones.
+/// When records change size, the memory of the old size classes is reused for the new ones.
 #[test]
 fn memory_follows_the_sizes_that_records_have_now() {
     const COUNT: u32 = 20_000;

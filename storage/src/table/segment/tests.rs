@@ -41,7 +41,7 @@ impl Segment {
         }
     }
 
-    /// The bucket that a prefetching search reaches in the end.
+    /// Returns the bucket at which a prefetch-only lookup stops.
     fn probed(&self, position: u64, tag: Tag, heap: &Heap) -> usize {
         let mut probe = self.begin_probe(position).expect("there is an item");
         while let Some(next) = probe.go_on(tag, heap) {
@@ -50,7 +50,8 @@ impl Segment {
         probe.index
     }
 
-    /// Checks that no item expires before `expiry_next`. Holds outside a search.
+    /// Checks that no item expires before `expiry_next`. Holds only while no sweep is in the
+    /// segment.
     pub(in crate::table) fn assert_expiry_is_covered(&self, heap: &Heap) {
         for cell in self.cells() {
             let expires_at = heap.item(self.slot(cell)).expires_at();
@@ -59,7 +60,7 @@ impl Segment {
     }
 }
 
-/// The first eight bytes of a key are its token.
+/// Uses the first eight bytes of a key as its token.
 fn leading_bytes(key: &[u8]) -> Token {
     Token(u64::from_be_bytes(key[..8].try_into().unwrap()))
 }
@@ -69,7 +70,7 @@ fn no_items() -> Items {
     Items { heap: Heap::new(), locator }
 }
 
-/// Inserts an item whose key is its token. Returns its distance from its home.
+/// Inserts an item whose key is its token, and returns its probe distance.
 fn insert(segment: &mut Segment, items: &mut Items, token: u64, expires_at: Option<u64>) -> usize {
     let expires_at = expires_at.map(WallTime::from_millis);
     let (key, version) = (&token.to_be_bytes(), Version::ZERO);
@@ -87,7 +88,7 @@ proptest! {
         let mut segment = Segment::new(0);
         let mut model = BTreeMap::new();
         for (is_insertion, number, spread) in changes {
-            // Adjacent, within the reach of one bucket, or spread out.
+            // The tokens are adjacent, share a home bucket, or are spread out.
             let token = number << (spread * 28);
             let (key, tag) = (token.to_be_bytes(), Tag::of(token));
             let found = segment.find(token, tag, &key, &items.heap);
@@ -155,7 +156,7 @@ proptest! {
         }
     }
 
-    /// Homes depend on the bits after the prefix, whatever the prefix is.
+    /// The home bucket depends only on the bits after the prefix.
     #[test]
     fn homes_are_spread_over_segment_of_any_depth(depth in 0_u8..=48, prefix: u64, rest: u16) {
         let segment = Segment::with_array(depth, 127);
@@ -205,7 +206,7 @@ fn growth_stays_within_its_bound() {
     assert!(segment.array_bytes() + given_bytes <= before + bound);
 }
 
-/// An age is told up to its bound and never wraps while stamps are swept.
+/// As long as stamps are swept, the age is exact up to its maximum and then saturates.
 #[test]
 fn age_saturates_and_never_wraps() {
     let start = WallTime::from_millis(1_700_000_000_000);

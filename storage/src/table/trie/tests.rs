@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use super::*;
 
 impl Trie {
-    /// Largest number of entries in a node.
+    /// Returns the largest number of entries in any node.
     pub(crate) fn node_len_max(&self) -> usize {
         fn len_max(node: &Node) -> usize {
             let below = node.children.iter().map(len_max).max();
@@ -27,7 +27,7 @@ fn assert_node(node: &Node, bits_max: u32) {
     node.children.iter().for_each(|child| assert_node(child, NODE_BITS_MAX));
 }
 
-/// A simple model: prefixes that cover all positions, created by splits.
+/// A reference model: a list of prefixes, created by splits, that covers all positions.
 struct Model {
     /// The first position of each leaf, and the length of its prefix in bits.
     leaves: Vec<(u64, u8)>,
@@ -50,7 +50,7 @@ proptest! {
         let mut trie = Trie::new();
         let mut model = Model { leaves: vec![(0, 0)] };
         for (crowd, position, jump) in splits {
-            // A random position, or one below a few prefixes.
+            // Use a random position, or one under a few fixed prefixes.
             let position = if crowd == 0 {
                 position
             } else {
@@ -83,7 +83,7 @@ proptest! {
     }
 }
 
-/// A crowded prefix makes no node larger than its bound.
+/// Many leaves under one prefix do not grow any node beyond its limit.
 #[test]
 fn crowded_prefix_keeps_nodes_bounded() {
     let mut trie = Trie::new();
@@ -103,7 +103,7 @@ fn evenly_spread_positions_need_few_bytes_a_leaf() {
         let mut trie = Trie::new();
         for leaf in 1..1_u64 << depth {
             let first = leaf << (64 - depth);
-            // The leaf takes from the one that ends at the same position.
+            // The new leaf is split off the leaf that ends at the same position.
             let from = depth - leaf.trailing_zeros() as u8;
             trie.set(first, from, leaf as u32);
         }

@@ -1,4 +1,4 @@
-//! The program `sim`: simulates whole clusters, one seed after another, and reports violated properties.
+//! The `sim` binary: simulates whole clusters, one run per seed, and reports violated properties.
 
 #![forbid(unsafe_code)]
 
@@ -48,7 +48,7 @@ fn main() -> ExitCode {
     tell(&format!("{report}"));
     tell(&format!("{} seeds in {seconds:.1} s: {:.1} a second", count, count as f64 / seconds));
     if failed.is_empty() {
-        // Panics with the first event that no seed has reached.
+        // Panics, naming the first expected event that no seed triggered.
         if is_standalone {
             standalone::assert_busy(&report, count);
         } else {
@@ -80,7 +80,7 @@ fn show(result: Result<Done, Failure>) -> ExitCode {
     }
 }
 
-/// Writes the history of each key that has one order.
+/// Writes the history of each linearizable key to a file.
 fn write_histories(directory: &Path, seed: u64, reduction: &Reduction) -> ExitCode {
     for (key, text) in histories(seed, reduction) {
         let file = directory.join(format!("{seed:x}-{key}.edn"));
@@ -143,31 +143,31 @@ fn command() -> Command {
     };
     Command::new("sim")
         .about(
-            "Simulates clusters from seeds, with all that can go wrong, and checks what must hold.",
+            "Runs deterministic cluster simulations with fault injection and checks their properties.",
         )
         .arg(
             Arg::new("standalone")
                 .long("standalone")
                 .action(ArgAction::SetTrue)
-                .help("one node with transactions, walks and snapshots, in place of a cluster"),
+                .help("simulate one node with transactions, scans and snapshots instead of a cluster"),
         )
-        .arg(number("seeds", "1000", "how many seeds"))
-        .arg(number("first", "0", "the first"))
-        .arg(number("threads", "1", "how many at a time"))
-        .arg(number("failures", "10", "stop after so many failures"))
-        .arg(text("without", "NAME,..", "the one seed without these features"))
-        .arg(text("trouble-ms", "N", "the one seed with so short a time of trouble"))
-        .arg(text("keys", "N", "the one seed with so few keys"))
-        .arg(text("clients", "N", "the one seed with so few clients"))
+        .arg(number("seeds", "1000", "number of seeds to run"))
+        .arg(number("first", "0", "first seed"))
+        .arg(number("threads", "1", "number of seeds to run in parallel"))
+        .arg(number("failures", "10", "stop after this many failures"))
+        .arg(text("without", "NAME,..", "with --seed: disable these features"))
+        .arg(text("trouble-ms", "N", "with --seed: shorten the fault phase to N ms"))
+        .arg(text("keys", "N", "with --seed: reduce the number of keys to N"))
+        .arg(text("clients", "N", "with --seed: reduce the number of clients to N"))
         .arg(text(
             "histories",
             "DIR",
-            "writes the histories of the one seed into files for other judges",
+            "with --seed: write the histories to files for external checkers",
         ))
-        .arg(Arg::new("seed").long("seed").value_name("SEED").help("this one only"))
+        .arg(Arg::new("seed").long("seed").value_name("SEED").help("run only this seed"))
 }
 
-/// The reduction from the command line.
+/// Parses the reduction options from the command line.
 fn reduction(matches: &ArgMatches) -> Result<Reduction, String> {
     let text = |name: &str| matches.get_one::<String>(name);
     let number = |name: &str| {
@@ -184,6 +184,6 @@ fn reduction(matches: &ArgMatches) -> Result<Reduction, String> {
 }
 
 fn tell(line: &str) {
-    // Without standard output the line is lost.
+    // The line is dropped if standard output is closed.
     let _ = writeln!(std::io::stdout(), "{line}");
 }

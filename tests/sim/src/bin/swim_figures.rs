@@ -1,6 +1,6 @@
-//! The program `swim_figures`: measures how fast a simulated cluster finds its dead members, how
-//! often it declares live ones dead, how fast a large cluster forms, and the cost of members that
-//! join and leave. All times are virtual, so they depend on the protocol and not on the machine.
+//! The `swim_figures` binary: measures failure detection time, the false positive rate, the time to
+//! form a large cluster, and the cost of joins and departures in simulated clusters. All times are
+//! virtual, so they depend only on the protocol and not on the host.
 
 #![forbid(unsafe_code)]
 
@@ -26,12 +26,15 @@ fn main() {
     let many = number("join") as usize;
     let joined = join(Options::lan(seed), many);
     tell(&format!(
-        "\n{many} nodes that start at once agree after {} s; {} datagrams and {} exchanges each",
+        "\n{many} nodes started simultaneously converge after {} s; {} datagrams and {} exchanges each",
         seconds(joined.agreed_after),
         joined.datagram_count / many as u64,
         joined.exchange_count / many as u64,
     ));
-    tell(&format!("one more joins: all know it after {} s", seconds(joined.newcomer_after)));
+    tell(&format!(
+        "an additional node is known to all members after {} s",
+        seconds(joined.newcomer_after)
+    ));
 }
 
 fn command() -> Command {
@@ -45,16 +48,16 @@ fn command() -> Command {
             .value_parser(parser)
     };
     Command::new("swim_figures")
-        .about("Prints figures of the membership protocol in simulated clusters.")
-        .arg(number("nodes", "how many nodes a cluster has", "100"))
-        .arg(number("kills", "how many nodes are killed, one after another", "100"))
-        .arg(number("minutes", "how long the living are watched", "60"))
-        .arg(number("join", "how many nodes start at once", "1000"))
+        .about("Prints metrics of the membership protocol in simulated clusters.")
+        .arg(number("nodes", "number of nodes in the cluster", "100"))
+        .arg(number("kills", "number of nodes to kill, one after another", "100"))
+        .arg(number("minutes", "duration of the false positive measurement", "60"))
+        .arg(number("join", "number of nodes that start simultaneously", "1000"))
         .arg(
             Arg::new("scale")
                 .long("scale")
                 .value_name("N,..")
-                .help("only what members that come and go cost whole nodes, in clusters of so many")
+                .help("measure only the cost of joins and departures on complete nodes, at these cluster sizes")
                 .value_delimiter(',')
                 .value_parser(value_parser!(u32).range(2..1_000)),
         )
@@ -62,7 +65,7 @@ fn command() -> Command {
             Arg::new("seed")
                 .long("seed")
                 .value_name("N")
-                .help("what everything derives from")
+                .help("random seed")
                 .default_value("1")
                 .value_parser(value_parser!(u64)),
         )
@@ -76,7 +79,7 @@ fn options(is_lifeguard: bool, loss_percent: u32, seed: u64) -> Options {
 fn print_detections(matches: &ArgMatches, seed: u64) {
     let nodes = *matches.get_one::<u32>("nodes").expect("it has a default") as usize;
     let kills = *matches.get_one::<u32>("kills").expect("it has a default") as usize;
-    tell(&format!("\nseconds from a kill until it is known, {kills} kills"));
+    tell(&format!("\nfailure detection time in seconds, {kills} kills"));
     tell("nodes  Lifeguard  first p50  first p99  last p50  last p99");
     for (count, is_lifeguard) in [(3, true), (3, false), (nodes, true), (nodes, false)] {
         let found = detections(options(is_lifeguard, 0, seed), count, kills);
@@ -92,7 +95,7 @@ fn print_detections(matches: &ArgMatches, seed: u64) {
 }
 
 fn print_false_positives(nodes: usize, minutes: u32, seed: u64) {
-    tell(&format!("\n{nodes} nodes that live, watched for {minutes} minutes"));
+    tell(&format!("\n{nodes} healthy nodes, observed for {minutes} minutes"));
     tell("loss  Lifeguard  called dead per node-hour  datagrams per node-second");
     for (loss, is_lifeguard) in [(10, true), (10, false), (30, true), (30, false)] {
         let time = Duration::from_secs(60) * minutes;
@@ -108,7 +111,7 @@ fn print_false_positives(nodes: usize, minutes: u32, seed: u64) {
 }
 
 fn print_scale(counts: impl Iterator<Item = usize>) {
-    // The peak of memory only grows.
+    // Peak memory never decreases, so measure the smallest cluster first.
     let mut counts: Vec<usize> = counts.collect();
     counts.sort_unstable();
     tell("nodes  step         seconds  epochs  messages a node  KiB a node");
@@ -125,12 +128,12 @@ fn print_scale(counts: impl Iterator<Item = usize>) {
         }
         let kib = peak_kib() / count;
         tell(&format!(
-            "{count:5}  {kib} KiB of memory a node at most, with its disk and its network"
+            "{count:5}  {kib} KiB peak memory per node, including its simulated disk and network"
         ));
     }
 }
 
-/// The most resident memory that this process has had.
+/// Returns the peak resident memory of this process, in KiB.
 fn peak_kib() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").expect("this is Linux");
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));

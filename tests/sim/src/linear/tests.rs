@@ -105,7 +105,7 @@ fn unapplied_operation_is_not_seen() {
     assert!(matches!(verdict(&[refused, read(Some("a,"), 2, 3)]), Verdict::Not(_)));
 }
 
-/// Two changes of the same value are one too many.
+/// Two increments must not both read the same value.
 #[test]
 fn lost_update_is_not_linearizable() {
     let history = [
@@ -139,7 +139,7 @@ fn long_history_of_many_clients_is_decided() {
     assert!(matches!(verdict(&history), Verdict::Not(_)));
 }
 
-/// A write of a value that expires a second after the start; it takes one millisecond.
+/// Returns a 1 ms write of a value that expires one second after the start of the run.
 fn mortal(value: &str, from_ms: u64) -> Operation {
     let expires_at = Some(WallTime::from_millis(WALL_START + 1_000));
     let at = Instant::from_nanos(from_ms * 1_000_000);
@@ -151,7 +151,7 @@ fn read_at(value: Option<&str>, from_ms: u64) -> Operation {
     read(value, from_ms * 1_000_000, (from_ms + 1) * 1_000_000)
 }
 
-/// A key with an expiry ends once and within what clocks may differ by.
+/// A key expires exactly once, within the clock drift of its expiry time.
 #[test]
 fn key_expires_once_within_the_drift() {
     let early = [mortal("a,", 0), read_at(None, 400)];

@@ -1,5 +1,6 @@
-//! When a flush is done and all nodes know of it, no client sees data that a majority had acknowledged
-//! before the flush was requested: neither a value, nor a part of one that was appended to.
+//! Once a flush has completed and all nodes know of it, no client sees data that a majority
+//! acknowledged before the flush was requested, either as a whole value or as part of an appended
+//! one.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! A refused flush has removed nothing, and never will: for every removal there is a request that
-//! was not reported as refused.
+//! A rejected flush has removed nothing and never will: every flush in a topology corresponds to a
+//! request that was not reported as rejected.
 
 use gridkv_cluster::topology::Topology;
 

@@ -1,4 +1,5 @@
-//! All clients that are told one version of a key are told one value. A compare-and-set relies on that.
+//! All clients that observe the same version of a key observe the same value. Compare-and-set
+//! relies on this.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ pub(super) fn a_version_names_one_value(world: &mut World) {
     for operation in &world.ledger.operations {
         let (version, value) = match (operation.kind, &operation.ending) {
             (Kind::Read, Ending::Found(Some((version, Some(value))))) => (version, value),
-            // A write that has expired when it begins is a deletion.
+            // A write that has already expired when it starts is a deletion.
             (Kind::Write, Ending::Acknowledged(Some(version)))
                 if operation.expires_at.is_none() =>
             {

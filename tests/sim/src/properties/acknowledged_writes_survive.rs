@@ -1,5 +1,5 @@
-//! Each acknowledged write, or a newer one, is there at the end, unless as many of its replicas
-//! lacked data at one time as had the write.
+//! Every acknowledged write, or a newer one, exists at the end of the run, unless as many of its
+//! replicas lost data simultaneously as had acknowledged it.
 
 use gridkv_cluster::Version;
 

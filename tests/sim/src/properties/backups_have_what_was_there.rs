@@ -1,5 +1,5 @@
-//! A backup of all nodes has each write that was acknowledged before it was begun, or a newer one, and nothing that was
-//! written after it had ended.
+//! A cluster-wide backup contains every write acknowledged before the backup started, or a newer
+//! one. It contains nothing written after the backup completed.
 
 use super::{cleared, is_kept, operations_on};
 use crate::clients::key_of;
@@ -7,7 +7,8 @@ use crate::history::{Ending, Kind, Operation, wall_at};
 use crate::world::World;
 
 pub(super) fn backups_have_what_was_there(world: &mut World) {
-    // A clock that is far ahead gives versions that are in no backup before their time comes.
+    // A clock that is far ahead produces versions that no backup includes until that time is
+    // reached.
     if world.options.faults.wild_jump.is_some() {
         return;
     }
@@ -23,7 +24,7 @@ pub(super) fn backups_have_what_was_there(world: &mut World) {
                     |it: &&&Operation| it.written() == Some(*version) && it.invoked > backup.ended;
                 let late = operations.iter().find(is_late);
                 assert!(late.is_none() && version.timestamp <= backup.cut, "it is newer: {late:?}");
-                // Only reads tell the value of each kind of write.
+                // Only reads reveal the resulting value for every kind of write.
                 let seen = operations.iter().filter_map(|it| match &it.ending {
                     Ending::Found(Some((its, Some(seen)))) if its == version => Some(seen),
                     _ => None,
@@ -37,7 +38,7 @@ pub(super) fn backups_have_what_was_there(world: &mut World) {
             let before = before.filter(|it| is_kept(world, it, it.needed));
             let Some(newest) = before.filter_map(|it| it.written()).max() else { continue };
             checked += 1;
-            // Values end, and a flush may come while the backup is taken.
+            // Values can expire or be deleted, and a flush may occur during the backup.
             let may_end = |it: &&Operation| {
                 let is_newer =
                     it.written().map_or_else(|| it.is_uncertain(), |version| version >= newest);

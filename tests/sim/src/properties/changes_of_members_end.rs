@@ -1,5 +1,5 @@
-//! After the last fault, members that were leaving are gone, all other nodes are members, and each
-//! slot has all its copies in their places.
+//! After the last fault, all leaving members have left, all other nodes are members, and every slot
+//! has all of its replicas on the right nodes.
 
 use crate::world::World;
 

@@ -1,5 +1,6 @@
-//! Deletions up to a version are forgotten only after a round of comparisons that began when every member refused
-//! such old writes. Otherwise one could arrive behind a comparison, and outlive its deletion.
+//! Tombstones up to a version are collected only after an anti-entropy round that started when
+//! every member was already rejecting writes that old. Otherwise such a write could arrive after
+//! the comparison and outlive its tombstone.
 
 use gridkv_cluster::topology::Topology;
 

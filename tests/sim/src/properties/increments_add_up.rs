@@ -1,5 +1,5 @@
-//! A counter that was only incremented shows at least the acknowledged increments, and at most
-//! those and the uncertain ones.
+//! A counter that was only incremented is at least the number of acknowledged increments, and at
+//! most that number plus the increments with an unknown outcome.
 
 use super::operations_on;
 use super::watch::Removal;
@@ -8,14 +8,15 @@ use crate::world::World;
 use gridkv_cluster::Instant;
 
 pub(super) fn increments_add_up(world: &mut World) {
-    // Increments that began after the reply to the last flush were not removed.
+    // Increments that started after the reply to the last flush cannot have been removed by it.
     let done = |it: &Removal| it.replied.or(it.known);
     let Some(flushed) = world.removals().last().map_or(Some(Instant::ZERO), done) else { return };
     let mut checked = 0;
     for key in 0..world.options.key_count {
         let operations = operations_on(world, key);
         let is_counter = world.clients.classes[key] == Class::Counter;
-        // The first increment that is lost may have been the first one that was done.
+        // Check for data loss from the first operation on, because even the first increment may be
+        // lost.
         let Some(first) = operations.first().filter(|_| is_counter) else { continue };
         if !super::is_kept(world, first, usize::from(world.options.replica_count) / 2 + 1) {
             continue;

@@ -1,7 +1,8 @@
-//! After a write at a majority was acknowledged, no read that meets it sees the effect of an earlier operation.
+//! After a majority write is acknowledged, no read whose quorum intersects it sees the effect of an
+//! earlier operation.
 //!
-//! "Earlier" is real time, as clients see it: this property never looks at a version. A check by versions
-//! accepts a later write that got the smaller one.
+//! "Earlier" refers to real time as clients observe it. This property never inspects versions,
+//! because a version-based check would accept a later write that was assigned the smaller version.
 
 use super::{do_meet, is_kept, operations_on, reach};
 use crate::history::{Ending, Kind, Operation};
@@ -14,7 +15,8 @@ pub(super) fn later_writes_win(world: &mut World) {
     world.report.add("checked: reads after overwrites", checked);
 }
 
-/// Checks each read against the last acknowledged operation of this kind before it. Returns their number.
+/// Checks each read against the last acknowledged operation of this kind that precedes it. Returns
+/// the number of reads checked.
 pub(super) fn check(world: &World, kind: Kind) -> u64 {
     let mut checked = 0;
     for key in 0..world.options.key_count {
@@ -42,7 +44,7 @@ pub(super) fn check(world: &World, kind: Kind) -> u64 {
     checked
 }
 
-/// No part of the value is from an operation before `later`.
+/// Checks that no part of the value comes from an operation that precedes `later`.
 fn check_value(
     world: &World,
     all: &[&Operation],
@@ -50,7 +52,7 @@ fn check_value(
     read: &Operation,
     value: &[u8],
 ) {
-    // Appends make a value of several parts, of which the first is the oldest.
+    // Appends build a value from several parts, of which the first is the oldest.
     let first = value.split_inclusive(|byte| *byte == b',').next().unwrap_or_default();
     let mut sources = all.iter().filter(|it| it.value == first && it.may_have_written()).peekable();
     if let Some(source) = sources.peek().copied() {
@@ -61,7 +63,7 @@ fn check_value(
     }
 }
 
-/// Something may have removed the value of `later`.
+/// Checks that some operation could have removed the value that `later` wrote.
 fn check_absence(world: &World, all: &[&Operation], later: &Operation, read: &Operation) {
     let end = read.completed.unwrap_or(read.invoked);
     let may_remove = |it: &&Operation| {
@@ -78,13 +80,13 @@ fn check_absence(world: &World, all: &[&Operation], later: &Operation, read: &Op
     );
 }
 
-/// True when `consistency.md` promises that `later` wins over `earlier`.
+/// Returns `true` if `consistency.md` guarantees that `later` wins over `earlier`.
 fn precedes(world: &World, earlier: &Operation, later: &Operation) -> bool {
     let do_meet = do_meet(world, reach(world, earlier), reach(world, later));
     if is_acknowledged(earlier) && do_meet && is_kept(world, earlier, earlier.needed) {
         return has_ended_by(earlier, later.invoked);
     }
-    // A plain write that is unknown, or on too few replicas, is ordered by the clocks.
+    // A plain write with an unknown outcome, or on too few replicas, is ordered by timestamp.
     let is_plain = earlier.kind == Kind::Write && earlier.level != Level::Linearizable;
     let is_long_before =
         earlier.completed.is_some_and(|at| at + world.options.drift_max < later.invoked);

@@ -1,7 +1,7 @@
-//! The observations of a key that was only used at level linearizable match those of a single
-//! register. A flush takes effect on each key once, after its request and before all nodes have its
-//! topology. One without a reply may leave keys as they are, and so may one of which most replicas of
-//! the key hear late.
+//! The history of a key that was only written at level linearizable is consistent with a single
+//! register. A flush takes effect once on each key, after it is requested and before all nodes have
+//! installed its topology. A flush may leave a key unchanged if it got no reply, or if most of the
+//! key's replicas learn of it late.
 
 use super::watch::Removal;
 use super::{is_kept, operations_on};
@@ -11,7 +11,7 @@ use crate::world::World;
 use gridkv_cluster::replication::Level;
 
 pub(super) fn linearizable_keys_have_linearizable_histories(world: &mut World) {
-    // A node with a wrong clock may expire keys at any time if it has their only copies.
+    // A node with a wrong clock may expire keys at any time if it holds their only replicas.
     let is_wild = world.options.faults.wild_jump.is_some();
     let drift_max = (!is_wild).then_some(world.options.drift_max);
     let (mut checked, mut flushed, mut undecided) = (0, 0, 0);
@@ -48,7 +48,7 @@ pub(super) fn linearizable_keys_have_linearizable_histories(world: &mut World) {
     world.report.add("histories without a verdict", undecided);
 }
 
-/// All flushes, as operations of one key.
+/// Returns all flushes as operations on one key.
 pub(crate) fn flushes(world: &World, key: usize) -> Vec<Operation> {
     let flush = |removal: Removal| {
         let is_sure = removal.replied.is_some()

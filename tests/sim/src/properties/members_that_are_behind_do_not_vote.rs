@@ -1,5 +1,5 @@
-//! A member with a new store answers no read, promises nothing and accepts nothing before it has heard enough peers to
-//! have each acknowledged write.
+//! A member with a new store does not serve reads, promise or accept until it has synchronized with
+//! enough peers to hold every acknowledged write.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ pub(super) fn members_that_are_behind_do_not_vote(world: &mut World, vote: &Aske
     let Some(member) = member.filter(|it| topology.behind.contains(&it.node)) else { return };
     let set = watch.placements[&vote.installed].set(token_of_key(vote.key));
     if set.since() != vote.ask.epoch {
-        // The core had another topology than its node.
+        // The core's topology differed from its node's.
         return;
     }
     let peers =

@@ -1,16 +1,16 @@
-//! The data held by a process stays within its limits, and little is left when the clients are gone.
+//! The data that a process holds stays within its limits, and little remains once the clients stop.
 
 use gridkv_cluster::replication::PROMISE_COUNT_MAX;
 
 use crate::process::OP_COUNT_MAX;
 use crate::world::World;
 
-/// Most parked messages and held answers at one time: as many as all coordinators may have under way.
+/// Limit on parked messages and on held replies: as many as all coordinators can have in flight.
 const HELD_MAX: usize = 20_000;
 
 pub(super) fn memory_stays_bounded(world: &mut World) {
     let most = world.watch.most;
-    // Ended operations keep their places behind one that has not ended.
+    // Completed operations keep their slots while an earlier operation is still in flight.
     assert!(most.ops <= 2 * OP_COUNT_MAX, "{most:?}");
     assert!(most.promises <= PROMISE_COUNT_MAX, "{most:?}");
     assert!(most.parked <= HELD_MAX, "{most:?}");

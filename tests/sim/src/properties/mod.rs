@@ -1,4 +1,5 @@
-//! The properties that must hold, one file for each. Their functions panic with a description of the violation.
+//! The properties that the simulator checks, one per file. A violated property panics with, or
+//! returns, a description of the violation.
 
 pub mod a_flush_removes_what_was_there;
 pub mod a_refused_flush_never_happens;
@@ -47,7 +48,7 @@ use super::clients::token_of_key;
 use super::history::{Ending, Kind, Operation};
 use super::world::World;
 
-/// Checks that a cluster without faults is healthy; otherwise says why not.
+/// Checks that the cluster is healthy after the faults have stopped. The error says why it is not.
 pub(super) fn is_well(world: &World) -> Result<(), String> {
     nobody_reachable_is_dead_for_ever::nobody_reachable_is_dead_for_ever(world)?;
     nodes_agree_on_the_ring_after_healing::nodes_agree_on_the_ring_after_healing(world)?;
@@ -56,7 +57,7 @@ pub(super) fn is_well(world: &World) -> Result<(), String> {
     operations_end::operations_end(world)
 }
 
-/// Checks a run at its end.
+/// Checks the end-of-run properties.
 pub(super) fn check(world: &mut World) {
     what_was_not_applied_is_never_seen::what_was_not_applied_is_never_seen(world);
     a_version_names_one_value::a_version_names_one_value(world);
@@ -76,26 +77,27 @@ pub(super) fn check(world: &mut World) {
     memory_stays_bounded::memory_stays_bounded(world);
 }
 
-/// The version of the last flush: older data is gone.
+/// Returns the version of the last flush. All older data has been removed.
 fn cleared(world: &World) -> Version {
     let topologies = world.running().filter_map(|(_, process)| process.topology());
     topologies.map(|it| it.cleared()).max().unwrap_or_default()
 }
 
-/// The version up to which all copies are equal, and dead records are forgotten.
+/// Returns the version up to which all replicas are identical and tombstones have been collected.
 fn collected(world: &World) -> Version {
     let topologies = world.running().filter_map(|(_, process)| process.topology());
     topologies.map(|it| it.collection.collected()).max().unwrap_or_default()
 }
 
-/// The newest dead record that may be forgotten: a missing record counts as this version.
+/// Returns the version of the newest tombstone that may have been collected. A missing record is
+/// treated as having this version.
 fn forgotten(world: &World, operations: &[&Operation]) -> Version {
     let collected = collected(world);
     let is_dead = |it: &&&Operation| it.kind == Kind::Delete || it.expires_at.is_some();
     let dead = operations.iter().filter(is_dead).filter(|it| it.may_have_written());
-    // The versions of uncertain operations are unknown.
+    // Operations with an unknown outcome have no known version.
     let versions = dead.map(|it| it.written().unwrap_or(collected));
-    // An agreed read that finds an expired key ends it, with a version of its own.
+    // A linearizable read that finds an expired key writes a tombstone with a new version.
     let ended = operations.iter().filter_map(|it| match &it.ending {
         Ending::Found(Some((version, None))) => Some(*version),
         _ => None,
@@ -103,14 +105,14 @@ fn forgotten(world: &World, operations: &[&Operation]) -> Version {
     versions.chain(ended).filter(|version| *version <= collected).max().unwrap_or_default()
 }
 
-/// True when at most so many of a key's replicas lacked data at one time, since the operation
-/// began, that at least one of `needed` replicas still has its record.
+/// Returns `true` if fewer than `needed` of the key's replicas lost data simultaneously since the
+/// operation started, so that at least one replica still has its record.
 fn is_kept(world: &World, operation: &Operation, needed: usize) -> bool {
     let token = token_of_key(operation.key);
-    // Two nodes have two copies, even where three are wanted (seed 0x4c906).
+    // Two nodes hold only two replicas, even with a replication factor of 3 (seed 0x4c906).
     let needed = needed.min(world.options.node_count);
-    // A cluster that was found empty may have admitted others since, so all nodes count that ever
-    // stored the key.
+    // A cluster that was found empty may have admitted other nodes since, so count every node that
+    // ever stored the key.
     let placements = &world.watch.placements;
     let keeps = |own| placements.values().any(|it| it.replicas(token).contains(&own));
     let lost = world.loss_tracker.most_at_once(operation.invoked, keeps);
@@ -119,10 +121,10 @@ fn is_kept(world: &World, operation: &Operation, needed: usize) -> bool {
     lost < needed
 }
 
-/// Twice the number of replicas that an operation reaches. Two operations have a replica in common
-/// when the sum of both is more than twice the number of copies. While slots move there is one more
-/// copy: operations that need a majority include it, those that need a fixed number do not, and
-/// reads of a fixed number may ask former replicas.
+/// Returns twice the number of replicas that an operation reaches. Two operations share a replica
+/// if their sum exceeds twice the replication factor. A migrating slot has one extra replica:
+/// majority operations include it, operations with a fixed count do not, and reads with a fixed
+/// count may query former replicas.
 fn reach(world: &World, operation: &Operation) -> usize {
     let is_number = matches!(operation.level, Level::One | Level::Count(_));
     let options = &world.options;
@@ -135,12 +137,12 @@ fn reach(world: &World, operation: &Operation) -> usize {
     2 * operation.needed - usize::from(may_miss)
 }
 
-/// True when two operations must have a replica in common.
+/// Returns `true` if the quorums of two operations must intersect.
 fn do_meet(world: &World, one: usize, other: usize) -> bool {
     one + other > 2 * usize::from(world.options.replica_count)
 }
 
-/// The operations on a key, in the order of their start.
+/// Returns the operations on a key, in invocation order.
 fn operations_on(world: &World, key: usize) -> Vec<&Operation> {
     world.ledger.operations.iter().filter(|it| it.key == key).collect()
 }

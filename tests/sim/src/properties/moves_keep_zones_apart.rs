@@ -1,4 +1,5 @@
-//! Copies of a slot that are in different zones stay so at each step of a move, while there are enough zones.
+//! If a slot's replicas are in distinct zones, they remain so at every step of a migration,
+//! provided that there are enough zones.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +21,7 @@ pub(super) fn moves_keep_zones_apart(watch: &Watch, topology: &Topology) {
         return;
     }
     for run in topology.slots.iter().filter(|run| run.since == topology.epoch) {
-        // A move that began while a zone was missing is completed first (seed 0x52889).
+        // A migration that started while a zone was missing completes first (seed 0x52889).
         let earlier = before.slots.iter().find(|earlier| earlier.last >= run.last);
         if earlier.is_none_or(|earlier| earlier.next != run.next)
             && run.next.len() == count

@@ -1,10 +1,11 @@
-//! A write that begins after the reply to a flush, on whichever node, has a version above the flush: else
-//! it would be removed, too.
+//! A write that starts on any node after the reply to a flush has a higher version than the flush.
+//! Otherwise the flush would remove it.
 
 use crate::world::World;
 
 pub(super) fn no_flush_removes_what_came_after_it(world: &mut World) {
-    // A clock that is wrong by more than the drift gives such versions, and says too early that others do not.
+    // A clock that is wrong by more than the maximum drift produces lower versions, and concludes
+    // too early that other clocks no longer do.
     if world.options.faults.wild_jump.is_some() {
         return;
     }

@@ -1,4 +1,5 @@
-//! Unless an operator accepts the loss, no removal gives up most copies of a slot.
+//! Removing a member never abandons a majority of a slot's replicas, unless the operator accepts
+//! the data loss.
 
 use gridkv_cluster::topology::Topology;
 

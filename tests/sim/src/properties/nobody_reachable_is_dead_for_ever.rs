@@ -1,4 +1,4 @@
-//! After the last fault, every node believes all others to be alive.
+//! After the last fault, every node considers all other nodes alive.
 
 use gridkv_cluster::swim::State;
 

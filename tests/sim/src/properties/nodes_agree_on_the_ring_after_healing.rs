@@ -1,4 +1,5 @@
-//! After the last fault, all members have the same topology, and none waits for its change.
+//! After the last fault, all members have the same topology, and none is waiting for a topology
+//! change.
 
 use crate::world::World;
 

@@ -1,5 +1,5 @@
-//! A member that has lost its store, or the end of its log, serves all its copies again without
-//! help from outside.
+//! A member that has lost its store or the tail of its WAL resumes serving all of its replicas
+//! without operator intervention.
 
 use gridkv_cluster::replication::ReplicaState;
 

@@ -1,4 +1,5 @@
-//! After an acknowledged deletion, whether it found a value or not, no read at a quorum sees an earlier write.
+//! After a delete is acknowledged, no quorum read sees an earlier write, whether or not the delete
+//! found a value.
 
 use super::later_writes_win;
 use crate::history::Kind;

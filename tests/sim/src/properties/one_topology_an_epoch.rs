@@ -1,4 +1,4 @@
-//! Two nodes never have different topologies of one epoch.
+//! No two nodes ever have different topologies for the same epoch.
 
 use gridkv_cluster::topology::Topology;
 

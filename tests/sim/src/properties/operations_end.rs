@@ -1,5 +1,5 @@
-//! After the last fault, and without new operations, all operations end, and no missed write
-//! remains for a peer that can take it.
+//! After the last fault and with no new operations, all operations complete, and every missed write
+//! is delivered to each peer that can accept it.
 
 use gridkv_cluster::replication::ReplicaState;
 
@@ -19,8 +19,8 @@ pub(super) fn operations_end(world: &World) -> Result<(), String> {
         if !process.is_settled() {
             return Err(format!("somebody waits at n{node}, which holds {:?}", process.held_now()));
         }
-        // A node that has lost its store takes no writes, and no node takes versions from a clock
-        // that was far ahead.
+        // A node that has lost its store accepts no writes, and no node accepts versions from a
+        // clock that was far ahead.
         let is_wild = world.options.faults.wild_jump.is_some();
         let lag = process.lags().find(|(peer, _)| !empty.contains(peer) && !is_wild);
         if let Some((peer, missed)) = lag {

@@ -1,6 +1,5 @@
-//! A read that has a replica in common with an acknowledged write, and begins after the
-//! acknowledgement, returns that write or a newer one, unless too many replicas have lost their
-//! stores.
+//! A read that starts after a write was acknowledged, and whose quorum intersects that write's,
+//! returns that write or a newer one, unless too many replicas have lost their stores.
 
 use gridkv_cluster::Version;
 
@@ -19,12 +18,13 @@ pub(super) fn quorum_reads_see_acknowledged_writes(world: &mut World) {
     world.report.add("checked: reads against writes", compared);
 }
 
-/// True when the written value may have expired by some node's clock when the read ended.
+/// Returns `true` if the written value may have expired on some node's clock by the time the read
+/// completed.
 fn has_ended(world: &World, write: &Operation, read: &Operation) -> bool {
     write.may_expire_by(read.completed.unwrap_or(read.invoked) + world.options.drift_max)
 }
 
-/// Checks the reads with this reach. Returns their number.
+/// Checks the reads that have this reach. Returns the number of reads checked.
 fn check(world: &World, operations: &[&Operation], read_reach: usize) -> u64 {
     let forgotten = forgotten(world, operations);
     let mut writes: Vec<(&Operation, Version)> = operations
@@ -56,7 +56,8 @@ fn check(world: &World, operations: &[&Operation], read_reach: usize) -> u64 {
         compared += 1;
         let seen = match found {
             Some((version, Some(_))) => *version,
-            // An older deletion may come back with an older copy of a store. It is as good as the forgotten one.
+            // A rolled-back store may bring back an older tombstone, which is equivalent to the
+            // collected one.
             Some((version, None)) => forgotten.max(*version),
             None => forgotten,
         };

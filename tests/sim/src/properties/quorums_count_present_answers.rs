@@ -1,5 +1,6 @@
-//! A read or a write succeeds only with enough answers that still hold, as far as its coordinator can know: none of a
-//! store that was lost since, and for a read none from before the replicas of the key have changed.
+//! A read or write succeeds only with enough replies that are still valid as far as its coordinator
+//! can know. A reply is invalid if its store has since been lost or, for a read, if it predates a
+//! change of the key's replica set.
 
 use std::collections::BTreeSet;
 
@@ -11,12 +12,13 @@ use crate::clients::token_of_key;
 use crate::history::{Ending, Kind};
 use crate::world::World;
 
-/// Checks an operation that has just ended at a coordinator with the topology of `epoch`.
+/// Checks an operation that has just completed on a coordinator whose topology has this `epoch`.
 pub(crate) fn quorums_count_present_answers(world: &mut World, index: usize, epoch: u64) {
     let (operation, watch) = (&world.ledger.operations[index], &world.watch);
     let kind = match (operation.kind, &operation.ending) {
         (Kind::Read, Ending::Found(_)) => AskKind::Read,
-        // A write that has expired when it begins is an agreed deletion.
+        // A write that has already expired when it starts is a delete, which goes through
+        // consensus.
         (Kind::Write, Ending::Acknowledged(_)) if operation.expires_at.is_none() => AskKind::Write,
         _ => return,
     };
@@ -33,7 +35,7 @@ pub(crate) fn quorums_count_present_answers(world: &mut World, index: usize, epo
     };
     let answers = watch.tap.answered.get(&(operation.node, operation.key)).into_iter().flatten();
     let mut replicas: BTreeSet<usize> = answers.filter(holds).map(|it| it.replica).collect();
-    // The coordinator asks its own replica without a link.
+    // Requests to the coordinator's own replica do not use a link, so the tap does not see them.
     if member(operation.node).is_some_and(|it| set.nodes().contains(&it.node())) {
         replicas.insert(operation.node);
     }

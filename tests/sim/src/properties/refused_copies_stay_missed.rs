@@ -1,4 +1,4 @@
-//! A peer that refuses a write which it has missed still counts as one that lags, so it is sent the write again.
+//! A peer that rejects a catch-up write is still tracked as lagging, so the write is sent again.
 
 use super::tap::Asked;
 use crate::clients::token_of_key;
@@ -9,9 +9,10 @@ pub(super) fn refused_copies_stay_missed(world: &mut World, coordinator: usize, 
     let Some((topology, placement)) = process.topology().zip(process.placement()) else { return };
     let Some(peer) = topology.member(world.nodes[copy.replica].id(copy.replica)) else { return };
     let set = placement.set(token_of_key(copy.key));
-    // Otherwise the copy may have been meant for a replica that is none any more.
+    // Otherwise the write may have been addressed to a node that is no longer a replica.
     if set.since() == copy.ask.epoch && set.nodes().contains(&peer.node()) {
-        // Simulated links lead to machines: the copy may be for a member that had this one before (seed 0x18e30).
+        // Simulated links connect machines, so the write may be for a member that used this machine
+        // earlier (seed 0x18e30).
         let mut lagging = process.lags().filter_map(|(node, _)| topology.by_node(node));
         let lags = lagging.any(|member| node_of(member.id()) == copy.replica);
         assert!(lags, "a refused copy counts as delivered: {copy:?}");

@@ -1,5 +1,5 @@
-//! After the last fault, replicas have the same version and the same value of each key, even if no
-//! client has read it.
+//! After the last fault, all replicas of a key have the same version and value, even if no client
+//! has read the key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,19 +13,20 @@ use crate::clients::key_of;
 use crate::history::{Value, text};
 use crate::world::World;
 
-/// Checks the replicas after each key was read at all of them.
+/// Checks the replicas after each key has been read from all of them.
 pub(super) fn replicas_converge_after_healing(world: &mut World) {
     let checked = (0..world.options.key_count).filter(|key| compare(world, *key)).count();
     world.report.add("checked: keys that converge", checked as u64);
 }
 
-/// Checks the replicas before any key is read, and after all copies were compared.
+/// Checks the replicas after a full anti-entropy round and before the final reads.
 pub(crate) fn replicas_are_equal_unread(world: &mut World) {
     let checked = (0..world.options.key_count).filter(|key| compare(world, *key)).count();
     world.report.add("checked: keys that are equal unread", checked as u64);
 }
 
-/// Compares the records of a key's replicas, if all of them serve.
+/// Compares the records on a key's replicas. Returns `false` if the check was skipped, for example
+/// because not all replicas are serving.
 fn compare(world: &mut World, key: usize) -> bool {
     let Some(placement) = world.placement() else { return false };
     if world.serving(key) < usize::from(world.options.replica_count) {
@@ -36,11 +37,12 @@ fn compare(world: &mut World, key: usize) -> bool {
     }
     let mut copies = copies(world, &placement, key);
     let collected = super::collected(world);
-    // One replica may have forgotten a dead record that another still has.
+    // One replica may have collected a tombstone that another still has.
     let dead =
         copies.iter_mut().filter(|(_, version, value)| value.is_none() && *version <= collected);
     dead.for_each(|(_, version, _)| *version = Version::ZERO);
-    // Versions from a clock that was far ahead are not accepted by other replicas before their time.
+    // Other replicas reject a version from a clock that was far ahead until their own clocks reach
+    // it.
     let bound = world.node_now(0).wall + world.options.drift_max;
     if copies.iter().any(|(_, version, _)| version.timestamp.wall() > bound) {
         return false;
@@ -58,13 +60,13 @@ fn compare(world: &mut World, key: usize) -> bool {
     true
 }
 
-/// The record of each of a key's replicas.
+/// Returns the record on each of a key's serving replicas.
 fn copies(
     world: &mut World,
     placement: &Arc<Placement>,
     key: usize,
 ) -> Vec<(usize, Version, Value)> {
-    // A time at which all expiries have passed everywhere.
+    // A time by which every expiry has passed on all nodes.
     let late = world.node_now(0).wall + Duration::from_secs(100);
     let name = key_of(key);
     let token = crate::token_of(&name);

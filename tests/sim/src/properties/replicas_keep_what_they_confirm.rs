@@ -1,5 +1,5 @@
-//! A replica that has confirmed a write has that version or a newer one after a crash, before any peer has helped it.
-//! Its promises hold, too.
+//! After a crash, and before any repair by peers, a replica has every version that it acknowledged,
+//! or a newer one. Its promises also survive.
 
 use gridkv_storage::Storage;
 
@@ -7,7 +7,7 @@ use crate::clients::{key_of, token_of_key};
 use crate::driver::range_of;
 use crate::world::World;
 
-/// Checks the stores of a node that were just opened.
+/// Checks a node's stores immediately after they were opened.
 pub(crate) fn replicas_keep_what_they_confirm(
     world: &mut World,
     node: usize,

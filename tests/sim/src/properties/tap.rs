@@ -1,7 +1,8 @@
-//! A tap on the links between nodes: it pairs each reply with its request while faults go on.
+//! A tap on the links between nodes that pairs each reply with its request during the fault phase.
 //!
-//! Many faults of a replica reach a client only together with two or three others, once in millions of runs. The tap
-//! lets properties hold each single answer against its sender.
+//! Many replica bugs become visible to a client only in combination with two or three other faults,
+//! once in millions of runs. The tap lets properties check each individual reply against the
+//! replica that sent it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,7 @@ use crate::clients::number_of;
 use crate::process::Port;
 use crate::world::World;
 
-/// A request about a key, and the replica as it was when the request arrived.
+/// A request for a key, and the state of the replica when the request arrived.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asked {
     pub(super) ask: Ask,
@@ -24,30 +25,30 @@ pub(super) struct Asked {
     pub(super) replica: usize,
     pub(super) run: u64,
     pub(super) store: u64,
-    /// Epoch of the replica's topology; 0 without one.
+    /// The replica's topology epoch, or 0 if it had no topology.
     pub(super) installed: u64,
 }
 
-/// The requests and answers so far.
+/// The requests and replies observed so far.
 #[derive(Default)]
 pub(crate) struct Tap {
     asked: BTreeMap<(Port, Port, RequestId), Asked>,
-    /// Reads and writes that replicas have answered, by coordinator and key.
+    /// Reads and writes that replicas have replied to, by coordinator and key.
     pub(super) answered: BTreeMap<(usize, usize), Vec<Asked>>,
-    /// The newest write that a replica has confirmed, by replica and key.
+    /// The newest acknowledged write, by replica and key.
     pub(super) confirmed: BTreeMap<(usize, usize), Asked>,
     /// The latest promise of each replica.
     pub(super) promised: BTreeMap<usize, Asked>,
-    /// The newest version that a replica was sent, by replica and key.
+    /// The newest version sent, by replica and key.
     newest: BTreeMap<(usize, usize), Version>,
-    /// Missed writes that a peer refuses in the present frame.
+    /// Catch-up writes that a peer rejects in the current frame.
     refused: Vec<Asked>,
-    /// The peers that have answered a comparison, by node and store.
+    /// The peers that have replied to an anti-entropy request, by node and store.
     pub(super) compared: BTreeMap<(usize, u64), BTreeSet<usize>>,
 }
 
 impl World {
-    /// Notes the messages of a frame that is about to be delivered.
+    /// Records the messages of a frame that is about to be delivered.
     pub(crate) fn tap(&mut self, ends: (Port, Port), messages: &[u8]) {
         if !self.trouble.is_on() {
             return;
@@ -102,7 +103,8 @@ impl World {
             | ReplyKind::Accepted => {
                 members_that_are_behind_do_not_vote(self, &asked);
             }
-            // Not the repair for the holder of a lease, which has another try: that one is sent once.
+            // Exclude the repair of a lease holder. It has a different attempt number and is sent
+            // only once.
             ReplyKind::Refused { .. }
                 if asked.ask.kind == AskKind::Repair
                     && reply.request != 0
@@ -114,7 +116,7 @@ impl World {
         }
     }
 
-    /// Checks what a coordinator has made of the frame that was tapped last.
+    /// Checks the coordinator's state after it has processed the last tapped frame.
     pub(crate) fn end_tap(&mut self, coordinator: usize) {
         for asked in std::mem::take(&mut self.watch.tap.refused) {
             refused_copies_stay_missed(self, coordinator, &asked);

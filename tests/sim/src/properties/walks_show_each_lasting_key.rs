@@ -1,5 +1,5 @@
-//! A walk over a cluster shows no key twice. It shows each key that a majority had acknowledged before it began, and that
-//! nothing may have removed before it ended.
+//! A cluster-wide scan returns no key twice. It returns every key that a majority acknowledged
+//! before the scan started and that cannot have been removed before the scan completed.
 
 use super::{cleared, is_kept, operations_on};
 use crate::clients::key_of;
@@ -34,7 +34,7 @@ fn lasts(world: &World, operations: &[&Operation], walk: &Walk) -> bool {
     };
     let may_remove = |it: &&Operation| {
         let is_newer = it.written().map_or_else(|| it.is_uncertain(), |its| its >= version);
-        // A change keeps the expiry that it finds.
+        // A read-modify-write preserves the existing expiry time.
         it.invoked < walk.ended
             && it.may_have_written()
             && (it.may_expire_by(walk.ended + world.options.drift_max)

@@ -1,4 +1,4 @@
-//! Observations made while a run goes on.
+//! Observations collected during a run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,42 +21,45 @@ use crate::world::{World, node_of};
 pub(crate) struct Watch {
     pub(super) topologies: BTreeMap<u64, Topology>,
     pub(super) placements: BTreeMap<u64, Placement>,
-    /// All requests to remove everything, in the order of their times.
+    /// All flush requests, in chronological order.
     pub(super) flushes: Vec<Flush>,
-    /// For each node: the times at which it first had each epoch, or a later one.
+    /// For each node, the topologies that it installed, in increasing epoch order.
     installs: BTreeMap<usize, Vec<Install>>,
-    /// The nodes that have sent or got a request to accept a topology, after its epoch.
+    /// The (epoch, node) pairs for which the node sent or received a request to accept that
+    /// topology.
     pub(crate) voted: BTreeSet<(u64, usize)>,
     pub(super) tap: Tap,
-    /// The largest numbers of items that a process has held.
+    /// The peak numbers of items held by any process.
     pub(super) most: Held,
 }
 
-/// The arrival of a topology at a node.
+/// The installation of a topology on a node.
 struct Install {
     epoch: u64,
     at: Instant,
-    /// The last time before it at which the node took writes.
+    /// The last time before the installation at which the node accepted writes.
     served_at: Instant,
 }
 
-/// A request to remove everything.
+/// A request to remove all data.
 pub(super) struct Flush {
-    /// The node that was asked; nodes that are not members yet may use the same versions.
+    /// The node that received the request. Nodes that are not yet members may use identical
+    /// versions.
     node: usize,
     asked: Version,
     pub(super) begun: Instant,
-    /// Time and content of the reply; `None` while there is none, or when the node has died.
+    /// Time and content of the reply. `None` if the reply is pending or the node has died.
     ended: Option<(Instant, Result<Epoch, Failure>)>,
 }
 
 impl Flush {
-    /// The time of the reply and the epoch, if everything was removed as requested.
+    /// Returns the reply time and the epoch if the flush succeeded.
     pub(super) fn done(&self) -> Option<(Instant, Epoch)> {
         self.ended.and_then(|(at, result)| Some((at, result.ok()?)))
     }
 
-    /// True when the request may have led to the topology of this epoch, which has a removal by `node`.
+    /// Returns `true` if this request may have caused the flush by `node` in the topology of this
+    /// epoch.
     pub(super) fn may_have_led_to(&self, node: NodeId, epoch: u64) -> bool {
         self.asked.node == node
             && match self.ended {
@@ -67,15 +70,15 @@ impl Flush {
     }
 }
 
-/// A topology that has removed everything.
+/// A topology that carried out a flush.
 pub(super) struct Removal {
     pub(super) epoch: u64,
     /// The earliest time at which it may have taken effect.
     pub(super) begun: Instant,
-    /// Time of the reply to the request that it was for; `None` without a reply: then some keys may have lost
-    /// nothing.
+    /// Time of the reply to the corresponding request. `None` if there was no reply, in which case
+    /// some keys may be unaffected.
     pub(super) replied: Option<Instant>,
-    /// Time at which all running nodes had done it.
+    /// Time by which all running nodes had applied the flush.
     pub(super) known: Option<Instant>,
 }
 
@@ -90,7 +93,7 @@ impl Watch {
 }
 
 impl Watch {
-    /// Time at which a node first had an epoch, or a later one.
+    /// Returns the time at which a node first had this epoch or a later one.
     pub(super) fn installed(&self, node: usize, epoch: u64) -> Option<Instant> {
         self.install(node, epoch).map(|it| it.at)
     }
@@ -101,17 +104,20 @@ impl Watch {
 }
 
 impl World {
-    /// Time at which all running nodes knew of an epoch; `None` when one does not.
+    /// Returns the time by which all running nodes knew of an epoch, or `None` if one still does
+    /// not.
     pub(super) fn known_to_all(&self, epoch: u64) -> Option<Instant> {
         let mut known = self.running().map(|(node, _)| self.watch.installed(node, epoch));
         known.try_fold(Instant::ZERO, |all, it| Some(all.max(it?)))
     }
 
-    /// True when a key may have gone on from its old value beside the flush of `epoch`, which was `begun` then: most of
-    /// its replicas were silent, and served an agreed operation on it when clocks may have passed the cut. This is the
-    /// one exception that `consistency.md` makes.
+    /// Returns `true` if a key's old value may have survived the flush of `epoch`, which was
+    /// requested at `begun`. This happens if a majority of the key's replicas were unreachable and
+    /// served a linearizable operation on it after clocks may have passed the cut. It is the only
+    /// exception that `consistency.md` allows.
     pub(super) fn may_outlive_flush(&self, key: usize, epoch: u64, begun: Instant) -> bool {
-        // With silent members the cut is ahead by the drift, and two clocks differ by two thirds of that.
+        // If members are unreachable, the cut is set ahead by the maximum drift. Two clocks differ
+        // by up to two thirds of that drift.
         let passed = begun + self.options.drift_max / 3;
         let replicas = self.watch.placements[&epoch].set(token_of_key(key)).present();
         let served_until = |replica: &NodeId| {
@@ -127,8 +133,8 @@ impl World {
         operations.filter(|it| it.key == key && it.level == Level::Linearizable).any(is_served)
     }
 
-    /// The removals of everything, in order. A node removes nothing before it has the topology that says
-    /// so, and its cores hear of that a moment later.
+    /// Returns the flushes that took effect, in order. A node removes nothing until it has
+    /// installed the flush's topology, and its cores learn of that topology slightly later.
     pub(super) fn removals(&self) -> Vec<Removal> {
         let mut removals = Vec::new();
         let mut before = Version::ZERO;
@@ -141,10 +147,11 @@ impl World {
             let flushes = &self.watch.flushes;
             let done = flushes.iter().filter(|it| it.done().is_some_and(|(_, of)| of.0 == *epoch));
             let may_be = flushes.iter().filter(|it| it.may_have_led_to(cleared.node, *epoch));
-            // One removal is for all requests that came before it.
+            // A single flush serves all requests that preceded it.
             let begun = done.clone().map(|it| it.begun).max();
             let begun = begun.or_else(|| may_be.map(|it| it.begun).min());
-            // A request may be done once more after its reply, when its node did not know that it was done.
+            // A request may be executed again after its reply if its node did not know that it had
+            // completed.
             let by_it = flushes.iter().filter(|it| it.asked.node == cleared.node);
             let begun = begun.or_else(|| by_it.map(|it| it.begun).min());
             let moment = self.options.mail.delay_max + Duration::from_millis(1);
@@ -158,7 +165,7 @@ impl World {
         removals
     }
 
-    /// Notes that a node has installed a topology.
+    /// Records that a node has installed a topology.
     pub(crate) fn on_installed(&mut self, node: usize, topology: &Topology) {
         self.trace.note(self.now, [13, node as u64, topology.epoch]);
         self.trace.say(self.now, || format!("n{node} installs {topology:?}"));
@@ -186,17 +193,17 @@ impl World {
         self.report.count("checked: topologies");
     }
 
-    /// Takes a topology that the nodes have on their disks from the start as one that was voted on.
+    /// Treats a topology that the nodes have on disk from the start as already decided.
     pub(crate) fn assume_agreed(&mut self, topology: Topology) {
         self.watch.topologies.insert(topology.epoch, topology);
     }
 
-    /// Notes that a node has requested to remove everything.
+    /// Records that a node has requested a flush.
     pub(crate) fn on_flushing(&mut self, node: usize, asked: Version) {
         self.watch.flushes.push(Flush { node, asked, begun: self.now, ended: None });
     }
 
-    /// Notes the result of such a request.
+    /// Records the result of a flush request.
     pub(crate) fn on_flushed(
         &mut self,
         node: usize,

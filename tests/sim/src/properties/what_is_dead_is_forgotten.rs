@@ -1,14 +1,14 @@
-//! After the last fault, no deletion and no ended record is kept for ever.
+//! After the last fault, all tombstones and expired records are eventually garbage-collected.
 
 use std::time::Duration;
 
 use crate::world::World;
 
-/// Time limit for that, whatever the repair interval.
+/// Time limit for garbage collection, regardless of the repair interval.
 const FORGOTTEN_MAX: Duration = Duration::from_secs(90);
 
 pub(crate) fn what_is_dead_is_forgotten(world: &mut World) {
-    // A version from a clock that was far ahead stays until its time comes.
+    // A version from a clock that was far ahead is kept until the other clocks reach it.
     if world.options.faults.wild_jump.is_some() {
         return;
     }

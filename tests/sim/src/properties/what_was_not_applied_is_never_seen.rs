@@ -1,4 +1,5 @@
-//! A value whose client was told that it was not applied is seen by no client, and is on no replica at the end.
+//! If a write was reported as not applied, no client ever sees its value and no replica holds it at
+//! the end of the run.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +29,8 @@ pub(super) fn what_was_not_applied_is_never_seen(world: &mut World) {
 fn seen(operation: &Operation) -> &[u8] {
     let value = match &operation.ending {
         Ending::Found(Some((_, value))) => value.as_ref(),
-        // Changes in the same round were not applied either, and this one may have seen their values.
+        // The other commands in the same round were not applied either, and this one may have seen
+        // their values.
         Ending::NotApplied => None,
         _ => operation.before.as_ref().and_then(|it| it.exactly()?.as_ref()),
     };

@@ -1,4 +1,5 @@
-//! A client's way to its core: the calls that a session and its tasks make. It is used within that core's turns.
+//! A client's connection to its core. It makes the same calls as a real session and its tasks, and
+//! is only used within that core's event loop iterations.
 
 use std::cell::{Cell, RefMut};
 use std::future::poll_fn;
@@ -33,7 +34,7 @@ pub(super) struct Connection {
     pub(super) id: u64,
 }
 
-/// A request as the node has parsed it.
+/// A request as parsed by the node.
 struct Parsed {
     command: &'static Command,
     bytes: Vec<u8>,
@@ -58,7 +59,8 @@ impl Connection {
         self.node.borrow_mut()
     }
 
-    /// Sends the words of a line, which only spaces end, in RESP. They reach the parser in pieces of any length.
+    /// Splits a line at spaces, encodes it as RESP, and feeds it to the parser in chunks of random
+    /// length.
     fn parse(&self, line: &str) -> Parsed {
         let (mut bytes, mut arguments, mut parser) = (Vec::new(), Arguments::new(), Parser::new());
         encode_command(&mut bytes, &line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
@@ -73,7 +75,7 @@ impl Connection {
         Parsed { command: command.expect("clients send known commands"), bytes, arguments }
     }
 
-    /// Sends requests on one key each, all before the first reply.
+    /// Sends a pipeline of single-key requests, then waits for all replies.
     pub(super) async fn pipeline(&self, lines: &[String]) -> Vec<Value> {
         for parsed in lines.iter().map(|line| self.parse(line)) {
             let (command, words) = (parsed.command, parsed.words());
@@ -99,7 +101,7 @@ impl Connection {
         replies
     }
 
-    /// Sends a command on several keys. Returns `None` if it is declined.
+    /// Sends a multi-key command. Returns `None` if it is declined.
     pub(super) async fn atomic(&self, line: &str, declined_above: Option<usize>) -> Option<Value> {
         let parsed = self.parse(line);
         let (command, words) = (parsed.command, parsed.words());
@@ -120,7 +122,7 @@ impl Connection {
         reply
     }
 
-    /// `MULTI`, these lines, and `EXEC`.
+    /// Sends `MULTI`, the given commands, and `EXEC`.
     pub(super) async fn exec(&self, lines: &[String], watches: Vec<Watch>) -> Value {
         let mut transaction = Transaction::of_multi();
         transaction.watches = watches;
@@ -135,7 +137,7 @@ impl Connection {
         self.receive().await.pop().expect("EXEC has a reply")
     }
 
-    /// `SCAN`, `CLUSTERSCAN` or `KEYS`
+    /// Runs `SCAN`, `CLUSTERSCAN` or `KEYS`.
     pub(super) async fn list(&self, line: &str) -> Result<Value, Error> {
         let mut listing = Listing::parse(&self.parse(line).words(), usize::MAX).expect(line);
         while let Some(NextStep { from, budget, pattern }) = listing.poll_step(Some) {
@@ -149,7 +151,7 @@ impl Connection {
         Ok(reply.expect("a reply is whole").0)
     }
 
-    /// `FLUSHALL`
+    /// Runs `FLUSHALL`.
     pub(super) async fn flush(&self) -> Value {
         let result = Rc::new(Cell::new(None));
         let sender = Rc::clone(&result);
@@ -169,7 +171,8 @@ impl Connection {
         answer.await.map_err(|_| Error::Interrupted)?
     }
 
-    /// `begin` writes a reply and returns its hold, or returns `None` if the reply comes later.
+    /// Starts a request. `begin` either writes the reply and returns the durability point that it
+    /// must wait for, or returns `None` if the reply will come later.
     fn send(
         &self,
         begin: impl FnOnce(&mut Node, ReplySlot, &mut Vec<u8>) -> Option<Option<DurablePoint>>,
@@ -187,7 +190,7 @@ impl Connection {
         }
     }
 
-    /// All outstanding replies.
+    /// Waits for all outstanding replies.
     async fn receive(&self) -> Vec<Value> {
         let mut bytes = Vec::new();
         let read = |node: &mut Node| {

@@ -1,8 +1,10 @@
-//! Simulates pub/sub on one node: the routers, fan-outs and reply queues of its cores, with limits scaled down.
+//! Simulates pub/sub on one node: the routers, fan-outs and reply queues of its cores, with
+//! scaled-down limits.
 //!
-//! Time passes in rounds. In each one every core runs once, in random order and with a random share of its effort.
-//! Busy channels are flooded by plain publishers, transactions and a peer, and their subscribers read quickly, slowly or
-//! not at all. *Bystanders* publish and read little, on channels of their own.
+//! Time advances in rounds. In each round every core runs once, in random order and with a random
+//! share of its work budget. Plain publishers, transactions and a peer flood the busy channels,
+//! whose subscribers read quickly, slowly or not at all. *Bystanders* publish and read small
+//! amounts on their own channels.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -39,15 +41,17 @@ const QUIET: [(TopicKind, &str); 2] =
 pub(super) struct Subscriber {
     core: usize,
     protocol: Protocol,
-    /// A channel comes before the patterns, which are sorted. Each pattern is a prefix and a star.
+    /// Channels come first, then the patterns in sorted order. Each pattern is a prefix followed by
+    /// `*`.
     topics: Vec<(TopicKind, &'static str)>,
-    /// Bytes that it reads per round.
+    /// Bytes read per round.
     speed: usize,
     replies: Replies<(), ()>,
     pub(super) is_bystander: bool,
-    /// What it should receive from each publishing core, message by message, with the round of each.
+    /// The messages expected from each publishing core, each with the round in which it was
+    /// published.
     pub(super) expected: Vec<VecDeque<(usize, Vec<u8>)>>,
-    /// Bytes that were read, and do not form a whole message yet.
+    /// Bytes that were read but do not yet form a complete message.
     pub(super) received: Vec<u8>,
     pub(super) disconnect: Option<Disconnect>,
 }
@@ -130,7 +134,7 @@ impl Subscriber {
         }
     }
 
-    /// The reference model: the frames that a message causes for this subscriber.
+    /// The reference model: returns the frames that this subscriber should receive for a message.
     fn frames(&self, (kind, channel): (TopicKind, &str), payload: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
         for &(its_kind, name) in &self.topics {
@@ -255,7 +259,8 @@ impl World {
 
     /// One event loop iteration of a core.
     fn tick(&mut self, number: usize) {
-        // A pattern that matches nothing comes and goes, also in the middle of a run.
+        // Randomly subscribe to and unsubscribe from a pattern that matches nothing, including in
+        // the middle of a delivery.
         let id = self.rng.usize(..self.subscribers.0.len());
         if self.rng.bool() {
             self.subscribe(id, TopicKind::Pattern, "z*");
@@ -287,11 +292,11 @@ impl World {
     }
 }
 
-/// Runs the scenario of a seed.
+/// Runs the pub/sub scenario for a seed.
 ///
 /// # Panics
 ///
-/// When a property is violated.
+/// Panics if a property is violated.
 pub(super) fn run(seed: u64, report: &mut Report) {
     let mut world = World::new(seed);
     let mut order: Vec<usize> = (0..world.cores.len()).collect();

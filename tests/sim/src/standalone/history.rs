@@ -1,31 +1,31 @@
-//! What clients have asked for, and what they were told, in the order of one counter.
+//! The history of client requests and replies, ordered by a single logical clock.
 
 use gridkv_core::shards::Layout;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// The time of something that never came.
+/// The time of an event that never happened.
 pub(super) const NEVER: u64 = u64::MAX;
 
-/// The numbers of the operations that have appended to a value, in order.
+/// The numbers of the operations that appended to a value, in order.
 pub(super) type List = Vec<usize>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
     /// Appends its own number to each key.
     Append,
-    /// The same, and the keys expire at one time.
+    /// Like `Append`, and also gives all keys the same expiry time.
     AppendExpiring,
-    /// Deletes its keys; all, if it names none.
+    /// Deletes its keys, or all keys if it names none.
     Remove,
-    /// Has found these values at one time.
+    /// Read these values atomically.
     Read(Vec<List>),
     /// A snapshot was restored with these values.
     Restore(Vec<List>),
     /// Renames one of two keys to the other.
     Rename,
-    /// Has found so many of these two.
+    /// Found that this many of the two renamed keys exist.
     Count(i64),
-    /// Has seen each key that is written once so many times.
+    /// A scan that returned each write-once key this many times.
     Walk(Vec<usize>),
 }
 
@@ -33,7 +33,7 @@ pub(super) enum Action {
 pub(super) enum Verdict {
     Acknowledged,
     Refused,
-    /// It may have been done, or done on some shards.
+    /// The operation may have been applied, possibly on only some shards.
     Unknown,
 }
 
@@ -45,7 +45,7 @@ pub(super) struct Entry {
     pub(super) action: Action,
     pub(super) verdict: Verdict,
     pub(super) begun_at: u64,
-    /// [`NEVER`] unless it is acknowledged or refused.
+    /// [`NEVER`] unless the operation was acknowledged or rejected.
     pub(super) ended_at: u64,
 }
 
@@ -54,12 +54,12 @@ impl Entry {
         self.keys.is_empty() || self.keys.contains(key)
     }
 
-    /// True when it was acknowledged before the other began.
+    /// Returns `true` if this operation was acknowledged before `other` started.
     pub(super) fn precedes(&self, other: &Self) -> bool {
         self.verdict == Verdict::Acknowledged && self.ended_at < other.begun_at
     }
 
-    /// The keys that it has read, with their values.
+    /// Returns the keys that the operation read, with their values.
     pub(super) fn values(&self) -> impl Iterator<Item = (&String, &List)> {
         let lists = match &self.action {
             Action::Read(lists) | Action::Restore(lists) => &lists[..],
@@ -72,7 +72,7 @@ impl Entry {
 pub(super) struct History {
     pub(super) entries: Vec<Entry>,
     pub(super) layout: Layout,
-    /// Whether any key may go at any time.
+    /// If set, any key may be evicted at any time.
     pub(super) evicts: bool,
     now: u64,
 }
@@ -82,7 +82,7 @@ impl History {
         Self { entries: Vec::new(), layout, evicts, now: 0 }
     }
 
-    /// Returns the number of the operation.
+    /// Records the start of an operation and returns its number.
     pub(super) fn begin(&mut self, client: u64, keys: &[String], action: Action) -> usize {
         self.now += 1;
         let (number, keys, verdict) = (self.entries.len(), keys.to_vec(), Verdict::Unknown);
@@ -105,20 +105,20 @@ impl History {
             (verdict, if verdict == Verdict::Unknown { NEVER } else { self.now });
     }
 
-    /// Ends a read with what it has found.
+    /// Completes a read with its result.
     pub(super) fn found(&mut self, number: usize, action: Action) {
         self.entries[number].action = action;
         self.end(number, Verdict::Acknowledged);
     }
 
-    /// The operations that may have removed a key before `read` ended.
+    /// Returns the operations that may have removed a key before `read` completed.
     pub(super) fn removals(&self, key: &String, read: &Entry) -> impl Iterator<Item = &Entry> {
         let removes = |it: &&Entry| matches!(it.action, Action::Remove | Action::AppendExpiring);
         let earlier = self.entries.iter().take_while(|it| it.begun_at < read.ended_at);
         earlier.filter(removes).filter(|it| it.verdict != Verdict::Refused && it.has(key))
     }
 
-    /// The writes to a key that nothing can have removed before `read` ended.
+    /// Returns the writes to a key that cannot have been removed before `read` completed.
     pub(super) fn lasting_writes(
         &self,
         key: &String,

@@ -1,16 +1,17 @@
-//! Simulates one node that is in no cluster: only there do transactions have several keys.
+//! Simulates a standalone node, the only configuration that supports multi-key transactions.
 //!
-//! Its cores take turns in any order, with mail that is late or finds no room, on disks that are slow, full or failing.
-//! Cores stop, the machine crashes, the clock jumps. Every write of a client appends its own number to some keys, so a
-//! value tells which writes it has seen, and in which order (Kingsbury and Alvaro, "Elle", 2020).
+//! The cores run in random order, messages between them are delayed or hit full mailboxes, and
+//! disks are slow, full or failing. Cores stop, the machine crashes, and the clock jumps. Every
+//! client write appends its own number to some keys, so a value reveals which writes were applied
+//! to it and in what order (Kingsbury and Alvaro, "Elle", 2020).
 //!
-//! | room | content |
+//! | module | content |
 //! |---|---|
-//! | `node` | cores, mail, disks and time |
+//! | `node` | cores, mailboxes, disks and time |
 //! | `connection` | how requests reach a core |
-//! | `workload`, `history` | what clients ask for, and what they are told |
+//! | `workload`, `history` | client requests and their replies |
 //! | `fanout` | a separate scenario: publishers, and subscribers that read at different speeds |
-//! | `properties` | what must hold, one file for each |
+//! | `properties` | the checked properties, one per file |
 
 mod connection;
 mod fanout;
@@ -31,11 +32,11 @@ use crate::{Done, Failure, say, text_of};
 
 type SharedNode = Rc<RefCell<Node>>;
 
-/// Runs a seed.
+/// Runs one seed.
 ///
 /// # Errors
 ///
-/// [`Failure`].
+/// Returns a [`Failure`] if a property is violated.
 pub fn run(seed: u64) -> Result<Done, Failure> {
     let options = NodeOptions::of(seed);
     catch_unwind(AssertUnwindSafe(|| live(seed, options))).map_err(|panic| {
@@ -49,7 +50,7 @@ pub fn run(seed: u64) -> Result<Done, Failure> {
 fn live(seed: u64, options: NodeOptions) -> Done {
     let node = &Rc::new(RefCell::new(Node::new(options)));
     serve(node, 1, workload::load);
-    // Records on disk are not in memory after this.
+    // Restart so that the records on disk are no longer cached.
     node.borrow_mut().restart();
     properties::work_is_bounded(node);
     for _ in 0..options.life_count {
@@ -64,7 +65,7 @@ fn live(seed: u64, options: NodeOptions) -> Done {
     Done { hash: node.history.hash(), report: std::mem::take(&mut node.report) }
 }
 
-/// Runs the node until its clients have ended, or it has crashed.
+/// Runs the node until all clients have finished or the node has crashed.
 fn serve(node: &SharedNode, client_count: usize, client: impl AsyncFn(Connection)) {
     let connections = (0..client_count).map(|_| Connection::open(node));
     let mut clients: Vec<_> = connections.map(|it| (it.core, Box::pin(client(it)))).collect();
@@ -81,11 +82,12 @@ fn serve(node: &SharedNode, client_count: usize, client: impl AsyncFn(Connection
     properties::lock_without_holder_is_free(&mut node.borrow_mut());
 }
 
-/// Checks that a batch of `seed_count` seeds has met what it is made for.
+/// Checks that a batch of `seed_count` seeds covered the events that the simulation is meant to
+/// exercise.
 ///
 /// # Panics
 ///
-/// When it has not.
+/// Panics if any event occurred too rarely.
 pub fn assert_busy(report: &Report, seed_count: u64) {
     let events = [
         "crashes",

@@ -1,4 +1,4 @@
-//! The cores of the node, with their mail, their disks and their faults.
+//! The cores of the standalone node, with their mailboxes, disks and injected faults.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -25,7 +25,7 @@ use crate::shared_reads::SharedReads;
 use crate::store;
 use crate::stream::stream;
 
-/// Time between two turns.
+/// Simulated time between two event loop iterations.
 const TURN: Duration = Duration::from_micros(100);
 
 #[derive(Clone, Copy, Debug)]
@@ -37,18 +37,18 @@ pub(super) struct NodeOptions {
     pub(super) has_expiry: bool,
     pub(super) has_flushes: bool,
     has_disk_faults: bool,
-    /// Starts of the process with faults.
+    /// Number of process lifetimes with faults enabled.
     pub(super) life_count: usize,
     pub(super) client_count: usize,
     pub(super) group_count: usize,
-    /// Keys that are written once.
+    /// Number of write-once keys.
     pub(super) filler_count: usize,
     cache_bytes_max: u64,
-    /// Most batches on their way from one core to another.
+    /// Maximum number of batches in flight from one core to another.
     mail_count_max: usize,
-    /// What timed work takes, so that transactions pause.
+    /// Simulated duration of each piece of timed work. A nonzero value makes transactions yield.
     clock_step: Duration,
-    /// Whether shards keep the order of their keys, for walks over ranges.
+    /// If set, shards maintain key order for range scans.
     pub(super) is_ordered: bool,
 }
 
@@ -87,25 +87,25 @@ pub(super) enum Letter {
 #[derive(Default)]
 pub(super) struct Socket {
     pub(super) replies: Replies<(), ()>,
-    /// True from a request for [`CoreOutput::Decided`] to that output.
+    /// Set from the time [`CoreOutput::Decided`] is requested until it arrives.
     pub(super) is_held: bool,
     pub(super) is_declined: bool,
 }
 
 pub(super) struct Node {
     pub(super) options: NodeOptions,
-    /// `None` for one that has stopped.
+    /// `None` for a core that has stopped.
     pub(super) cores: Vec<Option<Core>>,
-    /// By core; they outlive one that has stopped.
+    /// Indexed by core. They remain after their core has stopped.
     pub(super) shared_reads: Vec<SharedReads>,
     pub(super) disks: Vec<SimulatedDisk>,
-    /// By receiver and sender.
+    /// Mailboxes, indexed by receiver and sender.
     pub(super) letters: Vec<Vec<VecDeque<Letter>>>,
     pub(super) sockets: Vec<Socket>,
     pub(super) now: Now,
     pub(super) turn_count: u64,
     pub(super) mail_count: u64,
-    /// The turn in which a client has last got an answer.
+    /// The iteration in which a client last received a reply.
     pub(super) answered_at: u64,
     pub(super) has_faults: bool,
     pub(super) is_in_snapshot: bool,
@@ -187,7 +187,8 @@ impl Node {
         )
     }
 
-    /// Ends the faults. The machine crashes and starts again, unless that would only lose a store in memory.
+    /// Stops injecting faults, then crashes and restarts the machine. An in-memory node is not
+    /// restarted, because it would simply lose its data.
     pub(super) fn restart(&mut self) {
         self.has_faults = false;
         let shards = self.cores.iter().flatten().flat_map(|core| core.shards.iter());
@@ -225,7 +226,7 @@ impl Node {
         }
     }
 
-    /// Chooses a core, and gives it some of its mail. Returns `None` when the machine crashes.
+    /// Chooses a core and delivers some of its messages. Returns `None` if the machine crashes.
     pub(super) fn begin_turn(&mut self) -> Option<usize> {
         self.turn_count += 1;
         self.now.at = self.now.at + TURN;
@@ -313,10 +314,10 @@ impl Node {
         &mut self.sockets[connection as usize]
     }
 
-    /// Returns `None` for a crash.
+    /// Randomly injects a fault. Returns `None` if the machine crashes.
     fn draw_fault(&mut self) -> Option<()> {
         match self.rng.u32(..20_000) {
-            // The end of a core would also end a deadlock, before it is noticed.
+            // Stopping a core would resolve a deadlock before it is detected.
             0..6 if self.turn_count > self.answered_at + 500 => {}
             0..4 if self.options.has_disks => {
                 self.report.count("crashes");
@@ -330,7 +331,8 @@ impl Node {
             }
             10..30 => {
                 self.report.count("clock jumps");
-                // A clock that goes back revives the expired keys that were not freed yet, as in Redis.
+                // As in Redis, a backward clock jump revives expired keys that have not been freed
+                // yet.
                 let back = if self.options.has_expiry { 0 } else { self.rng.u64(..2_000) };
                 self.now.wall =
                     WallTime::from_millis(self.now.wall.as_millis() + self.rng.u64(..1_000) - back);

@@ -1,4 +1,4 @@
-//! The operations of clients. The keys of a *group* are written and read together, and also one by one.
+//! The client workload. The keys of a *group* are written and read both together and individually.
 
 use std::collections::BTreeMap;
 
@@ -19,13 +19,13 @@ use super::history::{Action, List, Verdict};
 use crate::backup::copy_files;
 use crate::{store, token_of};
 
-/// Operations of one client.
+/// Number of operations per client.
 const OPERATION_COUNT: usize = 25;
 
-/// Prefix of the keys that are written once.
+/// Prefix of the write-once keys.
 const FILLER: &str = "filler-";
 
-// With tabs, since spaces end the words of a line.
+// The scripts use tabs, because spaces separate the arguments of a command line.
 const APPEND_ALL: &str =
     "for\t_,key\tin\tipairs(KEYS)do\tredis.call('append',key,ARGV[1])end\treturn\t1";
 const READ_ALL: &str = "return\tredis.call('mget',unpack(KEYS))";
@@ -34,7 +34,7 @@ fn group(number: usize) -> Vec<String> {
     (0..2 + number % 3).map(|member| format!("group-{number}-{member}")).collect()
 }
 
-/// A key that is written once.
+/// Returns the name of a write-once key.
 pub(super) fn filler(number: usize) -> String {
     format!("{FILLER}{number}")
 }
@@ -57,7 +57,7 @@ fn bytes_in(reply: &Value) -> Vec<u8> {
     bytes.clone()
 }
 
-/// The lists in a reply; `None` if it has an error.
+/// Returns the lists in a reply, or `None` if the reply contains an error.
 fn lists_in(reply: &Value) -> Option<Vec<List>> {
     match reply {
         Value::Null => Some(vec![List::new()]),
@@ -111,7 +111,7 @@ pub(super) async fn client(client: Connection) {
                 );
             }
             73..80 if options.has_expiry => client.append_expiring(keys).await,
-            // Fills caches, logs and memory.
+            // Puts pressure on caches, logs and memory.
             80..83 => drop(
                 client.pipeline(&[format!("SET ballast-{} {:03000}", client.draw(8), 0)]).await,
             ),
@@ -133,11 +133,13 @@ impl Connection {
         self.node().history.begin(self.id, keys, action)
     }
 
-    /// Ends a write.
+    /// Records the outcome of a write.
     fn end(&self, number: usize, reply: &Value) {
         let (verdict, event) = match reply {
             Value::Error(text) => {
-                let is_torn = text.starts_with(b"UNKNOWN only a part was written: out of memory");
+                let is_torn = text.starts_with(
+                    b"UNKNOWN the operation was only partially applied: out of memory",
+                );
                 assert!(!is_torn, "a full store has taken a part of a transaction");
                 let code = String::from_utf8_lossy(
                     text.split(|it| *it == b' ').next().unwrap_or_default(),
@@ -209,7 +211,7 @@ impl Connection {
         let Some(lists) = lists_in(&self.command(format!("MGET {}", keys.join(" "))).await) else {
             return;
         };
-        // WATCH does not notice a key that comes and goes again.
+        // `WATCH` does not detect a key that is created and then deleted again.
         if watches
             .iter()
             .zip(&lists)
@@ -225,7 +227,8 @@ impl Connection {
         self.end(number, &self.exec(&lines.collect::<Vec<_>>(), watches).await);
     }
 
-    /// Appends as `Handle::transaction` does: the core does not know which keys the closure uses.
+    /// Appends through a closure, as `Handle::transaction` does, so the core does not know in
+    /// advance which keys are used.
     async fn append_in_closure(&self, key: &str) {
         let key = key.to_owned();
         let (number, token) =
@@ -249,7 +252,7 @@ impl Connection {
         );
     }
 
-    /// A pipeline of writes and reads of single keys.
+    /// Sends a pipeline of single-key writes and reads.
     async fn one_by_one(&self, keys: &[String]) {
         let (mut numbers, mut lines) = (Vec::new(), Vec::new());
         for _ in 0..=self.draw(6) {
@@ -278,7 +281,7 @@ impl Connection {
         reply.and_then(|reply| self.end_read(number, &reply));
     }
 
-    /// Reads as a thread beside the cores does, as far as the keys are published.
+    /// Reads the published keys through the read index, as a thread outside the cores does.
     fn read_shared(&self, keys: &[String]) {
         let node = &mut *self.node();
         let (mut found, mut lists) = (Vec::new(), Vec::new());
@@ -288,7 +291,7 @@ impl Connection {
             node.shared_reads[core].watch(token, key.as_bytes());
             let Some(hit) = node.shared_reads[core].find(token, key.as_bytes()) else { continue };
             assert!(node.cores[core].is_some(), "a thread reads from a core that has stopped");
-            // A flush is not one step for reads of single keys.
+            // A flush is not atomic with respect to single-key reads.
             if hit.expires_at.is_none_or(|at| at > node.now.wall)
                 && (found.is_empty() || !node.options.has_flushes)
             {
@@ -303,7 +306,7 @@ impl Connection {
         }
     }
 
-    /// Moves one value between two keys, and counts them.
+    /// Renames one of two keys to the other, then counts how many of them exist.
     async fn rename(&self) {
         let mut keys = ["left", "right"].map(str::to_owned);
         keys.rotate_left(self.draw(2));
@@ -315,7 +318,7 @@ impl Connection {
         }
     }
 
-    /// Walks over the keys that are written once.
+    /// Scans the write-once keys.
     pub(super) async fn walk(&self) {
         let number = self.begin(&[filler(0)], Action::Read(Vec::new()));
         let is_ordered = self.node().options.is_ordered;
@@ -331,7 +334,7 @@ impl Connection {
         self.node().history.found(number, Action::Walk(counts));
     }
 
-    /// Walks by `KEYS`, `SCAN` or `CLUSTERSCAN`.
+    /// Scans with `KEYS`, `SCAN` or `CLUSTERSCAN`.
     async fn walk_tokens(&self, budget: usize) -> Result<Vec<Vec<u8>>, Error> {
         let keys_in = |reply: &Value| match reply {
             Value::Array(keys) => keys.iter().map(bytes_in).collect::<Vec<_>>(),
@@ -355,7 +358,7 @@ impl Connection {
         }
     }
 
-    /// The steps of a walk by prefix, in the order of keys.
+    /// Scans by prefix, in key order.
     async fn walk_range(&self, budget: usize) -> Result<Vec<Vec<u8>>, Error> {
         let (mut all, mut range) = (Vec::new(), KeyRange::of_prefix(FILLER.into()));
         let shard_count = self.node().options.layout.shard_count;
@@ -388,7 +391,7 @@ impl Connection {
             .collect()
     }
 
-    /// Takes a snapshot in the steps of a node, and restores it.
+    /// Takes a snapshot with the same steps as a real node, and restores it.
     async fn snapshot(&self, keys: &[String]) {
         if std::mem::replace(&mut self.node().is_in_snapshot, true) {
             return;
@@ -424,7 +427,7 @@ impl Connection {
             }
         }
         let mut records = BTreeMap::new();
-        // One by one, since they are no copies of each other.
+        // Restore each shard separately, because the shards are not replicas of each other.
         for shard in copies.chunks(1) {
             let restored = read_copies(shard, Window::up_to(cut), &mut |mutation| {
                 if mutation.expires_at.is_none_or(|at| at > cut.wall()) {

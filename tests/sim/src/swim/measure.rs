@@ -1,4 +1,4 @@
-//! Measures detection times, false positives, and the time until many nodes have joined.
+//! Measures failure detection time, false positives, and the time for a large cluster to form.
 
 use std::time::Duration;
 
@@ -6,20 +6,21 @@ use gridkv_cluster::swim::{Input, State, SwimOutput};
 
 use super::{Happening, Options, Simulation};
 
-/// Times from each kill until it was known.
+/// Failure detection times, one per kill.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Detections {
-    /// Until the first node declared the killed one dead, in rising order.
+    /// Time until the first node declared the victim dead, in ascending order.
     pub first: Vec<Duration>,
-    /// Until the last node knew it.
+    /// Time until the last node did so, in ascending order.
     pub last: Vec<Duration>,
 }
 
-/// Kills one node of `count` after another, and restarts each once all others know it dead.
+/// Kills `kill_count` nodes of a `count`-node cluster one at a time, restarting each once all
+/// others consider it dead.
 ///
 /// # Panics
 ///
-/// When a kill or a restart stays unknown to some node for two minutes.
+/// Panics if some node does not notice a kill or a restart within two minutes.
 #[must_use]
 pub fn detections(options: Options, count: usize, kill_count: usize) -> Detections {
     assert!(count > 1);
@@ -57,17 +58,19 @@ const LIMIT: Duration = Duration::from_secs(120);
 /// Number of times that running nodes were declared dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FalsePositives {
-    /// Declarations of death about a running node, by any node.
+    /// Number of times that any node declared a running node dead.
     pub declaration_count: usize,
-    /// The same, where all declarations about one node within ten seconds count as one.
+    /// Like `declaration_count`, but declarations about the same node within ten seconds count as
+    /// one.
     pub death_count: usize,
-    /// Probes without an answer.
+    /// Number of unanswered probes.
     pub failed_probe_count: u64,
     /// Datagrams sent.
     pub datagram_count: u64,
 }
 
-/// Lets `count` nodes run for `time` over a network that loses `options.loss_percent`.
+/// Runs `count` nodes for `time` on a network that loses `options.loss_percent` percent of
+/// datagrams.
 #[must_use]
 pub fn false_positives(options: Options, count: usize, time: Duration) -> FalsePositives {
     let mut simulation = Simulation::cluster(Options { loss_percent: 0, ..options }, count);
@@ -103,24 +106,24 @@ pub fn false_positives(options: Options, count: usize, time: Duration) -> FalseP
     sum
 }
 
-/// Times and traffic until a large cluster has formed.
+/// Time and traffic needed to form a large cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Join {
-    /// From the start until all nodes know all others.
+    /// Time from the start until every node knows every other node.
     pub agreed_after: Duration,
     /// Datagrams sent until then.
     pub datagram_count: u64,
     /// Exchanges sent until then.
     pub exchange_count: u64,
-    /// From the start of one more node until all know it, and it knows all.
+    /// Time from the start of an additional node until it and all other nodes know each other.
     pub newcomer_after: Duration,
 }
 
-/// Starts `count` nodes at once, which join through the first three; then one more.
+/// Starts `count` nodes simultaneously, with the first three as seeds, and then starts one more.
 ///
 /// # Panics
 ///
-/// When they do not agree within ten minutes.
+/// Panics if the nodes do not converge within ten minutes.
 #[must_use]
 pub fn join(options: Options, count: usize) -> Join {
     let mut simulation = Simulation::new(options);

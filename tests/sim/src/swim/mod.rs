@@ -1,14 +1,14 @@
-//! Many membership machines on one simulated network, driven by one seed.
+//! Simulates many SWIM state machines on one network, driven by one seed.
 //!
-//! The network delays, loses, reorders and cuts datagrams; exchanges, which travel over TCP, are
-//! delayed and cut, not lost. Nodes are killed, paused, and started again. Time passes only in
-//! [`Simulation::run_for`] and [`Simulation::run_until`].
+//! The network delays, loses, reorders and partitions datagrams. State exchanges travel over TCP,
+//! so they are delayed and partitioned but not randomly lost. Nodes can be killed, paused and
+//! restarted. Time advances only in [`Simulation::run_for`] and [`Simulation::run_until`].
 //!
 //! # Invariants
 //!
-//! - The same calls with the same seed give the same [`Simulation::hash`], which covers every
+//! - The same calls with the same seed produce the same [`Simulation::hash`], which covers every
 //!   event.
-//! - The network has a random stream of its own, and so has each machine.
+//! - The network and each state machine have their own random streams.
 
 mod measure;
 #[cfg(test)]
@@ -28,7 +28,7 @@ pub use self::measure::{Detections, FalsePositives, Join, detections, false_posi
 
 /// Wall-clock milliseconds at the start of every simulation.
 const WALL_START: u64 = 1_700_000_000_000;
-/// Most datagrams that a paused node's socket holds; the rest is lost.
+/// Maximum number of datagrams that a paused node's socket buffers. Further ones are dropped.
 const HELD_MAX: usize = 200;
 
 /// Options of a simulation.
@@ -40,14 +40,14 @@ pub struct Options {
     pub seed: u64,
     /// Percentage of datagrams that are lost.
     pub loss_percent: u32,
-    /// Shortest delay between two nodes.
+    /// Minimum delay between two nodes.
     pub delay_min: Duration,
-    /// Longest delay between two nodes.
+    /// Maximum delay between two nodes.
     pub delay_max: Duration,
 }
 
 impl Options {
-    /// A quiet network of one data centre.
+    /// Returns the options of a loss-free data centre network.
     #[must_use]
     pub const fn lan(seed: u64) -> Self {
         Self {
@@ -60,18 +60,18 @@ impl Options {
     }
 }
 
-/// An output that a machine has reported.
+/// An output recorded from a state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Happening {
     /// Time of the report.
     pub at: Instant,
-    /// Number of the node that reported it.
+    /// Index of the node that reported it.
     pub node: usize,
-    /// The output; neither a datagram nor an exchange.
+    /// The output. Datagrams and exchanges are not recorded.
     pub output: SwimOutput,
 }
 
-/// The nodes, the network, and the time.
+/// The simulated nodes, network and clock.
 #[derive(Debug)]
 pub struct Simulation {
     options: Options,
@@ -111,7 +111,7 @@ enum Kind {
 }
 
 impl Simulation {
-    /// A network without nodes.
+    /// Creates a network with no nodes.
     #[must_use]
     pub fn new(options: Options) -> Self {
         assert!(options.delay_min <= options.delay_max);
@@ -129,11 +129,11 @@ impl Simulation {
         }
     }
 
-    /// Starts `count` nodes, of which all but the first join through the first, and runs until they agree.
+    /// Starts `count` nodes that join through the first one, and runs until they converge.
     ///
     /// # Panics
     ///
-    /// When they do not agree within two minutes.
+    /// Panics if they do not converge within two minutes.
     #[must_use]
     pub fn cluster(options: Options, count: usize) -> Self {
         let mut simulation = Self::new(options);
@@ -146,19 +146,19 @@ impl Simulation {
         simulation
     }
 
-    /// The address of node number `index`.
+    /// Returns the address of the node at `index`.
     #[must_use]
     pub fn address(index: usize) -> SocketAddr {
         let host = u32::try_from(index).expect("few nodes") + 1;
         SocketAddr::new(Ipv4Addr::from(0x0a00_0000 + host).into(), 7_000)
     }
 
-    /// Starts one more node, which knows no other; returns its number.
+    /// Starts a new node that knows no other nodes. Returns its index.
     pub fn add(&mut self) -> usize {
         self.add_as(MemberId(self.nodes.len() as u64 + 1))
     }
 
-    /// Starts one more node with this identity, which may be that of another.
+    /// Starts a new node with the given ID, which may duplicate another node's.
     pub fn add_as(&mut self, id: MemberId) -> usize {
         let node = self.nodes.len();
         let own = Own { id, address: Self::address(node), run: 0, cluster: 1 };
@@ -176,7 +176,7 @@ impl Simulation {
         node
     }
 
-    /// Ends a node without a word.
+    /// Kills a node without notifying its peers.
     pub fn kill(&mut self, node: usize) {
         let node = &mut self.nodes[node];
         assert!(node.swim.is_some(), "one dies once");
@@ -186,13 +186,13 @@ impl Simulation {
         self.by_address.remove(&node.own.address);
     }
 
-    /// Restarts a killed node at a free address. It knows no other node.
+    /// Restarts a killed node at an unused address, with no knowledge of other nodes.
     pub fn start(&mut self, node: usize, address: SocketAddr) {
         let millis = u64::try_from(self.now.saturating_since(Instant::ZERO).as_millis());
         self.start_at_wall(node, address, WALL_START + millis.expect("a simulation is short"));
     }
 
-    /// As [`Simulation::start`], with this wall clock.
+    /// Like [`Simulation::start`], but with the given wall clock time.
     pub fn start_at_wall(&mut self, node: usize, address: SocketAddr, wall_ms: u64) {
         let it = &mut self.nodes[node];
         assert!(it.swim.is_none(), "one starts what does not run");
@@ -207,7 +207,8 @@ impl Simulation {
         self.after(node);
     }
 
-    /// Pauses a node like a suspended machine: its socket still takes datagrams while it has room.
+    /// Pauses a node like a suspended machine. Its socket keeps buffering datagrams until it is
+    /// full.
     pub fn pause(&mut self, node: usize) {
         self.nodes[node].is_paused = true;
     }
@@ -222,12 +223,12 @@ impl Simulation {
         }
     }
 
-    /// Puts a node on a side of a partition. Nodes reach those of their own side only.
+    /// Puts a node on one side of a partition. Nodes can only reach nodes on the same side.
     pub fn set_side(&mut self, node: usize, side: u8) {
         self.nodes[node].side = side;
     }
 
-    /// Puts all nodes on one side.
+    /// Heals the partition.
     pub fn heal(&mut self) {
         for node in &mut self.nodes {
             node.side = 0;
@@ -256,8 +257,8 @@ impl Simulation {
         self.now = end;
     }
 
-    /// Runs until a condition holds, which is checked every 10 ms. Returns the time that this took,
-    /// or `None` when it did not hold within `time_max`.
+    /// Runs until a condition holds, checking it every 10 ms. Returns the elapsed time, or `None`
+    /// if the condition did not hold within `time_max`.
     pub fn run_until(
         &mut self,
         time_max: Duration,
@@ -388,49 +389,49 @@ impl Simulation {
         self.hash = xxh3_64_with_seed(&bytes, self.hash);
     }
 
-    /// Hash of all events so far.
+    /// Returns a hash of all events so far.
     #[must_use]
     pub const fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// The simulated time.
+    /// Returns the simulated time.
     #[must_use]
     pub const fn now(&self) -> Instant {
         self.now
     }
 
-    /// The machine of a running node.
+    /// Returns the state machine of a running node.
     #[must_use]
     pub fn swim(&self, node: usize) -> Option<&Swim> {
         self.nodes[node].swim.as_ref()
     }
 
-    /// The identity of a node in its last run.
+    /// Returns the identity of a node in its latest run.
     #[must_use]
     pub fn own(&self, node: usize) -> Own {
         self.nodes[node].own
     }
 
-    /// Reports since the last call.
+    /// Returns the outputs recorded since the last call.
     pub fn take_happenings(&mut self) -> Vec<Happening> {
         std::mem::take(&mut self.happenings)
     }
 
-    /// The state of `other` as a running node believes it.
+    /// Returns the state of `other` as seen by a running node.
     #[must_use]
     pub fn sees(&self, node: usize, other: usize) -> Option<State> {
         let id = self.nodes[other].own.id;
         self.swim(node)?.member(id).map(|it| it.state)
     }
 
-    /// The numbers of the nodes that run.
+    /// Returns the indices of the running nodes.
     pub fn running(&self) -> impl Iterator<Item = usize> {
         self.nodes.iter().enumerate().filter(|(_, it)| it.swim.is_some()).map(|(index, _)| index)
     }
 
-    /// True when every running node believes exactly the running ones to be alive, each with its
-    /// present run and address.
+    /// Returns `true` if every running node considers exactly the running nodes alive, each with
+    /// its current run and address.
     #[must_use]
     pub fn is_agreed(&self) -> bool {
         let me = |node: &Node| node.swim.as_ref()?.member(node.own.id).copied();
@@ -442,7 +443,7 @@ impl Simulation {
         })
     }
 
-    /// Sum of the counters of the running nodes.
+    /// Returns the sum of the running nodes' counters.
     #[must_use]
     pub fn stats(&self) -> Stats {
         self.nodes.iter().filter_map(|it| it.swim.as_ref()).fold(Stats::default(), |sum, it| {

@@ -1,6 +1,6 @@
 use super::*;
 
-/// Keys 0 and 1 hold texts, key 2 a number.
+/// Keys 0 and 1 hold text, and key 2 is a counter.
 const KEYS: Keys = Keys { text_count: 2, number_count: 1 };
 const SET: Deed = Deed::Set { filler_len: 10, life: None };
 
@@ -16,7 +16,7 @@ fn ledger() -> Ledger {
     Ledger::new(7, KEYS)
 }
 
-/// The value of write `sequence`, if it was [`SET`].
+/// Returns the value that a [`SET`] with this sequence number writes.
 fn value(sequence: u64) -> Option<Vec<u8>> {
     Some(Mark { client: 7, sequence, filler_len: 10 }.value())
 }
@@ -25,7 +25,7 @@ fn number(number: i64) -> Option<Vec<u8>> {
     Some(number.to_string().into_bytes())
 }
 
-/// A ledger with these writes, in order, of which the first `acknowledged_count` were acknowledged.
+/// Returns a ledger with these writes, of which the first `acknowledged_count` are acknowledged.
 fn written(writes: &[(usize, Deed)], acknowledged_count: usize) -> Ledger {
     let mut ledger = ledger();
     for &(key, deed) in writes {
@@ -98,7 +98,7 @@ fn value_of_another_key_or_client_is_told() {
     assert!(told.contains("write 1 of client 8"), "{told}");
 }
 
-/// Writes without an answer have happened up to any of them.
+/// Any prefix of the unacknowledged writes may have been applied.
 #[test]
 fn unanswered_writes_allow_any_prefix() {
     let writes = [(0, SET), (0, SET), (0, Deed::Delete), (0, SET)];
@@ -113,7 +113,7 @@ fn unanswered_writes_allow_any_prefix() {
         };
         let mut ledger = written(&writes, 1);
         assert_eq!(verify(&mut ledger, [found.clone(), None, None]), Ok(expected));
-        // From then on its value is known.
+        // From now on, the key's value is known.
         let again = Verified { unanswered_count: 0, kept_count: 0, ..expected };
         assert_eq!(verify(&mut ledger, [found, None, None]), Ok(again));
         assert!(verify(&mut ledger, [value(5), None, None]).is_err());
@@ -139,7 +139,7 @@ fn observed_write_is_expected() {
     assert!(verify(&mut ledger.clone(), [value(1), None, None]).is_err());
     assert!(verify(&mut ledger.clone(), [value(3), value(2), None]).is_ok());
     assert!(verify(&mut ledger.clone(), [value(4), None, None]).is_ok());
-    // A read before a later write was acknowledged has no effect.
+    // Observing a write that is already settled has no effect.
     ledger.see(0, 1, at(1_300));
     assert!(verify(&mut ledger, [value(3), None, None]).is_ok());
 }
@@ -176,7 +176,7 @@ fn value_dies_at_its_time_whatever_happens_meanwhile() {
     assert_eq!(look(late, None), Ok(expected), "it may be there, not yet collected");
 }
 
-/// What was deleted after it had expired may not be collected yet.
+/// A key that was deleted after it expired may not have been collected yet.
 #[test]
 fn expired_then_deleted_key_may_linger() {
     let dying = Deed::Set { filler_len: 10, life: Some(at(50)) };

@@ -25,7 +25,7 @@ fn drawn(plot: &Plot) -> String {
     out
 }
 
-/// The data for the script.
+/// Extracts the tooltip data from a figure.
 fn data_of(figure: &str) -> Value {
     let text = figure.split("data-plot='").nth(1).and_then(|it| it.split('\'').next()).unwrap();
     serde_json::from_str(&text.replace("&lt;", "<").replace("&amp;", "&")).unwrap()
@@ -43,7 +43,7 @@ fn line_goes_through_its_points() {
     assert!(figure.contains(">time (s)</text>"));
     assert!(figure.contains("<figcaption>rate</figcaption>"));
     assert!(figure.contains(
-        "role=\"img\" aria-label=\"rate. Across: time (s). Up: rate (req/s). Lines: line 0.\""
+        "role=\"img\" aria-label=\"rate. X axis: time (s). Y axis: rate (req/s). Lines: line 0.\""
     ));
     let points =
         json!([[40.0, 330.0, 0.0, 0.0], [383.0, 30.0, 5.0, 10.0], [726.0, 180.0, 10.0, 5.0]]);
@@ -123,7 +123,7 @@ fn marks_make_room_for_their_labels() {
         .map(|at| Mark { at, label: format!("node stopped at {at} s") })
         .to_vec();
     let figure = drawn(&plot);
-    // Three rows, and the axis goes on to the last mark.
+    // The labels take three rows, and the axis extends to the last mark.
     assert_eq!(data_of(&figure)["top"], json!(TOP_MARGIN + 3.0 * MARK_ROW_HEIGHT));
     assert_eq!(figure.matches("class=\"mark-label\"").count(), 4);
     assert!(figure.contains(">node stopped at 70 s</text>"));

@@ -1,4 +1,4 @@
-//! Connections that end, hang, or are not wanted by their servers any more.
+//! Replaces connections that close, hang, or lead to a server that is no longer ready.
 
 use std::time::{Duration, Instant};
 
@@ -6,25 +6,26 @@ use rustix::event::epoll;
 
 use super::{Address, Connection, Driver, Failure};
 
-/// Time limit for a connection to become usable.
+/// Timeout for a connection to become usable.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Pause after none of the servers could be reached.
+/// Backoff after all servers have been tried without success.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
-/// The state of a connection whose server could not be reached, or has closed it.
+/// The retry state of a connection whose server was unreachable or closed it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Trouble {
     /// Number of attempts since the last reply.
     attempts: usize,
-    /// The time and the text of the first error.
+    /// The time and message of the first error.
     first: Option<(Instant, String)>,
-    /// The time of the next attempt, after all servers were tried.
+    /// The time of the next attempt, set after all servers have been tried.
     retry_at: Option<Instant>,
 }
 
 impl Driver<'_> {
-    /// Gives up connections that are late, and retries those that were given up.
+    /// Closes connections that have timed out, moves idle ones away from servers that are not
+    /// ready, and retries those whose backoff has expired.
     pub(super) fn look_after(&mut self, now: Instant) -> Result<(), Failure> {
         for index in 0..self.plan.connections.len() {
             let connection = &self.plan.connections[index];
@@ -43,7 +44,7 @@ impl Driver<'_> {
             };
             let age = now.saturating_duration_since(connection.opened_at);
             if !connection.is_usable() && !self.is_resting(index) && age > GREETING_TIMEOUT {
-                self.lose(index, "it does not answer")?;
+                self.lose(index, "timed out during connection setup")?;
                 continue;
             }
             if let Some(limit) = self.plan.request_timeout.filter(|limit| is_late(*limit)) {
@@ -53,20 +54,20 @@ impl Driver<'_> {
         Ok(())
     }
 
-    /// Whether connection `index` has ended, and was not replaced yet.
+    /// Returns true if connection `index` is closed and waiting for its next attempt.
     pub(super) fn is_resting(&self, index: usize) -> bool {
         self.troubles[index].retry_at.is_some()
     }
 
-    /// Whether the server of connection `index` accepts clients, or none does.
+    /// Returns true if the server of connection `index` is ready, or if no server is.
     pub(super) fn is_welcome(&self, index: usize) -> bool {
         let Address { readiness, endpoints, .. } = &*self.plan.address;
         readiness.is_set(self.plan.connections[index].endpoint)
             || !(0..endpoints.len()).any(|it| readiness.is_set(it))
     }
 
-    /// Replaces a connection that has ended by one to the next server. If it has ended without any
-    /// reply, this counts as a failed attempt.
+    /// Replaces a lost connection with one to the next server. A connection that never received a
+    /// reply counts as a failed attempt.
     pub(super) fn lose(&mut self, index: usize, cause: &str) -> Result<(), Failure> {
         let now = Instant::now();
         self.recorder.errors.lost_connections += 1;
@@ -85,7 +86,7 @@ impl Driver<'_> {
         if trouble.attempts > 0 && trouble.attempts.is_multiple_of(server_count) {
             if now - since >= self.plan.reconnect_for {
                 let again = if is_first {
-                    "it ends connections without a reply".to_owned()
+                    "the server closes connections without replying".to_owned()
                 } else {
                     cause.to_owned()
                 };
@@ -98,7 +99,7 @@ impl Driver<'_> {
         self.reconnect(index)
     }
 
-    /// Removes a connection from all lists, and stops its events.
+    /// Removes a connection from all queues and from epoll.
     fn forsake(&mut self, index: usize) {
         self.lanes.ready(self.plan.connections[index].endpoint).retain(|&it| it != index);
         self.unflushed.retain(|&it| it != index);
@@ -107,14 +108,13 @@ impl Driver<'_> {
         connection.is_ready = false;
     }
 
-    /// Replaces a connection to a server that does not accept clients any more. It has no
-    /// outstanding requests.
+    /// Replaces an idle connection to a server that is no longer ready.
     fn replace(&mut self, index: usize) -> Result<(), Failure> {
         self.forsake(index);
         self.reconnect(index)
     }
 
-    /// Connects to the next server that accepts clients.
+    /// Connects to the next server that is ready.
     fn reconnect(&mut self, index: usize) -> Result<(), Failure> {
         self.troubles[index].retry_at = None;
         let Address { readiness, endpoints, .. } = &*self.plan.address;
@@ -123,7 +123,7 @@ impl Driver<'_> {
             if self.plan.address.alternative_count() == 1 { 0..=0 } else { 1..=endpoints.len() };
         let mut others = steps.map(|step| (before + step) % endpoints.len());
         let endpoint = others.clone().find(|it| readiness.is_set(*it)).or_else(|| others.next());
-        let endpoint = endpoint.expect("there is a server");
+        let endpoint = endpoint.expect("an address has at least one server");
         match Connection::start(&self.plan.address, &self.plan.commands, endpoint) {
             Ok(connection) => {
                 self.plan.connections[index] = connection;

@@ -1,4 +1,4 @@
-//! Two primaries that redirect as those of Redis do.
+//! Tests against two fake primaries that redirect like Redis Cluster.
 
 use std::sync::Mutex;
 use std::sync::atomic::AtomicU16;
@@ -11,9 +11,9 @@ use super::*;
 #[derive(Default)]
 struct Cluster {
     ports: [u16; 2],
-    /// The first slot of the second node. `CLUSTER SLOTS` always says 8192.
+    /// The first slot of the second node. `CLUSTER SLOTS` always reports 8192.
     border: AtomicU16,
-    /// Whether slots beyond 8192 that the first node has are still moving to it.
+    /// True if the first node's slots from 8192 on are still migrating to it.
     is_moving: AtomicBool,
     redirect_count: AtomicU64,
     /// The keys that each node has served.

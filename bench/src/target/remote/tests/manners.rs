@@ -1,4 +1,4 @@
-//! Servers with requirements before they serve, and the outcome of requests when servers end.
+//! Tests of connection setup (authentication, TLS, memcached) and of requests to servers that fail.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -10,7 +10,7 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use super::*;
 use crate::workload::Operation;
 
-/// A value for a read, OK for anything else.
+/// Replies with a value to a read and with OK to anything else.
 fn usual(name: &[u8]) -> Reaction {
     if name == b"GET" { Reaction::Reply(b"$3\r\nabc\r\n") } else { OK }
 }
@@ -79,23 +79,23 @@ fn each_connection_begins_with_its_greeting() {
     let measurement = target.measure().unwrap();
     assert_eq!((measurement.recorder.completed, measurement.partial), (1000, None));
     let counts = counts.lock().unwrap();
-    // The connections of the load, and the one that checks whether there is a server.
+    // Seven load connections and the initial probe.
     assert_eq!((counts[&b"HELLO"[..]], counts[&b"GRIDKV"[..]]), (8, 8));
 }
 
-/// A server that wants a password is told from one that is gone.
+/// An authentication error is distinguished from an unreachable server.
 #[test]
 fn missing_password_differs_from_a_dead_server() {
     let responder =
         Responder::start(|_, _| Reaction::Reply(b"-NOAUTH Authentication required.\r\n"));
-    // PING is answered by the responder itself, so the greeting meets the refusal.
+    // The responder handles `PING` itself, so a greeting command is needed to trigger the error.
     let url = format!("resp://{}?consistency=one", responder.address);
     let text = open_url(&url, "").err().unwrap().to_string();
-    assert!(text.contains("refuses: NOAUTH"), "{text}");
+    assert!(text.contains("rejected the connection: NOAUTH"), "{text}");
     assert!(text.contains("resp://USER:PASSWORD@HOST:PORT"), "{text}");
 }
 
-/// A server that refuses the greeting is told in its words.
+/// A rejected greeting is reported with the server's error message.
 #[test]
 fn refused_greeting_quotes_the_server() {
     let responder = Responder::start(|_, name| match name {
@@ -104,7 +104,7 @@ fn refused_greeting_quotes_the_server() {
     });
     let url = format!("resp://:no@{}", responder.address);
     let text = open_url(&url, "").err().unwrap().to_string();
-    assert_eq!(text, format!("{} refuses: WRONGPASS invalid", responder.address));
+    assert_eq!(text, format!("{} rejected the connection: WRONGPASS invalid", responder.address));
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn connections_are_spread_over_all_servers() {
 #[test]
 fn connections_of_a_server_that_goes_find_another() {
     let (good, _) = counting();
-    // One connection to check whether it is there, and three to load it; then it is gone.
+    // Accept one connection for the probe and three for the load, then stop listening.
     let gone = Responder::accepting(
         4,
         |_, name| {
@@ -138,7 +138,7 @@ fn connections_of_a_server_that_goes_find_another() {
     assert_eq!(measurement.recorder.completed + errors.unanswered, 20_000);
 }
 
-/// A server that hangs is left for another after a while.
+/// Connections to a hanging server time out and fail over.
 #[test]
 fn hanging_server_is_left_for_another() {
     let (good, _) = counting();
@@ -148,11 +148,11 @@ fn hanging_server_is_left_for_another() {
     let measurement = open_url(&url, options).unwrap().measure().unwrap();
     assert_eq!(measurement.partial, None);
     let errors = &measurement.recorder.errors;
-    // On a busy machine the other server may be late too.
+    // On a busy machine, the healthy server may also time out.
     assert!(errors.lost_connections >= 2, "{errors:?}");
     assert!(errors.unanswered >= 2, "{errors:?}");
     assert_eq!(measurement.recorder.completed + errors.unanswered, 5000);
-    // The requests that were given up have waited for at least this long.
+    // The abandoned requests waited at least this long.
     assert!(measurement.recorder.all().count_above(Duration::from_millis(299)) >= 2);
 }
 
@@ -177,7 +177,7 @@ fn load_resumes_on_a_restarted_server() {
             drop(listener);
         });
     };
-    // Not joined: one connection may finish the load before the other is back.
+    // Not joined, because one connection may finish the load before the other reconnects.
     thread::spawn(move || {
         serve_some(listener, 3, 500);
         // The port has no listener for a while.
@@ -201,7 +201,7 @@ fn load_resumes_on_a_restarted_server() {
     assert!(errors.lost_connections >= 2, "{errors:?}");
 }
 
-/// A server with TLS, and the file with its certificate.
+/// Starts a TLS server. Returns its address and its certificate file.
 fn start_tls() -> (SocketAddr, tempfile::NamedTempFile) {
     let CertifiedKey { cert, signing_key } =
         generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
@@ -244,7 +244,7 @@ fn tls_carries_requests_and_replies_of_any_length() {
     }
 }
 
-/// A certificate that nobody vouches for is refused unless any will do.
+/// An untrusted certificate is rejected unless `insecure=yes` is given.
 #[test]
 fn untrusted_certificate_is_refused_by_default() {
     let (address, _certificate) = start_tls();
@@ -253,12 +253,12 @@ fn untrusted_certificate_is_refused_by_default() {
     let mut target =
         open_url(&format!("resps://{address}?insecure=yes"), "-n 100 --warmup 0s").unwrap();
     assert_eq!(target.measure().unwrap().recorder.completed, 100);
-    // And a server behind TLS is not taken for one without.
+    // A plaintext connection to a TLS server fails.
     let text = open_url(&format!("resp://{address}"), "").err().unwrap().to_string();
     assert!(text.starts_with(&address.to_string()) || text.starts_with("cannot"), "{text}");
 }
 
-/// A part of memcached that keeps values of one length.
+/// Starts a minimal fake memcached whose values all have the same length.
 fn start_memcached() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
@@ -272,7 +272,7 @@ fn start_memcached() -> SocketAddr {
 
 fn serve_memcached(stream: TcpStream) {
     use std::io::{BufRead, BufReader};
-    // Else each reply of a pipeline waits for a delayed acknowledgement.
+    // Without this, each pipelined reply waits for a delayed ACK.
     stream.set_nodelay(true).unwrap();
     let mut input = BufReader::new(stream.try_clone().unwrap());
     let mut output = stream;
@@ -314,6 +314,6 @@ fn memcached_is_spoken_to_in_its_own_words() {
     assert_eq!(recorder.completed + recorder.errors.error_replies, 5000);
     for options in ["--mix exists=1", "--key-size 300", "--mix x=1 --command x=PING"] {
         let failure = open_url(&url, options).err().unwrap().to_string();
-        assert!(failure.contains("cannot be asked this"), "{failure}");
+        assert!(failure.contains("cannot run this workload"), "{failure}");
     }
 }

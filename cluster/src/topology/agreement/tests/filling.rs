@@ -1,4 +1,4 @@
-//! The agreement on slots that members have filled.
+//! Tests of consensus on backfilled slots.
 
 use super::super::filling::GATHER;
 use super::net::Net;
@@ -17,18 +17,18 @@ fn nearby_fills_are_reported_together() {
     agreement.handle(Instant::ZERO, wall, told(0..2));
     let due = agreement.poll_timeout();
     assert_eq!(due, Some(Instant::ZERO + GATHER));
-    // Some reports come again.
+    // Some reports are repeated.
     agreement.handle(Instant::ZERO, wall, told(1..most));
     agreement.handle(Instant::ZERO, wall, told(0..most));
     let fill = |slots: std::ops::Range<u16>| {
         Change::Fill(slots.map(|it| (member(2).id, slot(it))).collect())
     };
     assert_eq!(wanted(&agreement), [&fill(0..most)]);
-    // One change has room for no more ranges.
+    // The first change is full.
     agreement.handle(Instant::ZERO, wall, told(most..most * 3));
     assert_eq!(wanted(&agreement), [&fill(0..most), &fill(most..most * 2)]);
     assert_eq!((agreement.poll_timeout(), outputs(&mut agreement)), (due, Vec::new()));
-    // The change that votes were requested for does not grow any more.
+    // A change that is being proposed no longer grows.
     agreement.handle(due.unwrap(), wall, Input::Timeout);
     let during = agreement.poll_timeout();
     agreement.handle(due.unwrap(), wall, told(most * 2..most * 2 + 1));
@@ -36,7 +36,8 @@ fn nearby_fills_are_reported_together() {
     assert_eq!(agreement.poll_timeout(), during, "it comes to that in its time");
 }
 
-/// The second of two members that both fill slots, since the number of copies grows from one to two.
+/// Returns the second of two members that both backfill because the replication factor rises from
+/// one to two.
 fn second_of_two_that_fill() -> (Agreement, Topology) {
     let one_copy = crate::topology::tests::topology(2, 1);
     let filling = one_copy.after(&Change::Replicas(2, 0)).unwrap().unwrap();
@@ -47,13 +48,13 @@ fn second_of_two_that_fill() -> (Agreement, Topology) {
     (agreement, filling)
 }
 
-/// The member that should propose them may be gone.
+/// The batching voter may be unavailable.
 #[test]
 fn fill_patience_grows_with_the_fillers() {
     let (mut agreement, filling) = second_of_two_that_fill();
     let fillers = u32::try_from(filling.filler_count()).unwrap();
     assert!(fillers > 1);
-    // In the next epoch the other member has to propose.
+    // In the next epoch, the other member is the batching voter.
     let next = filling.after(&Change::Nothing).unwrap().unwrap();
     let told = Answer::Told(News::Whole(Box::new(next)));
     agreement.handle(Instant::ZERO, WallTime::EPOCH, Input::Answer(member(1).address, told));
@@ -66,13 +67,13 @@ fn fill_patience_grows_with_the_fillers() {
     // The node's core repeats its report.
     agreement.handle(Instant::ZERO, WallTime::EPOCH, Input::Filled(vec![filled]));
     assert_eq!(outputs(&mut agreement), []);
-    // Slots that others have filled do not wait that long.
+    // Reports from other members do not wait that long.
     let other = Request::Filled(vec![(member(1).id, filled)]);
     agreement.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(Via(1), other));
     assert_eq!(agreement.poll_timeout(), Some(Instant::ZERO + GATHER));
 }
 
-/// Lets all members fill all their slots, and returns the number of epochs that this took.
+/// Lets all members backfill all their slots and returns the number of epochs that this took.
 fn epochs_of_filling(net: &mut Net) -> u64 {
     let before = net.node(1).current().unwrap().epoch;
     for _ in 0..100 {
@@ -93,7 +94,7 @@ fn epochs_of_filling(net: &mut Net) -> u64 {
 #[test]
 fn fills_of_many_members_are_agreed_together() {
     let mut net = Net::of(9);
-    // The first member has all copies so far, and each slot moves one step at a time.
+    // The first member holds all data so far, and each slot migrates one step at a time.
     let epoch_count = epochs_of_filling(&mut net);
     assert!((3..12).contains(&epoch_count), "{epoch_count} epochs for eight members");
 }
@@ -108,7 +109,8 @@ fn slots_move_although_the_gatherer_is_gone() {
     epochs_of_filling(&mut net);
 }
 
-/// Otherwise no member would hear of them: the change request ends with the change that was voted on.
+/// Otherwise the new report would be lost, because the change request completes with the change
+/// that was proposed.
 #[test]
 fn fill_during_an_attempt_is_another_request() {
     let (mut agreement, filling) = second_of_two_that_fill();

@@ -1,17 +1,17 @@
-//! Agreements on a network that tests can cut.
+//! Consensus state machines on a simulated network that tests can partition.
 
 use std::collections::BTreeMap;
 
 use super::*;
 
-/// A message on its way: a request with the way back, or an answer.
+/// A message in flight: a request with its reply address, or a reply.
 #[derive(Clone, Debug)]
 pub(super) enum Packet {
     Request(Via, Request),
     Answer(Answer),
 }
 
-/// A packet with its two ends.
+/// A packet with its source and destination.
 #[derive(Clone, Debug)]
 pub(super) struct Sent {
     pub(super) from: SocketAddr,
@@ -19,22 +19,22 @@ pub(super) struct Sent {
     pub(super) packet: Packet,
 }
 
-/// Nodes 1 to n: the first has formed the cluster, and the others have joined.
+/// A cluster of nodes 1 to n. The first has bootstrapped it, and the others have joined.
 pub(super) struct Net {
     pub(super) nodes: BTreeMap<SocketAddr, Agreement>,
     pub(super) packets: VecDeque<Sent>,
     pub(super) done: Vec<(Tag, Result<Epoch, Failure>)>,
-    /// Refusals of nodes, with their reasons.
+    /// Rejected nodes with the reasons.
     pub(super) rejected: Vec<(SocketAddr, Refusal)>,
-    /// Nodes that have left, and may end.
+    /// Nodes that have left and may shut down.
     pub(super) left: Vec<SocketAddr>,
     /// Nodes that hold data.
     pub(super) full: Vec<SocketAddr>,
-    /// Surveys that wait; `None` when they are answered at once.
+    /// Pending surveys; `None` if surveys complete immediately.
     pub(super) surveys: Option<Vec<(SocketAddr, Via)>>,
-    /// The latest timestamp that they have given out.
+    /// The latest timestamp that the nodes have issued.
     pub(super) latest: u64,
-    /// Nodes that are cut off from all others.
+    /// Nodes that are partitioned from all others.
     pub(super) cut: Vec<SocketAddr>,
     pub(super) now: Instant,
     vias: BTreeMap<Via, SocketAddr>,
@@ -154,7 +154,8 @@ impl Net {
         }
     }
 
-    /// Delivers packets in order until the next one is wanted, which stays first in the queue.
+    /// Delivers packets in order until one matches `is_wanted`. That packet stays at the front of
+    /// the queue.
     pub(super) fn deliver_until(&mut self, is_wanted: impl Fn(&Sent) -> bool) {
         for _ in 0..1_000 {
             if self.packets.front().is_some_and(&is_wanted) {

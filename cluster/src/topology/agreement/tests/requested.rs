@@ -1,4 +1,4 @@
-//! The results of change requests.
+//! Tests of the results of change requests.
 
 use super::net::{Net, Packet, Sent};
 use super::*;
@@ -7,8 +7,8 @@ fn is_accept(sent: &Sent) -> bool {
     matches!(sent.packet, Packet::Request(_, Request::Accept { .. }))
 }
 
-/// The members are partitioned right after the proposer has accepted its own change. No majority
-/// answers, but the vote exists, and is found when the partition heals.
+/// The network partitions right after the proposer accepts its own change. No majority replies, but
+/// the vote exists and is found when the partition heals.
 #[test]
 fn voted_request_times_out_as_unknown() {
     let mut net = Net::of(3);
@@ -20,13 +20,13 @@ fn voted_request_times_out_as_unknown() {
     assert_eq!(net.done, [(tag, Err(Failure::Unknown(Refusal::NoMajority)))]);
     net.cut.clear();
     net.run(Duration::from_secs(10));
-    // Whatever the result is, all nodes have the same, and none waits any more.
+    // Whatever the outcome, all nodes agree on it and none is still waiting.
     let current = net.node(1).current().unwrap();
     assert!(current.epoch > 3 && !net.node(1).is_frozen());
     assert!((2..=3).all(|number| net.node(number).current() == Some(current)));
 }
 
-/// A change request that nobody was asked to vote on is refused.
+/// A change request that never reached phase 2 is refused.
 #[test]
 fn unvoted_request_is_refused() {
     let mut net = Net::of(3);
@@ -40,15 +40,15 @@ fn unvoted_request_is_refused() {
     assert_eq!(net.node(2).current().map(|it| it.cleared_timestamp), Some(0));
 }
 
-/// One epoch serves all removals wanted before members stop taking writes; a later change request also has to
-/// remove the writes since.
+/// One epoch serves all flushes requested before the members froze. A later request must also
+/// remove the writes made since.
 #[test]
 fn concurrent_flushes_are_served_together() {
     let mut net = Net::of(3);
     for number in 1..=20 {
         net.handle(1, Input::ChangeRequest(Tag(number), Change::Clear(number, 1)));
     }
-    // When the first attempt began, there was only one change request. Votes for the others are under way:
+    // The first proposal started with only one request queued. Wait until the others reach phase 2.
     let is_second = |sent: &Sent| matches!(&sent.packet, Packet::Request(_, Request::Accept { base, .. }) if base.epoch == 4);
     net.deliver_until(is_second);
     net.handle(1, Input::ChangeRequest(Tag(21), Change::Clear(21, 1)));
@@ -57,7 +57,7 @@ fn concurrent_flushes_are_served_together() {
     assert_eq!(epochs, [vec![4], vec![5; 19], vec![6]].concat());
 }
 
-/// Who wants everything removed again has what was written since removed.
+/// A second flush removes the writes made since the first.
 #[test]
 fn second_flush_removes_the_writes_since() {
     let cleared = crate::topology::tests::topology(2, 3).after(&REMOVAL).unwrap().unwrap();
@@ -65,7 +65,7 @@ fn second_flush_removes_the_writes_since() {
     assert_eq!((change, next.cleared_timestamp), (Change::Clear(78, 1), 78));
 }
 
-/// A member that hears nothing of it goes on taking writes, perhaps with a clock that is behind.
+/// A member that misses the flush keeps accepting writes, possibly with a slow clock.
 #[test]
 fn flush_ends_after_all_clocks_pass_it() {
     for (is_third_silent, expected) in [(false, 0..=20), (true, 1_000..=1_020)] {
@@ -94,7 +94,7 @@ fn flush_ignores_a_clock_wrong_by_hours() {
     assert_eq!(net.done, [(Tag(1), Err(Failure::Unknown(Refusal::ClocksApart)))]);
 }
 
-/// The node finds the same again and again.
+/// The node requests the same change repeatedly.
 #[test]
 fn own_change_is_requested_once() {
     let (mut agreement, _) = second_of_two();
@@ -105,21 +105,21 @@ fn own_change_is_requested_once() {
     assert_eq!(wanted(&agreement), [&one, &other]);
 }
 
-/// A vote ends when another change is decided for its epoch: if the change request then finds no majority for
-/// its next attempt, it is refused.
+/// A vote expires when another change is chosen for its epoch. If the request's next proposal then
+/// finds no majority, it is refused.
 #[test]
 fn vote_ends_with_the_epoch_it_was_about() {
     let mut net = Net::of(3);
     let (first, second) = (member(1).address, member(2).address);
     net.handle(1, Input::ChangeRequest(Tag(1), Change::Clear(1 << 40, 1)));
-    // Only the proposer votes, and no other member hears of it.
+    // Only the proposer accepts, and no other member learns of the change.
     net.deliver_until(|sent| is_accept(sent) && sent.to == first);
     net.cut.push(first);
     net.handle(2, Input::ChangeRequest(Tag(2), Change::Replicas(2, 0)));
     net.run(Duration::from_secs(2));
     assert_eq!(net.done, [(Tag(2), Ok(Epoch(4)))]);
     let chosen = net.node(2).current().unwrap().clone();
-    // The proposer hears only of the other member's change.
+    // The proposer learns only of the other member's change.
     net.handle(1, Input::Answer(second, Answer::Told(News::Whole(Box::new(chosen)))));
     net.run(Duration::from_secs(10));
     assert_eq!(net.done[1..], [(Tag(1), Err(Failure::Refused(Refusal::NoMajority)))]);
@@ -130,7 +130,7 @@ fn vote_ends_with_the_epoch_it_was_about() {
     }
 }
 
-/// A change request of a node that is no member is refused in time.
+/// A non-member's change request is refused when it times out.
 #[test]
 fn nonmembers_request_is_refused_in_time() {
     let mut agreement = Agreement::new(net::own(2), None, 7, 1, Instant::ZERO).unwrap();
@@ -146,8 +146,8 @@ fn nonmembers_request_is_refused_in_time() {
     assert_eq!(done_at, [Instant::ZERO + WISH]);
 }
 
-/// Seed 0x43a647: six members tried to complete a change that a seventh had left behind. Each
-/// attempt waited a while for the seventh, and was stopped by the next one, for ever.
+/// Seed 0x43a647: six members tried to complete a change left behind by a seventh. Each proposal
+/// waited for the seventh and was preempted by the next one, forever.
 #[test]
 fn foreign_attempt_is_awaited_until_decided() {
     let is_begun = |agreement: &mut Agreement| {
@@ -180,7 +180,8 @@ fn foreign_attempt_is_awaited_until_decided() {
     }
 }
 
-/// The first of two voters cannot complete the change alone, so the second must not end before it has told the result.
+/// The first of two voters cannot complete the change alone, so the second must keep running until
+/// it has delivered the result.
 #[test]
 fn leaving_voter_stays_until_the_other_knows() {
     let mut net = Net::of(2);
@@ -195,7 +196,7 @@ fn leaving_voter_stays_until_the_other_knows() {
     assert_eq!((member_counts(&net), &net.left[..]), ([1, 1], &[member(2).address][..]));
 }
 
-/// Seed 0x4ffae: the member had accepted the join, and waited for the second vote for ever.
+/// Seed 0x4ffae: the member had accepted the join and waited forever for the second vote.
 #[test]
 fn lone_member_outlives_a_newcomer_that_never_votes() {
     let mut net = Net::of(1);
@@ -208,7 +209,7 @@ fn lone_member_outlives_a_newcomer_that_never_votes() {
     assert_eq!(members.collect::<Vec<_>>(), [member(1).id, member(3).id]);
 }
 
-/// Seed 0x54ce2: the only member that the node knew was heard, but could not be asked.
+/// Seed 0x54ce2: the node heard from the only member it knew, but could not send requests to it.
 #[test]
 fn newer_topology_is_fetched_from_an_unknown_member() {
     let mut net = Net::of(2);

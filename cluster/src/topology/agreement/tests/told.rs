@@ -1,8 +1,8 @@
-//! Reactions of a node to messages from others.
+//! Tests of how a node handles messages from other nodes.
 
 use super::*;
 
-/// A member that wants a removal, and has asked for promises; with its topology and ballot.
+/// Returns a member that has sent prepare requests for a flush, with its topology and ballot.
 fn proposer(wall: WallTime) -> (Agreement, Topology, Ballot) {
     let (mut agreement, base) = second_of_two();
     let change_request = Input::ChangeRequest(Tag(1), Change::Clear(1 << 40, 1));
@@ -20,18 +20,18 @@ fn answer(agreement: &mut Agreement, from: u16, answer: Answer) -> Vec<Agreement
     outputs(agreement)
 }
 
-/// Another cluster may have got the address of a member.
+/// A node of another cluster may have taken over a member's address.
 #[test]
 fn topology_of_another_cluster_is_not_taken_in() {
     let (mut agreement, base) = second_of_two();
     let other = Topology { cluster: base.cluster + 1, epoch: base.epoch + 1, ..base.clone() };
-    let told = Answer::Told(News::Whole(Box::new(other)));
+    let received = Answer::Told(News::Whole(Box::new(other)));
     let rejected = AgreementOutput::Rejected(member(1).address, Refusal::OtherCluster);
-    assert_eq!(answer(&mut agreement, 1, told), [rejected]);
+    assert_eq!(answer(&mut agreement, 1, received), [rejected]);
     assert_eq!(agreement.current(), Some(&base));
 }
 
-/// A proposer that was away, or has just started, prevails without a refusal first.
+/// A proposer that was unreachable or has just started wins without being rejected first.
 #[test]
 fn ballot_lies_between_wall_time_and_maximum() {
     for (millis, timestamp) in [(0, 1), (5, (5 << 16) + 1), (1 << 47, Ballot::TIMESTAMP_MAX)] {
@@ -40,7 +40,7 @@ fn ballot_lies_between_wall_time_and_maximum() {
     }
 }
 
-/// Who lacks what holds is told and asked for a vote only if it has one.
+/// A lagging node receives the update, and the proposal only if it is a voter.
 #[test]
 fn lagging_member_votes_only_if_a_voter() {
     let (mut agreement, base, _) = proposer(WallTime::EPOCH);
@@ -49,8 +49,9 @@ fn lagging_member_votes_only_if_a_voter() {
     assert_eq!(answer(&mut agreement, 3, Answer::Lacks(Stamp::NONE)), expected);
 }
 
-/// Seed 0x48a369: a machine was replaced by one with the same address. A member that did not know this yet took
-/// the new machine's vote for that of the old one, which had voted otherwise. So one epoch had two topologies.
+/// Seed 0x48a369: a machine was replaced by one with the same address. A member that did not know
+/// this yet counted the new machine's vote as that of the old one, which had voted differently. Two
+/// topologies were chosen for one epoch.
 #[test]
 fn newcomer_inherits_no_vote_by_address() {
     let (mut agreement, _, ballot) = proposer(WallTime::EPOCH);
@@ -67,11 +68,11 @@ fn newcomer_inherits_no_vote_by_address() {
     assert!(decided.iter().any(|it| matches!(it, AgreementOutput::Install(_))), "{decided:?}");
 }
 
-/// A refusal may be late, and a member that is asked twice refuses the second time.
+/// A rejection may be stale, and an acceptor rejects a duplicate prepare request.
 #[test]
 fn attempt_ends_only_by_a_later_ballot() {
     let (mut agreement, _, ballot) = proposer(WallTime::EPOCH);
-    let refused = |timestamp| Answer::Refused(Ballot { timestamp, ..ballot });
+    let refused = |timestamp| Answer::Nack(Ballot { timestamp, ..ballot });
     for timestamp in [ballot.timestamp - 1, ballot.timestamp] {
         assert_eq!(answer(&mut agreement, 1, refused(timestamp)), []);
         assert!(agreement.proposal.is_some());
@@ -80,7 +81,7 @@ fn attempt_ends_only_by_a_later_ballot() {
     assert!(agreement.proposal.is_none());
 }
 
-/// The members may have removed everything for this change request, but not as it wanted.
+/// The members may have flushed because of this change request, but with a different cutoff.
 #[test]
 fn superseded_flush_is_unknown() {
     let (mut agreement, base, ballot) = proposer(WallTime::EPOCH);
@@ -100,7 +101,7 @@ fn superseded_flush_is_unknown() {
     );
 }
 
-/// Only the proposer has to assume that its vote may have led to the removal.
+/// Only a flush proposer must assume that its vote may have caused the flush.
 #[test]
 fn unvoted_request_is_refused_after_a_flush() {
     let (mut agreement, base) = second_of_two();
@@ -112,7 +113,7 @@ fn unvoted_request_is_refused_after_a_flush() {
     assert!(!agreement.requested[0].is_voted_on);
 }
 
-/// The changes that led to this topology are not known here.
+/// This node does not know the changes that led to the topology.
 #[test]
 fn whole_topology_is_passed_on_whole() {
     let (mut agreement, base) = second_of_two();
@@ -121,7 +122,7 @@ fn whole_topology_is_passed_on_whole() {
     let (before, latest) = (Stamp::of(&base), Stamp::of(&next));
     let news = News::Changes { base: before, changes: vec![change], latest };
     answer(&mut agreement, 1, Answer::Told(news.clone()));
-    let asked = Input::Request(Via(1), Request::Ask(before));
+    let asked = Input::Request(Via(1), Request::Fetch(before));
     agreement.handle(Instant::ZERO, WallTime::EPOCH, asked.clone());
     assert_eq!(outputs(&mut agreement), [AgreementOutput::Answer(Via(1), Answer::Told(news))]);
     let whole = News::Whole(Box::new(Topology { epoch: next.epoch + 2, ..next }));
@@ -130,7 +131,7 @@ fn whole_topology_is_passed_on_whole() {
     assert_eq!(outputs(&mut agreement), [AgreementOutput::Answer(Via(1), Answer::Told(whole))]);
 }
 
-/// A newcomer is let in after whatever else was decided.
+/// A queued join survives other changes being chosen first.
 #[test]
 fn newcomer_joins_after_other_decisions() {
     let (mut agreement, base) = second_of_two();
@@ -143,7 +144,7 @@ fn newcomer_joins_after_other_decisions() {
     assert_eq!(wanted(&agreement), [&Change::Join(member(3))]);
 }
 
-/// The node asks again and again, and an operator should see the reason.
+/// The node keeps retrying, and an operator should see the reason.
 #[test]
 fn admission_timeout_is_explained_once() {
     let (mut agreement, _) = second_of_two();
@@ -164,7 +165,8 @@ fn admission_timeout_is_explained_once() {
     );
 }
 
-/// The newcomer was restarted elsewhere after the only member had accepted its admission, which needs its vote, too.
+/// The joining node restarted at another address after the sole member had accepted its admission,
+/// which also needs the joining node's vote.
 #[test]
 fn newcomer_that_has_moved_votes_where_it_is() {
     let mut agreement = Agreement::new(net::own(1), None, 7, 1, Instant::ZERO).unwrap();
@@ -184,7 +186,8 @@ fn newcomer_that_has_moved_votes_where_it_is() {
     assert_eq!(asked.collect::<Vec<_>>(), [member(1).address, elsewhere]);
 }
 
-/// Both kinds of requests leave at the same pace, so a shared counter would always name the same seed.
+/// Both kinds of requests are sent at the same interval, so a shared counter would always select
+/// the same seed.
 #[test]
 fn newcomer_asks_each_seed_while_awaiting_news() {
     let seeds = vec![member(1).address, member(3).address];

@@ -1,4 +1,4 @@
-//! Commands with `FIELDS count field ...`: the expiries of single fields, and HGETDEL.
+//! Hash commands that take `FIELDS count field ...`: per-field expiry and HGETDEL.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,8 @@ use crate::resp::Reply;
 
 type Words<'w> = &'w [&'w [u8]];
 
-/// Splits words at `FIELDS` into the options before it and the fields after their count; each field has `step` words.
+/// Splits the arguments at `FIELDS` into the preceding options and the fields that follow the
+/// count. Each field has `step` arguments.
 fn split_fields(words: Words<'_>, step: usize) -> Result<(Words<'_>, Words<'_>)> {
     let wrong = || {
         Failure::text(
@@ -31,21 +32,22 @@ fn split_fields(words: Words<'_>, step: usize) -> Result<(Words<'_>, Words<'_>)>
     }
 }
 
-/// The fields of a command without options.
+/// Returns the fields of a command that takes no options.
 fn only_fields(words: Words<'_>) -> Result<Words<'_>> {
     let ([], names) = split_fields(words, 1)? else { return Err(Failure::Syntax) };
     Ok(names)
 }
 
-/// Parses a time that is not negative. `name` is the command's, as the client has written it.
+/// Parses a non-negative time. `name` is the command name as the client sent it.
 fn parse_time(unit: Unit, amount: &[u8], now: WallTime, name: &[u8]) -> Result<WallTime> {
     let instant =
         Some(integer(amount)?).filter(|it| *it >= 0).and_then(|amount| unit.instant(amount, now));
     instant.ok_or_else(|| Failure::InvalidExpire(text(name).to_ascii_lowercase()))
 }
 
-/// Replies for each name, and applies the new expiries that `visit` returns; one that has passed removes the field. A
-/// name that is repeated finds its field as it was left.
+/// Calls `visit` to write the reply for each field name, and applies the expiries that it returns.
+/// An expiry in the past removes the field. A repeated name sees the effect of its earlier
+/// occurrence.
 fn change_each(
     call: &mut KeyCall<'_, '_>,
     names: Words<'_>,
@@ -78,8 +80,9 @@ fn change_each(
     Ok(())
 }
 
-/// `HEXPIRE key seconds [NX | XX | GT | LT] FIELDS count field ...`, and its forms for other units: for each field -2 if
-/// it is absent, 0 if the condition fails, 1, or 2 if the time has passed.
+/// `HEXPIRE key seconds [NX | XX | GT | LT] FIELDS count field ...` and its variants for other
+/// units. Replies for each field with -2 if it is absent, 0 if the condition fails, 1 if the expiry
+/// was set, or 2 if the time has passed.
 fn expire_in(call: &mut KeyCall<'_, '_>, unit: Unit) -> Result {
     let (words, now) = (call.arguments, call.shard.now());
     let (options, names) = split_fields(&words[3..], 1)?;
@@ -120,8 +123,8 @@ pub(in crate::commands) fn persist(call: &mut KeyCall<'_, '_>) -> Result {
     })
 }
 
-/// `HTTL key FIELDS count field ...`, and its forms: -2 if a field is absent, -1 if it has no expiry, else what `of`
-/// makes of that and the present time, in milliseconds.
+/// `HTTL key FIELDS count field ...` and its variants. Replies for each field with -2 if it is
+/// absent, -1 if it has no expiry, or `of(expiry, now)`, with both arguments in milliseconds.
 fn reply_expiries(call: &mut KeyCall<'_, '_>, of: fn(u64, u64) -> u64) -> Result {
     let now = call.shard.now().as_millis();
     change_each(call, only_fields(&call.arguments[2..])?, |reply, field| {
@@ -184,7 +187,8 @@ pub(in crate::commands) fn get_expire(call: &mut KeyCall<'_, '_>) -> Result {
 /// The options of HSETEX.
 #[derive(Default)]
 struct SetOptions {
-    /// Whether the key has to exist, or must not; and the same for all fields.
+    /// `Some(true)` if the key must exist, `Some(false)` if it must not. `needs_fields` does the
+    /// same for all fields.
     needs_key: Option<bool>,
     needs_fields: Option<bool>,
     /// `Some(None)` keeps the expiries.

@@ -1,4 +1,4 @@
-//! Commands on the fields of a hash, with the replies of Valkey 9.1. Fields are listed in the order of their names.
+//! Hash commands, with the replies of Valkey 9.1. Fields are listed in name order.
 
 pub(super) mod expiry;
 
@@ -18,17 +18,19 @@ use crate::resp::{Protocol, Reply};
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
-/// What one field of a reply counts as work, besides its bytes.
+/// The work charged for one field of a reply, in addition to its bytes.
 const FIELD_WORK: usize = 32;
 
-/// HSCAN returns a hash in parts of at least this many fields, and in at most so many parts.
+/// HSCAN returns a hash in pages of at least this many fields, and in at most `SCAN_PART_COUNT_MAX`
+/// pages.
 const SCAN_FIELD_COUNT_MIN: usize = 512;
 const SCAN_PART_COUNT_MAX: usize = 32;
-/// Steps that its pattern may take: some milliseconds, and this many for each byte of a name.
+/// Step budget for matching the HSCAN pattern: a few milliseconds, plus `MATCH_STEPS_BYTE` for each
+/// byte of a field name.
 const MATCH_STEPS_MAX: u64 = 5_000_000;
 const MATCH_STEPS_BYTE: u64 = 8;
 
-/// Runs `reply` on the fields of the call's key, and counts the work.
+/// Runs `reply` on the fields of the call's key and charges the work.
 #[inline]
 fn show(
     call: &mut KeyCall<'_, '_>,
@@ -40,7 +42,7 @@ fn show(
     result
 }
 
-/// Bounds a reply that can repeat fields.
+/// The bytes remaining for a reply that can repeat fields.
 struct Room(usize);
 
 impl Room {
@@ -48,7 +50,8 @@ impl Room {
         Self(call.shard.value_bytes_max().saturating_mul(2).max(1 << 20))
     }
 
-    /// For fields that a request names: a session expects no reply to be much longer than the longest value.
+    /// Creates the budget for explicitly named fields. Sessions assume that no reply is much larger
+    /// than the largest value.
     const fn for_names(fields: &Fields<'_>, name_count: usize) -> Self {
         Self(2 * fields.stored_bytes() + FIELD_WORK * name_count + (64 << 10))
     }
@@ -56,7 +59,7 @@ impl Room {
     fn take(&mut self, bytes: usize) -> Result {
         let left = self.0.checked_sub(bytes.saturating_add(FIELD_WORK));
         self.0 = left.ok_or_else(|| {
-            Failure::text("ERR the reply would be too long for the fields that it repeats")
+            Failure::text("ERR the reply would be too long because it repeats fields")
         })?;
         Ok(())
     }
@@ -214,7 +217,7 @@ pub(super) fn increment_by_float(call: &mut KeyCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// The count of HRANDFIELD, and whether it wants values.
+/// Parses the count and the `WITHVALUES` option of HRANDFIELD.
 fn parse_random(words: &[&[u8]]) -> Result<Option<(i64, bool)>> {
     let Some((count, rest)) = words.split_first() else { return Ok(None) };
     let count = integer(count)?;
@@ -254,7 +257,7 @@ pub(super) fn random(call: &mut KeyCall<'_, '_>) -> Result {
         } else if wanted >= len {
             (0..len).collect()
         } else {
-            // Floyd's sample (Bentley, "A sample of brilliance", 1987).
+            // Floyd's sampling algorithm (Bentley, "A sample of brilliance", 1987).
             let mut chosen = BTreeSet::new();
             (len - wanted..len)
                 .for_each(|last| _ = chosen.insert(rng.usize(..=last)) || chosen.insert(last));
@@ -305,8 +308,9 @@ fn parse_scan<'a>(words: &[&'a [u8]]) -> Result<Scan<'a>> {
 
 /// `HSCAN key cursor [MATCH pattern] [COUNT count] [NOVALUES]`
 ///
-/// An index would shift with each field that comes or goes. So a cursor is a place among the 32-bit hashes of the names,
-/// and each call looks at all of them: a field that stays is returned exactly once.
+/// An index would shift whenever a field is added or removed. The cursor is therefore a position in
+/// the space of 32-bit name hashes, and each call examines all names. A field that exists
+/// throughout the scan is returned exactly once.
 pub(super) fn scan(call: &mut KeyCall<'_, '_>) -> Result {
     const END: u64 = 1 << 32;
     let cursor = super::text(call.arguments[2])
@@ -332,7 +336,7 @@ pub(super) fn scan(call: &mut KeyCall<'_, '_>) -> Result {
                 Some(matches) => found.extend(matches.then_some(field)),
                 None => {
                     return Err(Failure::text(
-                        "ERR it takes too long to compare fields with this pattern",
+                        "ERR matching the fields against this pattern takes too long",
                     ));
                 }
             }

@@ -111,7 +111,7 @@ fn announced_lengths_are_only_waited_for() {
     }
 }
 
-/// Bytes that were read are overwritten, so reading them again would end in an error.
+/// Consumed bytes are overwritten, so scanning them again would fail.
 #[test]
 fn scan_resumes_without_rescanning() {
     let mut stream = Vec::new();

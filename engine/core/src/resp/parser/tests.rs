@@ -5,11 +5,11 @@ use crate::resp::encode_command;
 
 const LIMITS: Limits = Limits::new(512 * 1024 * 1024, 1024 * 1024 * 1024);
 
-/// Requests as owned arguments, and the error they end with.
+/// The parsed requests as owned arguments, and the terminating error, if any.
 type Outcome = (Vec<Vec<Vec<u8>>>, Option<ProtocolError>);
 
-/// Parses a stream that arrives in pieces with ends at `cuts`, and drops complete requests. Also
-/// checks that a request is reported no later than `bytes_needed_min` allows.
+/// Parses a stream that is fragmented at `cuts`, dropping the bytes of complete requests. Also
+/// checks that no request is reported earlier than `bytes_needed_min` promised.
 fn parse_pieces(stream: &[u8], cuts: &[usize], limits: &Limits) -> Outcome {
     let (mut parser, mut arguments) = (Parser::new(), Arguments::new());
     let (mut requests, mut start, mut quiet_until) = (Vec::new(), 0, 0);
@@ -160,7 +160,7 @@ fn strangers_may_send_ten_arguments_of_16_kib() {
     }
 }
 
-/// Lengths that no offset reaches are refused under any limits.
+/// Lengths beyond the range of an offset are rejected under any limits.
 #[test]
 fn unaddressable_lengths_are_always_refused() {
     let limits = Limits::new(usize::MAX, usize::MAX);
@@ -189,7 +189,7 @@ fn announced_numbers_allocate_nothing() {
     assert_eq!(parser.partial.unwrap().arguments.memory_bytes(), 0);
 }
 
-/// Bytes that were read are overwritten, so reading them again would end in an error.
+/// Consumed bytes are overwritten, so reading them again would fail.
 #[test]
 fn parser_resumes_without_rereading() {
     let value = vec![b'v'; 100_000];
@@ -208,7 +208,7 @@ fn parser_resumes_without_rereading() {
     assert_eq!(lens, [3, 3, 100_000, 2, 4]);
 }
 
-/// Between two calls the cursor moves on, or the parser has answered without looking.
+/// Each call either advances the cursor or returns without examining the input.
 #[test]
 fn fragmented_bulk_is_looked_at_twice() {
     let stream = encode(&[b"SET", &b"key"[..], &vec![b'v'; 16 << 20]]);
@@ -250,7 +250,7 @@ fn million_arguments_trickle_in() {
     assert_eq!(arguments.len(), 1_000_000);
 }
 
-/// Requests, some of them inline or empty.
+/// Generates valid requests, some of them inline or empty.
 fn streams() -> impl Strategy<Value = Vec<u8>> {
     let argument = prop_oneof![
         prop::collection::vec(any::<u8>(), 0..12),
@@ -267,7 +267,7 @@ fn streams() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(request, 0..5).prop_map(|it| it.concat())
 }
 
-/// Nearly RESP.
+/// Generates input that resembles RESP.
 fn hostile_streams() -> impl Strategy<Value = Vec<u8>> {
     let token = prop::sample::select(vec![
         "*",

@@ -1,10 +1,11 @@
-//! The libraries `bit` (LuaBitOp) and `struct` (Roberto Ierusalimschy's, version 0.2), as Valkey has them.
+//! The Lua libraries `bit` (LuaBitOp) and `struct` (version 0.2, by Roberto Ierusalimschy), as in
+//! Valkey.
 
 use mlua::{Error, Lua, LuaString, MultiValue, Result, Table, Value};
 
 use super::native::{Call, Natives, RESULT_COUNT_MAX, number_of, truncate};
 
-/// An argument rounded to the nearest integer, modulo 2^32.
+/// Returns an argument rounded to the nearest integer, modulo 2^32.
 #[expect(clippy::cast_possible_truncation, reason = "keeps the low 32 bits")]
 fn bits(call: &Call<'_>, position: usize) -> Result<i32> {
     /// Adding 2^52 + 2^51 leaves the integer in the low bits of the mantissa.
@@ -61,7 +62,7 @@ pub(super) fn struct_library(lua: &Lua, natives: &Natives) -> Result<Table> {
     Ok(library)
 }
 
-/// Largest size of an integer, in bytes.
+/// Maximum size of an integer, in bytes.
 const INTEGER_BYTES_MAX: usize = 32;
 
 /// Reads the format string, which is the first argument.
@@ -97,7 +98,7 @@ impl<'a> Format<'a> {
             .map_err(|_| Error::runtime("integral size overflow"))
     }
 
-    /// The next item, which would begin at `offset` without padding.
+    /// Returns the next item, which would start at `offset` without padding.
     fn next(&mut self, offset: usize) -> Result<Option<Item>> {
         while let Some(&option) = self.rest.split_off_first().filter(|it| **it != 0) {
             self.call.context.check()?;
@@ -169,7 +170,10 @@ fn pack(call: &Call<'_>) -> Result<LuaString> {
                 out.extend((option == b's').then_some(0));
                 continue;
             }
-            #[expect(clippy::cast_possible_truncation, reason = "the format asks for it")]
+            #[expect(
+                clippy::cast_possible_truncation,
+                reason = "the format requests a 32-bit float"
+            )]
             b'f' => out.extend((call.number(position)? as f32).to_le_bytes()),
             b'd' => out.extend(call.number(position)?.to_le_bytes()),
             _ => {

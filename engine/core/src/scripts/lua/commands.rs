@@ -25,7 +25,8 @@ struct DeclaredKeys<'a, K: ?Sized> {
 }
 
 impl<K: Ord + ?Sized> DeclaredKeys<'_, K> {
-    /// `O(log n)` comparisons, after `O(n log n)` in the first call.
+    /// Returns true if `key` was declared. Takes `O(log n)` comparisons, after `O(n log n)` in the
+    /// first call.
     fn contains(&mut self, key: &K) -> bool {
         if self.keys.len() <= SEARCHED_KEY_COUNT_MAX {
             return self.keys.contains(&key);
@@ -34,7 +35,7 @@ impl<K: Ord + ?Sized> DeclaredKeys<'_, K> {
     }
 }
 
-/// The commands of one run of a script.
+/// Executes the commands of one script run.
 pub(super) struct Commands<'a, 's> {
     pub(super) scope: &'a mut TransactionScope<'s>,
     keys: DeclaredKeys<'a, [u8]>,
@@ -43,7 +44,7 @@ pub(super) struct Commands<'a, 's> {
     time: Option<Duration>,
     /// The size that the write set of the transaction may reach, in bytes.
     write_set_bytes_max: usize,
-    /// Whether a command needs a record that is not in memory. The script is then run again.
+    /// True if a command needs a record that is not in memory. The script is then retried.
     pub(super) must_wait: bool,
 }
 
@@ -53,7 +54,8 @@ pub(super) trait Host {
     /// large.
     fn call(&mut self, words: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> bool;
 
-    /// Whether the user may send a command. Fails if the command is unknown or has the wrong number of arguments.
+    /// Returns true if the user may send a command. Fails if the command is unknown or has the
+    /// wrong number of arguments.
     fn is_permitted(&self, words: &[&[u8]]) -> Result<bool>;
 }
 

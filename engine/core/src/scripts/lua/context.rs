@@ -11,29 +11,31 @@ use crate::clock::Clock;
 use crate::commands::time_limit::TimeLimit;
 use crate::resp::Protocol;
 
-/// CPU time after which a script is aborted. The interpreter checks at each loop iteration, each call and within
-/// patterns; the work between two checks is bounded only by the length of the script times that of its strings.
+/// CPU time after which a script is aborted. The interpreter checks it on every loop iteration, on
+/// every call and during pattern matching. The work between two checks is bounded only by the
+/// length of the script times the length of its strings.
 const TIME_MAX: Duration = Duration::from_millis(50);
-/// Limit for the memory of the interpreter of one core, and so for one string, in bytes.
+/// Memory limit of one core's interpreter in bytes, which also bounds the size of a string.
 pub(super) const MEMORY_BYTES_MAX: usize = 32 << 20;
-/// Largest total size in bytes of the arguments that a script passes to commands, and of its reply.
+/// Maximum total size in bytes of a script's command arguments and its reply.
 const OUTPUT_BYTES_MAX: usize = 64 << 20;
 
 pub(super) const TOO_MUCH_MEMORY: &str = "ERR the script needs too much memory";
-const TOO_SLOW: &str = "ERR the script takes too long: nothing of it was done";
+const TOO_SLOW: &str = "ERR the script exceeded its time limit and was rolled back";
 
 #[derive(Debug)]
 pub(super) struct Context {
     clock: RefCell<Rc<dyn Clock>>,
     pub(super) time_limit: Rc<TimeLimit>,
     output_bytes_left: Cell<usize>,
-    /// The limit that the script has exceeded. It fails with this error even if it catches it.
+    /// The error for the limit that the script has exceeded. The script fails with it even if it
+    /// catches the error.
     exceeded: Cell<Option<&'static str>>,
     /// The protocol of the replies that the script receives (`redis.setresp`).
     pub(super) protocol: Cell<Protocol>,
     /// The state of `math.random` after `math.randomseed`.
     pub(super) random_state: Cell<Option<u64>>,
-    /// The number of scripts that have begun.
+    /// The number of scripts started so far.
     pub(super) run_count: Cell<u64>,
 }
 
@@ -50,7 +52,7 @@ impl Context {
         }
     }
 
-    /// Called when a script begins.
+    /// Resets the state for a new script.
     pub(super) fn reset(&self, clock: &Rc<dyn Clock>) {
         self.clock.replace(Rc::clone(clock));
         self.time_limit.start(&**clock);
@@ -91,7 +93,7 @@ impl Context {
         }
     }
 
-    /// Like [`Context::check`], for a function that is about to have a buffer of `len` bytes for its result.
+    /// Like [`Context::check`], for a function that is about to use a result buffer of `len` bytes.
     pub(super) fn check_buffer(&self, len: usize) -> Result<()> {
         if len > MEMORY_BYTES_MAX { Err(self.abort(TOO_MUCH_MEMORY)) } else { self.check() }
     }

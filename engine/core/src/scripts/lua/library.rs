@@ -1,7 +1,8 @@
 //! Builds the global environment of scripts.
 //!
-//! `prelude.luau` lists what scripts may use, so that a new version of the interpreter adds nothing by itself. This
-//! module passes it the native functions. All tables are read-only, because the clients of a core share them.
+//! `prelude.luau` lists everything that scripts may use, so that a new interpreter version cannot
+//! expose anything implicitly. This module passes it the native functions. All tables are
+//! read-only, because the clients of a core share them.
 
 use std::rc::Rc;
 
@@ -34,7 +35,8 @@ pub(super) fn environment(lua: &Lua, context: &Rc<Context>) -> Result<(Table, Fu
     Ok((globals, run))
 }
 
-/// `string.find` for plain text, in linear time. The interpreter's own is quadratic and cannot be interrupted.
+/// Implements `string.find` for plain text in linear time. The interpreter's version is quadratic
+/// and cannot be interrupted.
 fn find_plain(call: &Call<'_>) -> Result<mlua::MultiValue> {
     let (text, needle, first) = (call.string(1)?, call.string(2)?, call.integer_or(3, 1)?);
     let (text, needle) = (text.as_bytes(), needle.as_bytes());
@@ -79,7 +81,7 @@ fn seed_random(call: &Call<'_>) -> Result<()> {
     Ok(())
 }
 
-/// The next number from 0 to less than 1, or `None` if the script has set no seed.
+/// Returns the next random number in the range `0..1`, or `None` if the script has not set a seed.
 fn next_random(context: &Context) -> Option<f64> {
     const MAX: u64 = (1 << 31) - 1;
     let state =

@@ -43,14 +43,14 @@ use crate::commands::text;
 use crate::error::Error;
 use crate::resp::Reply;
 
-/// Largest total length in bytes of the scripts that a core keeps compiled.
+/// Maximum total source length of the compiled scripts that a core caches, in bytes.
 const COMPILED_BYTES_MAX: usize = 1 << 20;
 
 thread_local! {
     static LUA: RefCell<Option<Interpreter>> = const { RefCell::new(None) };
 }
 
-/// Lua on one core.
+/// The Lua interpreter of one core.
 struct Interpreter {
     lua: Lua,
     /// Calls a script in protected mode: see the end of `prelude.luau`.
@@ -75,7 +75,7 @@ fn failure(error: &mlua::Error) -> Failure {
     }
 }
 
-/// The failure of a script that has raised `error`, which may be any value, in the given line.
+/// Returns the failure for a script that raised `error`, which may be any Lua value, at `line`.
 fn raised(script: &[u8], error: &Value, line: Option<u32>) -> mlua::Result<Failure> {
     let message = match (error, number_of(error)) {
         (Value::Error(error), _) => return Ok(failure(error)),
@@ -111,7 +111,8 @@ impl Interpreter {
         let context = Rc::new(Context::new(clock));
         let (globals, runner) = library::environment(&lua, &context)?;
         let names = [lua.create_string("KEYS")?, lua.create_string("ARGV")?];
-        // Also protects what scripts reach by other ways, such as the metatable of strings.
+        // The sandbox also protects tables that scripts can reach indirectly, such as the string
+        // metatable.
         lua.sandbox(true)?;
         lua.set_memory_limit(MEMORY_BYTES_MAX)?;
         let checked = Rc::clone(&context);
@@ -178,17 +179,17 @@ fn with<T>(
     })
 }
 
-/// Checks that a script can be compiled. That takes up to 25 ms for the longest script.
+/// Checks that a script compiles. This takes up to 25 ms for a script of the maximum size.
 ///
 /// # Errors
 ///
-/// The reply for an invalid shebang, a syntax error, or a script above 256 KiB.
+/// Returns the error reply for an invalid shebang, a syntax error, or a script larger than 256 KiB.
 pub fn check(clock: &Rc<dyn Clock>, script: &[u8]) -> Result {
     let (_, source) = split_shebang(script)?;
     with(clock, |interpreter| interpreter.compile(source).map(drop))
 }
 
-/// Runs a script. Only its writes, and its reply or error, remain.
+/// Runs a script. Its only lasting effects are its writes and its reply or error.
 pub(super) fn run(
     scope: &mut TransactionScope<'_>,
     script: &[u8],
@@ -211,7 +212,7 @@ pub(super) fn run(
         let (has_succeeded, value, line): (bool, Value, _) =
             HOST.set(&mut commands, || runner.call(function))?;
         if has_succeeded {
-            // It creates only the names of the fields that it looks up.
+            // Writing the reply allocates only the names of the fields that it looks up.
             copy_in(lua, 0, || write(reply, &value, 0, context)).map(Ok)
         } else {
             raised(script, &value, line).map(Err)

@@ -1,4 +1,4 @@
-//! The library `cmsgpack`: MessagePack with the rules of lua-cmsgpack 0.4, which Valkey has.
+//! The Lua library `cmsgpack`: MessagePack with the rules of lua-cmsgpack 0.4, as in Valkey.
 
 use mlua::{Error, Lua, LuaString, MultiValue, Result, Table, Value};
 use rmp::{Marker, encode};
@@ -43,7 +43,7 @@ fn pack_value(call: &Call<'_>, value: &Value, depth: usize, out: &mut Vec<u8>) -
     match (value, number_of(value)) {
         (_, Some(number)) => pack_number(number, out),
         (Value::Boolean(value), _) => written(encode::write_bool(out, *value)),
-        // Also if it is not UTF-8: lua-cmsgpack cannot read the type `bin`.
+        // Use `str` even for invalid UTF-8, because lua-cmsgpack cannot read the `bin` type.
         (Value::String(text), _) => {
             written(encode::write_str_len(out, length(text.as_bytes().len())));
             out.extend_from_slice(&text.as_bytes());
@@ -82,8 +82,9 @@ fn pack_table(call: &Call<'_>, table: &Table, depth: usize, out: &mut Vec<u8>) -
     })
 }
 
-/// Unpacks up to `limit` values from byte `offset` on, and returns them after the next offset, which is -1 at the end.
-/// If both are 0, unpacks all values and returns no offset.
+/// Unpacks up to `limit` values starting at byte `offset`. Returns the next offset, or -1 at the
+/// end of the input, followed by the values. If both arguments are 0, unpacks all values and
+/// returns no offset.
 fn unpack(call: &Call<'_>, limit: i64, offset: i64) -> Result<MultiValue> {
     let bytes = call.string(1)?.as_bytes();
     let (Ok(limit), Ok(offset)) = (usize::try_from(limit), usize::try_from(offset)) else {
@@ -126,10 +127,10 @@ impl<'a> Input<'a> {
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
-        Ok(self.take(N)?.try_into().expect("it has N bytes"))
+        Ok(self.take(N)?.try_into().expect("the slice has N bytes"))
     }
 
-    /// A big-endian unsigned integer of `len` bytes.
+    /// Reads a big-endian unsigned integer of `len` bytes.
     fn unsigned(&mut self, len: usize) -> Result<usize> {
         Ok(self.take(len)?.iter().fold(0, |number, byte| number << 8 | usize::from(*byte)))
     }
@@ -163,7 +164,7 @@ impl<'a> Input<'a> {
         Ok(Value::Number(number))
     }
 
-    /// A string, array or map. `bin` is read because GridKV 0.2.0 wrote it.
+    /// Reads a string, array or map. `bin` is accepted because GridKV 0.2.0 wrote it.
     fn counted(&mut self, marker: Marker, depth: usize) -> Result<Value> {
         let count = match marker {
             Marker::FixStr(count) | Marker::FixArray(count) | Marker::FixMap(count) => count.into(),

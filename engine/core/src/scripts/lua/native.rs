@@ -81,7 +81,7 @@ pub(super) struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// The argument, unless it is missing or nil.
+    /// Returns the argument, unless it is missing or nil.
     pub(super) fn get(&self, position: usize) -> Option<&Value> {
         self.arguments.get(position - 1).filter(|value| !value.is_nil())
     }
@@ -95,7 +95,7 @@ impl Call<'_> {
         self.bad_argument(position, &format!("{expected} expected, got {found}"))
     }
 
-    /// A string, or a number converted to one.
+    /// Returns a string argument, converting a number if necessary.
     pub(super) fn string(&self, position: usize) -> Result<LuaString> {
         match (self.get(position), self.get(position).and_then(number_of)) {
             (Some(Value::String(string)), _) => Ok(string.clone()),
@@ -104,7 +104,7 @@ impl Call<'_> {
         }
     }
 
-    /// A number, or a string converted to one.
+    /// Returns a numeric argument, converting a string if necessary.
     pub(super) fn number(&self, position: usize) -> Result<f64> {
         let number = match self.get(position) {
             Some(string @ Value::String(_)) => self.lua.coerce_number(string.clone())?,
@@ -113,7 +113,7 @@ impl Call<'_> {
         number.ok_or_else(|| self.wrong_type(position, "number"))
     }
 
-    /// A number without its fraction.
+    /// Returns a numeric argument, truncated to an integer.
     pub(super) fn integer(&self, position: usize) -> Result<i64> {
         self.number(position).map(truncate)
     }
@@ -143,7 +143,8 @@ pub(super) struct Shape {
     pub(super) last_index: Option<usize>,
 }
 
-/// The value of a number. All numbers are doubles; mlua presents the whole ones as integers.
+/// Returns the value of a Lua number. All numbers are doubles, but mlua presents integral ones as
+/// integers.
 pub(super) const fn number_of(value: &Value) -> Option<f64> {
     match value {
         Value::Integer(number) => Some(*number as f64),
@@ -153,12 +154,12 @@ pub(super) const fn number_of(value: &Value) -> Option<f64> {
 }
 
 /// Rounds toward zero, and saturates.
-#[expect(clippy::cast_possible_truncation, reason = "that is its purpose")]
+#[expect(clippy::cast_possible_truncation, reason = "truncation is intended")]
 pub(super) const fn truncate(number: f64) -> i64 {
     number as i64
 }
 
-/// The result of `type` in Lua 5.1.
+/// Returns the result of `type` in Lua 5.1.
 pub(super) fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Integer(_) => "number",

@@ -18,16 +18,18 @@ use crate::scripts::cache::digest;
 
 /// Amount of garbage in bytes beyond which it is collected after a script.
 pub(super) const GARBAGE_BYTES_MAX: usize = 4 << 20;
-/// Largest number of words of a command. Lua 5.1 can pass few more than [`RESULT_COUNT_MAX`].
+/// Maximum number of arguments of a command. Lua 5.1 can pass only slightly more than
+/// [`RESULT_COUNT_MAX`].
 const WORD_COUNT_MAX: usize = 4 * RESULT_COUNT_MAX;
-/// Longest message of `redis.log` that is logged, in bytes.
+/// Maximum logged length of a `redis.log` message, in bytes.
 const LOG_BYTES_MAX: usize = 1 << 10;
 
 // Set while a script runs.
 scoped_thread_local!(pub(super) static mut HOST: for<'a> &'a mut (dyn Host + 'a));
 
-/// Creates Lua values from this many bytes. Under a memory limit mlua wraps each allocation in a protected call, which
-/// costs more than a short script. The limit is therefore lifted for values that cannot reach it.
+/// Runs `make`, which creates Lua values from `bytes` bytes of input. Under a memory limit, mlua
+/// wraps each allocation in a protected call, which costs more than a short script. The limit is
+/// therefore lifted for values that cannot reach it.
 pub(super) fn copy_in<T>(lua: &Lua, bytes: usize, make: impl FnOnce() -> Result<T>) -> Result<T> {
     if bytes > 4 << 10 || lua.used_memory() > GARBAGE_BYTES_MAX {
         return make();
@@ -63,7 +65,7 @@ impl Word {
     }
 }
 
-/// Calls `visit` with the words of a command, or returns the error reply for invalid arguments.
+/// Calls `visit` with the arguments of a command, or returns the error reply if they are invalid.
 fn with_words<T>(
     arguments: &MultiValue,
     visit: impl FnOnce(&[&[u8]]) -> T,
@@ -76,7 +78,8 @@ fn with_words<T>(
     Ok(visit(&words.iter().map(Word::bytes).collect::<SmallVec<[&[u8]; 8]>>()))
 }
 
-/// The function behind `redis.call` and `redis.pcall`. It returns the reply, and whether that is an error.
+/// Creates the function behind `redis.call` and `redis.pcall`. It returns the reply and whether
+/// that is an error.
 pub(super) fn call_function(lua: &Lua, context: Rc<Context>) -> Result<Function> {
     let buffer = Cell::new(Vec::new());
     lua.create_function(move |lua, arguments: MultiValue| {
@@ -91,13 +94,13 @@ pub(super) fn call_function(lua: &Lua, context: Rc<Context>) -> Result<Function>
             Err(error) => return Ok((tagged(lua, "err", error)?, true)),
         }
         let (value, bytes) =
-            parse_reply(&out).ok().flatten().expect("a command writes one whole reply");
+            parse_reply(&out).ok().flatten().expect("a command writes one complete reply");
         out.clear();
         out.shrink_to(4 << 10);
         buffer.set(out);
         let is_error = matches!(value, Value::Error(_));
         let converted = match value {
-            // Neither takes memory of the interpreter.
+            // These values use no interpreter memory.
             Value::Integer(_) | Value::Null => to_lua(lua, value, &context),
             _ => copy_in(lua, bytes, || to_lua(lua, value, &context)),
         };
@@ -106,7 +109,7 @@ pub(super) fn call_function(lua: &Lua, context: Rc<Context>) -> Result<Function>
     })
 }
 
-/// The constants and native functions of the table.
+/// Creates the table with its constants and native functions.
 pub(super) fn library(lua: &Lua, natives: &Natives) -> Result<Table> {
     let version =
         REDIS_VERSION.split('.').flat_map(str::parse::<u32>).fold(0, |all, part| all << 8 | part);
@@ -160,7 +163,8 @@ fn only_integer(call: &Call<'_>, name: &str) -> Result<i64> {
     }
 }
 
-/// Logs at the debug level whatever level the script names, so that a client cannot flood the log of a node.
+/// Logs at debug level regardless of the level that the script requests, so that a client cannot
+/// flood the server log.
 fn log(call: &Call<'_>) -> Result<()> {
     if call.arguments.len() < 2 {
         return Err(Error::runtime("server.log() requires two arguments or more."));

@@ -9,7 +9,8 @@ use crate::commands::failure::Failure;
 use crate::commands::text;
 use crate::job::Access;
 
-/// Longest script, in bytes. Compiling it takes about 25 ms and cannot be interrupted.
+/// Maximum script length, in bytes. Compiling such a script takes about 25 ms and cannot be
+/// interrupted.
 pub(super) const SCRIPT_BYTES_MAX: usize = 256 << 10;
 
 /// Compiles Lua 5.1 source with `globals` as its environment. Bytecode is never accepted: the interpreter does not
@@ -21,7 +22,9 @@ pub(super) fn compile(
     globals: &Table,
 ) -> mlua::Result<Function> {
     if source.len() > SCRIPT_BYTES_MAX {
-        return Err(Error::runtime(format!("a script has at most {SCRIPT_BYTES_MAX} bytes")));
+        return Err(Error::runtime(format!(
+            "the script exceeds the limit of {SCRIPT_BYTES_MAX} bytes"
+        )));
     }
     let source = without_new_escapes(source);
     let chunk = lua.load(&*source).set_name(name).set_mode(ChunkMode::Text);
@@ -94,7 +97,8 @@ fn without_new_escapes(source: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(out)
 }
 
-/// The length of `[==[ ... ]==]` if `text` begins with one; all of `text` if it is not closed.
+/// Returns the length of the long bracket `[==[ ... ]==]` at the start of `text`, if any. An
+/// unclosed bracket extends to the end of `text`.
 fn long_bracket_len(text: &[u8]) -> Option<usize> {
     let level = text.strip_prefix(b"[")?.iter().take_while(|byte| **byte == b'=').count();
     let body = text[1 + level..].strip_prefix(b"[")?;

@@ -13,10 +13,10 @@ use crate::error::Error;
 use crate::resp::Protocol;
 use crate::shard::{Shard, ShardOptions};
 
-const TOO_SLOW: &str = "-ERR the script takes too long: nothing of it was done|";
+const TOO_SLOW: &str = "-ERR the script exceeded its time limit and was rolled back|";
 const TOO_LARGE: &str = "-ERR the script needs too much memory|";
 
-/// A shard whose clock advances by `step` at each reading, and not otherwise.
+/// Creates a shard whose clock advances only by `step` on each reading.
 fn shard(step: Duration) -> Shard {
     let token_key = TokenKey::new([1; TokenKey::BYTES]);
     let store = MemoryStorage::new(&Options {

@@ -18,7 +18,7 @@ const DEPTH_MAX: usize = 32;
 /// An upper bound for the framing of one reply element, in bytes.
 const FRAMING_BYTES: usize = 16;
 
-/// A table with one field.
+/// Creates a table with one field.
 pub(super) fn tagged(lua: &Lua, tag: &str, value: impl IntoLua) -> Result<Lued> {
     lua.create_table_from([(tag, value)]).map(Lued::Table)
 }
@@ -90,7 +90,7 @@ pub(super) fn write(
     Ok(())
 }
 
-/// Writes a table that stands for a single value. Returns false for other tables.
+/// Writes a table that represents a single value. Returns false for any other table.
 fn write_scalar(reply: &mut Reply<'_>, table: &Table, context: &Context) -> Result<bool> {
     let single_line = |text: &LuaString| {
         let text = text.as_bytes();
@@ -136,7 +136,8 @@ fn write_aggregate(
     let element = |reply: &mut Reply<'_>, value: &Lued| {
         context.check().and_then(|()| write(reply, value, depth, context))
     };
-    // The header has the length, which is known only afterwards. Moving the elements is cheaper than a second pass.
+    // The header needs the element count, which is known only afterwards. Moving the elements is
+    // cheaper than a second pass.
     let (start, mut count) = (reply.buffer().len(), 0);
     let header = if let Lued::Table(map) = table.raw_get("map")? {
         for pair in map.pairs::<Lued, Lued>() {
@@ -166,7 +167,7 @@ fn write_aggregate(
     Ok(())
 }
 
-/// The string in a field of a table, if there is one.
+/// Returns the string in a table field, if any.
 pub(super) fn field(table: &Table, name: &str) -> Result<Option<LuaString>> {
     Ok(match table.raw_get(name)? {
         Lued::String(text) => Some(text),

@@ -13,11 +13,11 @@ use gridkv_net::tls;
 
 use super::{flag, required};
 
-/// Longest valid answer, in bytes.
+/// Maximum size of a response, in bytes.
 const ANSWER_BYTES_MAX: u64 = 16 << 20;
-/// Time limit for an answer to a GET.
+/// Timeout for a GET.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Time limit for an answer to a POST, which may do long work.
+/// Timeout for a POST, which may start a long operation.
 const DOING_PATIENCE: Duration = Duration::from_secs(3_600);
 
 /// A connection to a node, with or without TLS.
@@ -25,12 +25,12 @@ pub(super) trait Wire: Read + Write {}
 
 impl<T: Read + Write> Wire for T {}
 
-/// Connects to `[USER@]HOST:PORT`, with TLS if `scheme` precedes it, or to `[USER@]unix:PATH`. Returns the user
-/// and the connection.
+/// Connects to `[USER@]HOST:PORT`, using TLS if it is prefixed with `scheme`, or to
+/// `[USER@]unix:PATH`. Returns the user and the connection.
 ///
 /// # Errors
 ///
-/// The problem, in one line.
+/// Returns a one-line message.
 pub(super) fn connect<'a>(
     address: &'a str,
     scheme: &str,
@@ -40,7 +40,9 @@ pub(super) fn connect<'a>(
     let bare = secure.unwrap_or(address);
     let (user, address) = bare.rsplit_once('@').unwrap_or(("default", bare));
     let failed = |error: std::io::Error| {
-        format!("cannot ask {address}: {error}; does the node run, with that address?")
+        format!(
+            "cannot connect to {address}: {error}; check that the node is running at that address"
+        )
     };
     if let Some(path) = address.strip_prefix("unix:") {
         let stream = UnixStream::connect(path).map_err(failed)?;
@@ -58,24 +60,24 @@ pub(super) fn connect<'a>(
     Ok((user, Box::new(tls::connect(host, stream)?)))
 }
 
-/// The flag by which each subcommand is told its node.
+/// Returns the flag that selects the node of a subcommand.
 pub(super) fn node_flag() -> Arg {
-    let help = "the node's address for clients, or unix:PATH; tls://ADDR where that speaks TLS, or USER@ADDR with \
+    let help = "the node's client address or unix:PATH; use tls://ADDR for TLS, or USER@ADDR with \
                 GRIDKV_PASSWORD set";
     flag("node", "ADDR", help).aliases(["to", "from", "listen"]).default_value("127.0.0.1:7379")
 }
 
-/// The flags of a subcommand that uses the admin port.
+/// Returns the flags of a subcommand that uses the admin port.
 pub(super) fn admin_flags() -> [Arg; 2] {
-    let help = "the node's admin address, in place of --node; https://ADDR where that speaks TLS";
+    let help = "the node's admin address, instead of --node; use https://ADDR for TLS";
     [node_flag(), flag("admin", "ADDR", help).default_value("127.0.0.1:7381")]
 }
 
-/// The admin address of the node that the command line names.
+/// Returns the admin address of the node named on the command line.
 ///
 /// # Errors
 ///
-/// The problem, in one line.
+/// Returns a one-line message.
 pub(super) fn admin_address(matches: &ArgMatches) -> Result<String, String> {
     let is_given = |name| matches.value_source(name) == Some(ValueSource::CommandLine);
     if is_given("admin") || !is_given("node") {
@@ -92,7 +94,8 @@ pub(super) fn admin_address(matches: &ArgMatches) -> Result<String, String> {
     Ok(format!("{scheme}{user}{}", way_to(bound, place)?))
 }
 
-/// The address by which this machine reaches a port that is `bound` on the machine of `place`.
+/// Returns the address at which this machine can reach a port that is `bound` on the host of
+/// `place`.
 fn way_to(bound: SocketAddr, place: &str) -> Result<String, String> {
     let Some((host, _)) = place.rsplit_once(':').filter(|_| !place.starts_with("unix:")) else {
         return Ok(bound.to_string());
@@ -100,25 +103,27 @@ fn way_to(bound: SocketAddr, place: &str) -> Result<String, String> {
     let ips: Vec<IpAddr> =
         place.to_socket_addrs().into_iter().flatten().map(|it| it.ip()).collect();
     if bound.ip().is_unspecified() || ips.contains(&bound.ip()) {
-        // The name stays, for the certificate.
+        // Keep the host name, which the certificate is checked against.
         return Ok(format!("{host}:{}", bound.port()));
     }
     let is_here = ips.iter().any(|ip| TcpListener::bind((*ip, 0)).is_ok());
     if bound.ip().is_loopback() && !is_here {
-        return Err(format!("the admin port of {place} is {bound}: run this on that machine"));
+        return Err(format!(
+            "the admin port of {place} listens only on {bound}; run this command on that machine"
+        ));
     }
     Ok(bound.to_string())
 }
 
-/// Sends a GET or a POST to the node's admin port, and returns the answer.
+/// Sends a GET or POST request to the node's admin port and returns the response body.
 ///
 /// # Errors
 ///
-/// The problem, in one line.
+/// Returns a one-line message.
 pub(super) fn ask(address: &str, method: &str, target: &str) -> Result<String, String> {
     let patience = if method == "GET" { PATIENCE } else { DOING_PATIENCE };
     let (user, mut stream) = connect(address, "https://", Some(patience))?;
-    let broken = |error: std::io::Error| format!("{address} does not answer: {error}");
+    let broken = |error: std::io::Error| format!("{address} did not respond: {error}");
     let who = std::env::var("GRIDKV_PASSWORD").map_or_else(
         |_| String::new(),
         |password| {
@@ -137,7 +142,7 @@ pub(super) fn ask(address: &str, method: &str, target: &str) -> Result<String, S
         return Ok(body.to_owned());
     }
     let reason = if body.is_empty() { head.lines().next().unwrap_or_default() } else { body };
-    let refuses = if method == "GET" { "does not tell" } else { "refuses" };
+    let refuses = if method == "GET" { "returned an error" } else { "refused the request" };
     Err(format!("{address} {refuses}: {}", reason.trim_end()))
 }
 

@@ -1,10 +1,10 @@
-//! `gridkv check`: verifies a data directory that no node uses, or a snapshot.
+//! `gridkv check`: verifies a snapshot, or a data directory that no node is using.
 //!
-//! | status | meaning |
+//! | exit status | meaning |
 //! |---|---|
 //! | 0 | all records are intact |
-//! | 1 | something is damaged; each place is listed |
-//! | 2 | it cannot be read: in use, not there, of another format |
+//! | 1 | the data is damaged; each location is listed |
+//! | 2 | the directory is unreadable: in use, missing, or in another format |
 
 use std::io::Write as _;
 use std::path::Path;
@@ -25,9 +25,9 @@ pub(super) fn command() -> Command {
     let json = Arg::new("json").long("json").action(ArgAction::SetTrue);
     Command::new("check")
         .about(
-            "verifies a data directory or a snapshot (status 0: sound, 1: damaged, 2: unreadable)",
+            "verifies a data directory or snapshot (exit status 0: intact, 1: damaged, 2: unreadable)",
         )
-        .arg(flag("data", "DIR", "the directory; no node may be using it").required(true))
+        .arg(flag("data", "DIR", "the directory, which must not be in use by a node").required(true))
         .arg(json.help("prints one JSON object"))
 }
 
@@ -36,7 +36,7 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     let reports = match open(path).and_then(|directory| check_logs(&directory)) {
         Ok(reports) => reports,
         Err(problem) => {
-            // Without standard error there is no place to report it.
+            // If stderr is closed, the error cannot be reported.
             let _ = writeln!(std::io::stderr(), "gridkv: {problem}");
             return ExitCode::from(UNREADABLE);
         }
@@ -58,7 +58,7 @@ fn open(path: &Path) -> Result<Directory, String> {
         Directory::open_snapshot(path).map(|(directory, _)| directory)
     } else {
         Directory::open(path).map(|directory| {
-            // A node in a cluster computes its tokens from the cluster's secret.
+            // A cluster node derives its tokens from the cluster's secret.
             let kept = std::fs::read(path.join(TOPOLOGY)).ok();
             match kept.and_then(|kept| kept_token_secret(&kept)) {
                 Some(secret) => directory.with_token_secret(secret),
@@ -69,20 +69,20 @@ fn open(path: &Path) -> Result<Directory, String> {
     opened.map_err(|error| describe(&error))
 }
 
-/// Fails for a directory of another backend, which would pass as a sound one without keys.
+/// Rejects a directory written by another backend, which would otherwise appear intact and empty.
 fn check_logs(directory: &Directory) -> Result<Vec<ShardReport>, String> {
     let reports = check(directory)?;
     let is_empty = |report: &ShardReport| report.segment_count == 0 && report.damages.is_empty();
     if reports.iter().all(is_empty) && !has_only_logs(directory) {
         return Err(
-            "only `--storage file` can be checked, and another backend has written this directory"
+            "cannot check this directory: it was written by a backend other than `--storage file`"
                 .to_owned(),
         );
     }
     Ok(reports)
 }
 
-/// Checks all shards, as many at a time as there are processors.
+/// Checks all shards in parallel, with one thread per CPU.
 fn check(directory: &Directory) -> Result<Vec<ShardReport>, String> {
     let thread_count = std::thread::available_parallelism().map_or(1, usize::from);
     let shards: Vec<u16> = (0..directory.shard_count()).collect();
@@ -105,7 +105,7 @@ fn as_text(reports: &[ShardReport]) -> Vec<String> {
         lines.push(format!(
             "shard {}: {}; {} keys of {}, {} records in {} segments, {} on disk{}",
             report.shard,
-            if report.damages.is_empty() { "sound" } else { "DAMAGED" },
+            if report.damages.is_empty() { "intact" } else { "DAMAGED" },
             report.key_count,
             human(report.payload_bytes),
             report.record_count,
@@ -118,20 +118,20 @@ fn as_text(reports: &[ShardReport]) -> Vec<String> {
     let damage_count: usize = reports.iter().map(|report| report.damages.len()).sum();
     let key_count: u64 = reports.iter().map(|report| report.key_count).sum();
     lines.push(match damage_count {
-        0 => format!("sound: {key_count} keys in {} shards", reports.len()),
+        0 => format!("intact: {key_count} keys in {} shards", reports.len()),
         count => format!(
-            "DAMAGED: {count} places, {key_count} keys can be read; restore a snapshot into a new \
-             directory, or go on without what is lost"
+            "DAMAGED: {count} locations, {key_count} keys are readable; restore a snapshot into a new \
+             directory, or continue without the lost records"
         ),
     });
     lines
 }
 
-/// The description of a torn tail that a crash has left, which is no damage.
+/// Describes the torn tail left by a crash, which does not count as damage.
 fn torn(report: &ShardReport) -> String {
     match report.torn_bytes {
         0 => String::new(),
-        bytes => format!(", {} of writes that were not answered", human(bytes)),
+        bytes => format!(", {} of unacknowledged writes", human(bytes)),
     }
 }
 

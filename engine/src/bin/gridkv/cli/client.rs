@@ -1,6 +1,6 @@
-//! `gridkv cli`: sends commands to a node, for machines without `redis-cli`.
+//! `gridkv cli`: a command-line client for machines without `redis-cli`.
 //!
-//! A line is parsed like an inline command on a node: quotes work as in `redis-cli`.
+//! Lines are parsed like inline commands on the server, so quoting works as in `redis-cli`.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -22,18 +22,18 @@ use rustyline::{Config, Context, Editor, Helper};
 use super::admin::{Wire, connect, node_flag};
 use super::{flag, say};
 
-/// The levels that `GRIDKV CONSISTENCY` and `GRIDKV WITH` accept.
+/// The consistency levels accepted by `GRIDKV CONSISTENCY` and `GRIDKV WITH`.
 const LEVELS: [&str; 4] = ["one", "quorum", "all", "linearizable"];
-/// Lines with one of these words are not kept in the history, because they may contain passwords.
+/// Lines that contain one of these words may contain a password and are excluded from the history.
 const SECRET: [&str; 4] = ["auth", "hello", "acl", "requirepass"];
 const HISTORY_FILE: &str = ".gridkv_history";
 const CHUNK_BYTES: usize = 16 << 10;
 
 pub(super) fn command() -> Command {
     Command::new("cli")
-        .about("sends a command to a node, or opens a prompt")
+        .about("sends a command to a node, or opens an interactive prompt")
         .arg(node_flag())
-        .arg(flag("level", "LEVEL", "the consistency level of what is asked").value_parser(LEVELS))
+        .arg(flag("level", "LEVEL", "the consistency level of the commands").value_parser(LEVELS))
         .arg(
             Arg::new("command")
                 .value_name("COMMAND")
@@ -68,7 +68,7 @@ struct Connection {
 }
 
 impl Connection {
-    /// Connects, authenticates, and sets the level.
+    /// Connects, authenticates, and sets the consistency level.
     fn open(address: &str, level: Option<&str>) -> Result<Self, String> {
         let (user, stream) = connect(address, "tls://", None)?;
         let mut connection = Self { stream, unread: Vec::new() };
@@ -100,7 +100,7 @@ impl Connection {
     }
 
     fn send(&mut self, bytes: &[u8]) -> Result<(), String> {
-        self.stream.write_all(bytes).map_err(|error| format!("the connection broke: {error}"))
+        self.stream.write_all(bytes).map_err(|error| format!("connection failed: {error}"))
     }
 
     fn reply(&mut self) -> Result<Value, String> {
@@ -112,14 +112,14 @@ impl Connection {
             }
             let mut chunk = [0; CHUNK_BYTES];
             match self.stream.read(&mut chunk) {
-                Ok(0) => return Err("the node has closed the connection".to_owned()),
+                Ok(0) => return Err("the node closed the connection".to_owned()),
                 Ok(len) => self.unread.extend_from_slice(&chunk[..len]),
-                Err(error) => return Err(format!("the connection broke: {error}")),
+                Err(error) => return Err(format!("connection failed: {error}")),
             }
         }
     }
 
-    /// Runs the command given on the command line. An error reply makes the program fail.
+    /// Runs the command given on the command line. An error reply results in a failure exit status.
     fn run_one(mut self, words: &[&String]) -> Result<ExitCode, String> {
         let reply = self.ask(words)?;
         say(&text_of(&reply));
@@ -134,12 +134,12 @@ impl Connection {
         Ok(if has_failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
     }
 
-    /// Runs a line. After a subscription, messages are shown until the program is ended.
+    /// Runs one line. After a subscribe command, prints messages until the process is terminated.
     fn run_line(&mut self, line: &str) -> Result<Value, String> {
         let words = match words_of(line) {
             Ok(words) => words,
             Err(error) => {
-                // A typing error, for which the node would close the connection.
+                // Report the syntax error locally, because the node would close the connection.
                 let reply = Value::Error(error.to_string().into_bytes());
                 say(&text_of(&reply));
                 return Ok(reply);
@@ -153,7 +153,7 @@ impl Connection {
         Ok(reply)
     }
 
-    /// Runs the lines of standard input.
+    /// Runs each line of standard input.
     fn run_all(mut self) -> Result<ExitCode, String> {
         let mut status = ExitCode::SUCCESS;
         for line in std::io::stdin().lock().lines() {
@@ -168,11 +168,11 @@ impl Connection {
         Ok(status)
     }
 
-    /// Runs the lines that a user types.
+    /// Runs the interactive prompt.
     fn talk(mut self, address: &str) -> Result<ExitCode, String> {
         let mut names: Vec<String> = match self.ask(&["COMMAND", "LIST"]) {
             Ok(Value::Array(names)) => names.iter().filter_map(name_of).collect(),
-            // The user may not have the right to send it.
+            // The user may lack permission for `COMMAND LIST`.
             _ => Vec::new(),
         };
         names.sort_unstable();
@@ -183,7 +183,7 @@ impl Connection {
         editor.set_helper(Some(Words(names)));
         let history = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(HISTORY_FILE));
         if let Some(history) = &history {
-            // There is no history at first.
+            // The history file does not exist on first use.
             let _ = editor.load_history(history);
         }
         let bare = address.rsplit_once('@').map_or(address, |(_, address)| address);
@@ -201,7 +201,7 @@ impl Connection {
                 break;
             }
             if !is_secret(line) {
-                // Fails only without a history.
+                // This fails only if the editor has no history.
                 let _ = editor.add_history_entry(line);
             }
             self.run_line(line)?;
@@ -213,12 +213,12 @@ impl Connection {
     }
 }
 
-/// Whether messages follow the reply to a command.
+/// Returns true if the reply to this command is followed by a stream of messages.
 fn goes_on(name: &[u8]) -> bool {
     name.eq_ignore_ascii_case(b"subscribe") || name.eq_ignore_ascii_case(b"psubscribe")
 }
 
-/// Whether a line may contain a password.
+/// Returns true if the line may contain a password.
 fn is_secret(line: &str) -> bool {
     let Ok(words) = words_of(line) else { return true };
     let is_secret =
@@ -226,26 +226,26 @@ fn is_secret(line: &str) -> bool {
     words.iter().any(is_secret)
 }
 
-/// The words of a line, without the quotes around them.
+/// Splits a line into arguments and removes their quotes.
 fn words_of(line: &str) -> Result<Vec<Vec<u8>>, ProtocolError> {
     let input = format!("{line}\r\n").into_bytes();
     let limits = Limits::new(input.len(), input.len());
     let mut arguments = Arguments::default();
     match Parser::new().parse(&input, &limits, &mut arguments)? {
         Step::Request { .. } => Ok(arguments.iter(&input).map(<[u8]>::to_vec).collect()),
-        // The line does not begin like a typed command. It is sent as it is, and no node has such a
-        // command.
+        // The line does not parse as an inline command. Send it as a single argument, which the
+        // node rejects as an unknown command.
         Step::Incomplete { .. } | Step::Empty { .. } => Ok(vec![line.as_bytes().to_vec()]),
     }
 }
 
 fn name_of(value: &Value) -> Option<String> {
     let (Value::Bulk(name) | Value::Simple(name)) = value else { return None };
-    // A command of several words, as it is typed.
+    // Subcommands are listed as `a|b` but typed as `a b`.
     Some(String::from_utf8_lossy(name).to_uppercase().replace('|', " "))
 }
 
-/// The names of commands, sorted, which the Tab key completes.
+/// Sorted command names for tab completion.
 struct Words(Vec<String>);
 
 impl Completer for Words {
@@ -279,7 +279,7 @@ impl Validator for Words {}
 
 impl Helper for Words {}
 
-/// A readable form of a reply, like that of `redis-cli`.
+/// Formats a reply in the style of `redis-cli`.
 fn text_of(value: &Value) -> String {
     let mut out = String::new();
     write_value(&mut out, value, 0);
@@ -314,7 +314,7 @@ fn write_value(out: &mut String, value: &Value, indent: usize) {
     out.push_str(&text);
 }
 
-/// Numbered rows, each below the first.
+/// Writes numbered rows, aligned with the first.
 fn write_rows(
     out: &mut String,
     count: usize,

@@ -8,16 +8,22 @@ use gridkv::{Config, OPTIONS};
 
 use super::say;
 
-/// Adds the subcommand's own flags to a command that has all options.
+/// Adds the subcommand's flags to a command that already has all configuration options.
 pub(crate) fn command(command: Command) -> Command {
     let flag = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
     command
         .about("prints the effective configuration")
-        .arg(flag("check").help("only says whether it is right (ends with 1 if it is not)"))
-        .arg(flag("init").help("prints a file with all options, their defaults and what they do"))
+        .arg(
+            flag("check").help("only validates the configuration (exit status 1 if it is invalid)"),
+        )
+        .arg(
+            flag("init").help(
+                "prints a configuration file with every option, its default and its description",
+            ),
+        )
 }
 
-/// Runs the subcommand. The configuration was read, and is valid.
+/// Runs the subcommand. The configuration has already been read and validated.
 pub(crate) fn run(config: &Config, matches: &ArgMatches) -> ExitCode {
     if matches.get_flag("check") {
         if let Err(error) = config.check_files() {
@@ -36,9 +42,10 @@ pub(crate) fn run(config: &Config, matches: &ArgMatches) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// All options, group by group, each commented out.
+/// Returns a configuration file with every option commented out, ordered by group.
 fn template() -> String {
-    let mut out = "# Options of a gridkv node. What is commented out is the default.\n".to_owned();
+    let mut out =
+        "# GridKV node configuration. Commented-out values are the defaults.\n".to_owned();
     let mut groups: Vec<&str> = Vec::new();
     for option in OPTIONS {
         if !groups.contains(&option.group()) {
@@ -46,7 +53,7 @@ fn template() -> String {
         }
     }
     for group in groups {
-        // Writing into a string does not fail.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(out, "\n# {group}");
         for option in OPTIONS.iter().filter(|option| option.group() == group) {
             let _ = writeln!(out, "\n# {}: {}", option.value, option.help);
@@ -60,11 +67,11 @@ fn template() -> String {
 mod tests {
     use super::*;
 
-    /// The file to begin with says the defaults when it is read.
+    /// Parsing the template with its options uncommented yields the defaults.
     #[test]
     fn sample_file_gives_the_defaults() {
         let template = template();
-        // All options at once, with each line that sets one uncommented.
+        // Uncomment every line that sets an option.
         let is_option = |line: &&str| {
             let name = line.trim_start_matches("# ").split(" = ").next().unwrap_or_default();
             line.contains(" = ") && OPTIONS.iter().any(|option| option.name == name)

@@ -1,4 +1,5 @@
-//! `gridkv doctor`: checks whether a machine suits a node with this configuration, and suggests changes.
+//! `gridkv doctor`: checks that the machine is suitable for a node with this configuration, and
+//! suggests changes.
 
 use std::fmt::Display;
 use std::net::{SocketAddr, TcpListener};
@@ -11,33 +12,33 @@ use rustix::process::{Resource, getrlimit};
 
 use super::{human, say};
 
-/// Longest time for a durable write that is reported as fine, in microseconds.
+/// Highest latency of a durable write that is reported as ok, in microseconds.
 const SYNC_MICROS_MAX: u128 = 5_000;
-/// Least free space that is reported as fine, in bytes.
+/// Lowest free disk space that is reported as ok, in bytes.
 const SPACE_BYTES_MIN: u64 = 1 << 30;
 
-/// The result of one check. Only [`Finding::Wrong`] keeps a node from starting.
+/// The result of one check. Only [`Finding::Wrong`] prevents a node from starting.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Finding {
     Fine,
-    /// A node runs, but not as well as it could.
+    /// The node can run, but not optimally.
     Doubtful,
-    /// A node does not start.
+    /// The node cannot start.
     Wrong,
 }
 
-/// The findings so far.
+/// The worst finding so far.
 struct Report {
     worst: Finding,
 }
 
 impl Report {
-    /// Adds a line, with `remedy` unless all is fine.
+    /// Prints one finding, followed by `remedy` if that is not empty.
     fn add(&mut self, finding: Finding, what: impl Display, remedy: &str) {
         let mark = match finding {
             Finding::Fine => "ok   ",
-            Finding::Doubtful => "hm   ",
-            Finding::Wrong => "WRONG",
+            Finding::Doubtful => "warn ",
+            Finding::Wrong => "ERROR",
         };
         let separator = if remedy.is_empty() { "" } else { ": " };
         say(&format!("{mark}  {what}{separator}{remedy}"));
@@ -74,7 +75,7 @@ pub(crate) fn run(config: &Config) -> ExitCode {
     if let Err(error) = config.check_files() {
         report.add(
             Finding::Wrong,
-            "a file of users or certificates cannot be used",
+            "cannot use the ACL file or a certificate file",
             &error.to_string(),
         );
     }
@@ -87,10 +88,15 @@ fn check_kernel(report: &mut Report, config: &Config) {
     let start = |runtime| -> Result<(), Box<dyn std::error::Error>> {
         Ok(Engine::builder().storage("memory").set("runtime", runtime)?.open()?.shutdown()?)
     };
-    let gain = "io_uring would save two system calls a request, and a change of threads for each write to disk";
+    let gain =
+        "io_uring would save two system calls per request and a thread switch per disk write";
     match (start("io_uring"), config.runtime) {
         (Ok(()), Some(RuntimeKind::Portable)) => {
-            report.add(Finding::Doubtful, "runtime = portable, though io_uring works", gain);
+            report.add(
+                Finding::Doubtful,
+                "runtime = portable, although io_uring is available",
+                gain,
+            );
         }
         (Ok(()), _) => report.add(Finding::Fine, "io_uring works", ""),
         (Err(refusal), runtime)
@@ -98,29 +104,30 @@ fn check_kernel(report: &mut Report, config: &Config) {
         {
             report.add(
                 Finding::Doubtful,
-                "the node runs on epoll and threads",
+                "falling back to epoll and threads",
                 &format!("{gain}. {refusal}"),
             );
         }
-        (Err(error), _) => report.add(Finding::Wrong, "no core starts", &error.to_string()),
+        (Err(error), _) => report.add(Finding::Wrong, "cannot start a core", &error.to_string()),
     }
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    report.add(Finding::Fine, format!("processors for this process: {cpus}"), "");
+    report.add(Finding::Fine, format!("available CPUs: {cpus}"), "");
 }
 
 fn check_limits(report: &mut Report, config: &Config) {
     let needed = config.max_clients as u64 + 1_024;
-    // The node raises the soft limit by itself.
+    // The node raises the soft limit on its own, so only the hard limit matters.
     let allowed = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
     let remedy = format!(
-        "max_clients = {} needs {needed}: raise it (ulimit -Hn, LimitNOFILE), or lower max_clients",
+        "max_clients = {} needs {needed}; raise the limit (ulimit -Hn, LimitNOFILE) or lower max_clients",
         config.max_clients
     );
-    let what = format!("descriptors for this process: {allowed}");
+    let what = format!("open file limit: {allowed}");
     report.judge(allowed >= needed, Finding::Doubtful, what, &remedy);
 }
 
-/// The memory that this process may use, in bytes: that of the machine, or the limit of its cgroup.
+/// Returns the memory available to this process in bytes: the machine's total or the cgroup limit,
+/// whichever is lower.
 pub(super) fn allowed_memory_bytes() -> Option<u64> {
     let text = std::fs::read_to_string("/proc/meminfo").ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
@@ -132,13 +139,16 @@ pub(super) fn allowed_memory_bytes() -> Option<u64> {
 
 fn check_memory(report: &mut Report, config: &Config) {
     let Some(allowed) = allowed_memory_bytes() else { return };
-    let what = format!("memory for this process: {}", human(allowed));
+    let what = format!("available memory: {}", human(allowed));
     match config.max_memory {
         None if config.storage == "memory" => {
-            report.add(Finding::Doubtful, what, "without max_memory the node takes all of it");
+            report.add(Finding::Doubtful, what, "without max_memory, the node can use all of it");
         }
         Some(limit) if limit > allowed / 10 * 9 => {
-            let remedy = format!("max_memory = {} leaves no room for clients", human(limit));
+            let remedy = format!(
+                "max_memory = {} leaves too little memory for client connections",
+                human(limit)
+            );
             report.add(Finding::Doubtful, what, &remedy);
         }
         _ => report.add(Finding::Fine, what, ""),
@@ -147,34 +157,35 @@ fn check_memory(report: &mut Report, config: &Config) {
 
 fn check_disk(report: &mut Report, data: &Path) {
     let full = std::path::absolute(data).unwrap_or_else(|_| data.to_owned());
-    // The directory is created when the node starts.
+    // The node creates the directory at startup, so check its nearest existing ancestor.
     let Some(there) = full.ancestors().find(|it| it.is_dir()).map(PathBuf::from) else { return };
     let name = there.display();
     match probe(&there) {
         Ok(Probed { took: None, .. }) => {
-            let remedy =
-                "a node serves reads and deletions, and refuses other writes until there is room";
+            let remedy = "the node will serve reads and deletions, and reject other writes until space is freed";
             report.add(Finding::Doubtful, format!("{name} is full"), remedy);
         }
         Ok(Probed { took: Some(took), method }) => {
             let micros = took.as_micros();
             let what = format!("a durable write in {name} takes {micros} us ({method:?})");
-            let remedy = "each write waits that long: another disk, or durability = interval:1s";
+            let remedy =
+                "every write waits this long; use a faster disk or durability = interval:1s";
             report.judge(micros <= SYNC_MICROS_MAX, Finding::Doubtful, what, remedy);
         }
         Err(error) => {
-            let remedy = format!("{error}: who runs the node must be able to write there");
-            report.add(Finding::Wrong, format!("no file can be written in {name}"), &remedy);
+            let remedy =
+                format!("{error}; the user that runs the node needs write permission there");
+            report.add(Finding::Wrong, format!("cannot create a file in {name}"), &remedy);
         }
     }
     if let Ok(space) = rustix::fs::statvfs(&there) {
         let free = space.f_bavail * space.f_frsize;
-        let what = format!("room in {name}: {}", human(free));
+        let what = format!("free space in {name}: {}", human(free));
         report.judge(
             free >= SPACE_BYTES_MIN,
             Finding::Doubtful,
             what,
-            "a full disk takes no writes",
+            "writes are rejected when the disk is full",
         );
     }
 }
@@ -183,20 +194,21 @@ fn check_address(report: &mut Report, option: &str, address: SocketAddr) {
     match TcpListener::bind(address) {
         Ok(_) => report.add(Finding::Fine, format!("{option} = {address} is free"), ""),
         Err(error) => {
-            let remedy = format!("{error}; a node that runs already?");
-            report.add(Finding::Wrong, format!("{option} = {address} cannot be taken"), &remedy);
+            let remedy = format!("{error}; is a node already running?");
+            report.add(Finding::Wrong, format!("cannot listen on {option} = {address}"), &remedy);
         }
     }
 }
 
-/// Checks the clock: a difference above `max_clock_drift` keeps a member out.
+/// Checks clock synchronization. A node whose clock skew exceeds `max_clock_drift` cannot be a
+/// member.
 fn check_clock(report: &mut Report, config: &Config) {
     if config.cluster.address.is_none() {
         return;
     }
     let mut asked = Command::new("timedatectl");
     let answer = asked.args(["show", "--property", "NTPSynchronized", "--value"]).output();
-    let remedy = "nodes of a cluster need clocks that agree: run chrony or systemd-timesyncd";
+    let remedy = "cluster nodes need synchronised clocks; run chrony or systemd-timesyncd";
     match answer.map(|it| it.stdout) {
         Ok(text) if text.starts_with(b"yes") => {
             report.add(Finding::Fine, "the clock is synchronised", "");
@@ -205,7 +217,7 @@ fn check_clock(report: &mut Report, config: &Config) {
             report.add(Finding::Doubtful, "the clock is not synchronised", remedy);
         }
         _ => {
-            report.add(Finding::Doubtful, "whether the clock is synchronised is not known", remedy);
+            report.add(Finding::Doubtful, "cannot determine if the clock is synchronised", remedy);
         }
     }
 }

@@ -1,4 +1,5 @@
-//! `gridkv export`: writes the keys of a running node, or of its whole cluster, to a file that Redis and Valkey load.
+//! `gridkv export`: writes the keys of a running node, or of its entire cluster, to an RDB file
+//! that Redis and Valkey can load.
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Read, Write};
@@ -13,14 +14,14 @@ use super::admin::node_flag;
 use super::target::open;
 use super::{human, required, say};
 
-/// Length of the mark that ends a dump on its way.
+/// Length of the EOF marker that terminates a streamed dump.
 const MARK_BYTES: usize = 40;
-/// Longest first line of an answer.
+/// Maximum length of the first line of the reply.
 const LINE_BYTES_MAX: usize = 1 << 10;
 
 pub(super) fn command() -> Command {
     Command::new("export")
-        .about("writes all keys, with their expiries, to a dump.rdb for Redis and Valkey")
+        .about("exports all keys and their expiry times to a dump.rdb for Redis and Valkey")
         .arg(Arg::new("file").value_name("FILE").required(true).help("the file to write"))
         .arg(node_flag())
 }
@@ -32,7 +33,7 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
             say(&format!("{count} keys were written to {file} ({})", human(bytes)));
             if expiring_count > 0 {
                 say(&format!(
-                    "{expiring_count} hashes have fields that expire: `gridkv import` keeps that, Redis and Valkey load them without"
+                    "{expiring_count} hashes have field expiry times, which `gridkv import` preserves but Redis and Valkey ignore"
                 ));
             }
             ExitCode::SUCCESS
@@ -41,7 +42,7 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     }
 }
 
-/// The numbers of keys in a file, of its bytes, and of its hashes with fields that expire.
+/// Totals of an export: keys, file size in bytes, and hashes with expiring fields.
 struct Exported {
     count: usize,
     bytes: u64,
@@ -49,14 +50,14 @@ struct Exported {
 }
 
 fn export(file: &str, from: &str) -> Result<Exported, String> {
-    // A file that is there is only replaced by a whole one.
+    // Write to a temporary file, so that an existing file is replaced only by a complete one.
     let part = format!("{file}.part");
     let exported = export_to(&part, from).and_then(|done| {
         std::fs::rename(&part, file).map_err(|error| format!("{file}: {error}"))?;
         Ok(done)
     });
     if exported.is_err() {
-        // It may not have been made.
+        // The temporary file may not have been created.
         let _ = std::fs::remove_file(&part);
     }
     exported
@@ -74,22 +75,22 @@ fn export_to(part: &str, from: &str) -> Result<Exported, String> {
         input.read_exact(&mut byte).map_err(broken)?;
         line.extend(byte);
         if line.len() > LINE_BYTES_MAX {
-            return Err(format!("{from} does not answer as a node does"));
+            return Err(format!("{from} sent an invalid reply to SYNC"));
         }
     }
     let line = line.trim_ascii();
     let mark = line.strip_prefix(b"$EOF:").filter(|mark| mark.len() == MARK_BYTES);
     let mark = mark.ok_or_else(|| {
         let said = String::from_utf8_lossy(line);
-        format!("{from} refuses: {}", said.trim_start_matches('-'))
+        format!("{from} refused the export: {}", said.trim_start_matches('-'))
     })?;
     let mut file = BufWriter::new(File::create(part).map_err(unwritten)?);
-    // The last bytes are held back, as they may be the mark.
+    // Hold back the last bytes, because they may be the EOF marker.
     let (mut held, mut chunk, mut bytes) = (Vec::new(), vec![0; 256 << 10], 0);
     while held != mark {
         let len = input.read(&mut chunk).map_err(broken)?;
         if len == 0 {
-            return Err(format!("{from} has closed the connection before the end"));
+            return Err(format!("{from} closed the connection before the dump was complete"));
         }
         held.extend_from_slice(&chunk[..len]);
         let ready = held.len().saturating_sub(MARK_BYTES);
@@ -99,7 +100,7 @@ fn export_to(part: &str, from: &str) -> Result<Exported, String> {
     }
     let file = file.into_inner().map_err(|error| unwritten(error.into_error()))?;
     file.sync_all().map_err(unwritten)?;
-    // Reads it as another program would, with the checksum.
+    // Read the file back to verify its format and checksum.
     let written = BufReader::with_capacity(1 << 20, File::open(part).map_err(unwritten)?);
     let (mut count, mut expiring_count) = (0, 0);
     for entry in Entries::new(written).map_err(unwritten)? {

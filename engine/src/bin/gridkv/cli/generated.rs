@@ -1,4 +1,5 @@
-//! `gridkv completions SHELL` and `gridkv man`: files for packages, generated from the command line.
+//! `gridkv completions SHELL` and `gridkv man`: files for packaging, generated from the
+//! command-line definition.
 
 use std::io::Write;
 use std::process::ExitCode;
@@ -8,24 +9,24 @@ use clap_complete::Shell;
 
 /// The last section of the manual page.
 const MANUAL_END: &str = "\
-A cache: gridkv --storage cache --max-memory 4GiB
+Run a cache: gridkv --storage cache --max-memory 4GiB
 
-A further node of a cluster: gridkv --cluster 10.0.0.2:7380 --join 10.0.0.1:7380
+Add a node to a cluster: gridkv --cluster 10.0.0.2:7380 --join 10.0.0.1:7380
 
-The package's service reads /etc/gridkv/gridkv.toml, and keeps its data in /var/lib/gridkv. The chapters of the manual \
+The packaged service reads /etc/gridkv/gridkv.toml and stores its data in /var/lib/gridkv. The manual's chapters \
 are in /usr/share/doc/gridkv.
 
-A node ends with status 0 after SIGTERM, and with 1 when it cannot start or has failed.";
+A node exits with status 0 after SIGTERM, and with status 1 if it cannot start or fails.";
 
 pub(super) fn commands() -> impl Iterator<Item = Command> {
     let shell = Arg::new("shell").required(true).value_name("SHELL");
     let completions = Command::new("completions")
         .about("prints a completion script for a shell")
-        .arg(shell.value_parser(value_parser!(Shell)).help("which shell"));
+        .arg(shell.value_parser(value_parser!(Shell)).help("the target shell"));
     let man = Command::new("man").about("prints the manual page (roff)").arg(
         Arg::new("directory")
             .value_name("DIR")
-            .help("writes it there instead, with a page for each subcommand"),
+            .help("writes the page to this directory instead, with one page per subcommand"),
     );
     [completions, man].into_iter()
 }
@@ -40,12 +41,12 @@ pub(super) fn run(name: &str, matches: &ArgMatches, mut whole: Command) -> ExitC
                 Err(error) => crate::fail(&format!("{directory}: {error}")),
             };
         }
-        clap_mangen::Man::new(whole).render(&mut out).expect("memory takes it");
+        clap_mangen::Man::new(whole).render(&mut out).expect("writing to a Vec cannot fail");
     } else {
-        let shell = matches.get_one::<Shell>("shell").expect("clap has asked for it");
+        let shell = matches.get_one::<Shell>("shell").expect("clap enforces required arguments");
         clap_complete::generate(*shell, &mut whole, "gridkv", &mut out);
     }
-    // An error means that nobody reads it.
+    // Ignore errors: they mean that the reader has gone away.
     let _ = std::io::stdout().write_all(&out);
     ExitCode::SUCCESS
 }

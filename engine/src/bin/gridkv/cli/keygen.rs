@@ -1,13 +1,14 @@
-//! `gridkv keygen`: makes the identity of a node, its certificate, or the key of a cluster.
+//! `gridkv keygen`: generates a node identity, a node certificate, or a cluster key.
 //!
 //! ```text
-//! gridkv keygen DIR                                        an identity
-//! gridkv keygen DIR --cluster-key FILE --cluster-name NAME a certificate, and the identity if there is none
-//! gridkv keygen DIR --show                                 the public key of the one there is
-//! gridkv keygen --new-cluster-key FILE                     a key for a cluster
+//! gridkv keygen DIR                                        generates an identity
+//! gridkv keygen DIR --cluster-key FILE --cluster-name NAME issues a certificate (and an identity if missing)
+//! gridkv keygen DIR --show                                 prints the existing public key
+//! gridkv keygen --new-cluster-key FILE                     generates a cluster key
 //! ```
 //!
-//! A key is never replaced. The printed keys are public: they go into the lists of the other nodes.
+//! An existing key is never overwritten. The printed keys are public, and go into the trust lists
+//! of the other nodes.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -24,21 +25,32 @@ use super::{describe, flag, say};
 pub(super) fn command() -> Command {
     let directory = Arg::new("directory").value_name("DIR");
     let show = Arg::new("show").long("show").action(ArgAction::SetTrue);
-    let new_cluster_key =
-        flag("new-cluster-key", "FILE", "makes a key that certifies nodes; keep it off the nodes");
+    let new_cluster_key = flag(
+        "new-cluster-key",
+        "FILE",
+        "generates a key that signs node certificates; do not store it on the nodes",
+    );
     Command::new("keygen")
-        .about("makes the identity of a node, its certificate, or the key of a cluster")
+        .about("generates a node identity, a node certificate, or a cluster key")
         .arg(directory.help("the node's data directory").required_unless_present("new-cluster-key"))
         .arg(
-            flag("cluster-key", "FILE", "certifies the node with the key of its cluster")
-                .requires("cluster-name"),
+            flag(
+                "cluster-key",
+                "FILE",
+                "issues a certificate for the node, signed with this cluster key",
+            )
+            .requires("cluster-name"),
         )
         .arg(
-            flag("cluster-name", "NAME", "the cluster that the certificate is for")
-                .requires("cluster-key"),
+            flag(
+                "cluster-name",
+                "NAME",
+                "the name of the cluster that the certificate is valid for",
+            )
+            .requires("cluster-key"),
         )
         .arg(
-            show.help("prints the public key of the identity there is")
+            show.help("prints the public key of the existing identity")
                 .conflicts_with_all(["cluster-key", "cluster-name"]),
         )
         .arg(new_cluster_key.conflicts_with_all([
@@ -89,13 +101,13 @@ fn show(directory: &Path) -> Result<Vec<String>, String> {
 fn certify(directory: &Path, file: &Path, name: &str) -> Result<Vec<String>, String> {
     if !is_cluster_name(name) {
         return Err(format!(
-            "{name:?} cannot be the name of a cluster: 1 to 64 visible ASCII characters"
+            "invalid cluster name {name:?}: expected 1 to 64 visible ASCII characters"
         ));
     }
     let cluster_key = load(file)?;
     let identity = load_or_create(directory).map_err(|error| describe(&error))?;
     if identity.id() == cluster_key.id() {
-        return Err(format!("{} is the key of the node, not of a cluster", file.display()));
+        return Err(format!("{} is the node's own key, not a cluster key", file.display()));
     }
     let certificate = Certificate::issue(&cluster_key, identity.public(), name);
     store_certificate(directory, &certificate).map_err(|error| describe(&error))?;
@@ -112,7 +124,7 @@ fn make_cluster_key(file: &Path) -> Result<Vec<String>, String> {
 
 fn load(file: &Path) -> Result<Identity, String> {
     let key = load_key(file).map_err(|error| describe(&error))?;
-    key.ok_or_else(|| format!("{} is not there: make it with `gridkv keygen`", file.display()))
+    key.ok_or_else(|| format!("{} does not exist; create it with `gridkv keygen`", file.display()))
 }
 
 fn lines(identity: &Identity) -> Vec<String> {

@@ -1,4 +1,5 @@
-//! `gridkv drain`, `leave`, `remove`, `revoke`, `cancel`, `replicas`, `repair`, `recover`: change a running cluster.
+//! `gridkv drain`, `leave`, `remove`, `revoke`, `cancel`, `replicas`, `repair` and `recover`:
+//! subcommands that modify a running cluster.
 
 use std::hash::{BuildHasher, RandomState};
 use std::process::ExitCode;
@@ -11,9 +12,9 @@ use serde_json::Value;
 use super::admin::{admin_address, admin_flags, ask};
 use super::{flag, required, say};
 
-/// Interval at which a node that leaves is asked for its progress.
+/// Interval at which progress is polled.
 const LOOK: Duration = Duration::from_millis(500);
-/// Default time for clients to leave a node that is drained.
+/// Default time to wait for clients to disconnect from a draining node.
 const DRAIN_WAIT: Duration = Duration::from_secs(30);
 
 fn force(help: &'static str) -> Arg {
@@ -24,11 +25,14 @@ fn accept_loss(help: &'static str) -> Arg {
     Arg::new("accept-loss").long("accept-loss").action(ArgAction::SetTrue).help(help)
 }
 
-/// For orders that give a member up.
-const LOSS: &str = "also where most copies of some keys go with it: what only they have is lost";
+/// Help text of `--accept-loss` for the subcommands that remove a member.
+const LOSS: &str = "proceeds even if some keys lose a majority of their replicas; writes held only by those replicas are lost";
 
 fn no_wait() -> Arg {
-    Arg::new("no-wait").long("no-wait").action(ArgAction::SetTrue).help("does not wait for it")
+    Arg::new("no-wait")
+        .long("no-wait")
+        .action(ArgAction::SetTrue)
+        .help("returns without waiting for completion")
 }
 
 fn member(help: &'static str) -> Arg {
@@ -38,57 +42,57 @@ fn member(help: &'static str) -> Arg {
 pub(super) fn commands() -> [Command; 8] {
     [
         Command::new("drain")
-            .about("prepares a node for shutdown: sends its clients to other nodes, and waits for them")
+            .about("prepares a node for shutdown: redirects its clients to other nodes and waits for them to disconnect")
             .arg(
                 Arg::new("undo")
                     .long("undo")
                     .action(ArgAction::SetTrue)
-                    .help("clients are welcome again"),
+                    .help("stops draining and serves clients again"),
             )
             .arg(
-                flag("wait", "TIME", "how long clients may take to go [default: 30s]")
+                flag("wait", "TIME", "how long to wait for clients to disconnect [default: 30s]")
                     .value_parser(humantime::parse_duration)
                     .conflicts_with("undo"),
             )
             .args(admin_flags()),
         Command::new("leave")
-            .about("moves a running node's data to other members, and waits until the node exits")
-            .arg(force("also where fewer members are left than there are to be copies of each key; with fewer than a write needs, \
-                 writes are refused until `gridkv replicas` lowers the number"))
+            .about("migrates a running node's data to other members and waits until the node exits")
+            .arg(force("proceeds even if fewer members remain than the replication factor; without a write quorum, \
+                 writes are rejected until `gridkv replicas` lowers the replication factor"))
             .arg(no_wait())
             .args(admin_flags()),
         Command::new("remove")
-            .about("removes a member that is gone for good: its data is copied from the other replicas")
-            .arg(member("its name, or its identity"))
-            .arg(force("also if it is alive"))
+            .about("removes a permanently lost member and re-replicates its data from the other replicas")
+            .arg(member("the member's name or ID"))
+            .arg(force("removes the member even if it is alive"))
             .arg(accept_loss(LOSS))
             .args(admin_flags()),
         Command::new("revoke")
-            .about("bans a node's key from all members, permanently")
-            .arg(member("the public key, or the name of the member who has it: it is removed"))
+            .about("permanently bans a node's key on all members")
+            .arg(member("the public key, or the name of the member that holds it; that member is removed"))
             .arg(accept_loss(LOSS))
             .args(admin_flags()),
         Command::new("cancel")
             .about("cancels a leave or a removal that has not finished")
-            .arg(member("its name, or its identity"))
+            .arg(member("the member's name or ID"))
             .args(admin_flags()),
         Command::new("replicas")
-            .about("changes how many copies the cluster keeps of each key")
-            .arg(Arg::new("count").value_name("N").required(true).help("from 1 to 16"))
+            .about("changes the replication factor of the cluster")
+            .arg(Arg::new("count").value_name("N").required(true).help("replicas per key, 1 to 16"))
             .arg(flag(
                 "min-copies",
                 "M",
-                "fewest copies needed to acknowledge a write [default: as before]",
+                "minimum number of replicas that must acknowledge a write [default: unchanged]",
             ))
             .args(admin_flags()),
         Command::new("repair")
-            .about("makes all replicas in the cluster equal now (exits with 1 if some may still differ)")
+            .about("runs anti-entropy on all replicas now (exit status 1 if some may still differ)")
             .arg(no_wait())
             .args(admin_flags()),
         Command::new("recover")
             .about("lets a node serve again although no other replica has the data that it lost")
             .arg(
-                accept_loss("accepts losing acknowledged writes that no other member has")
+                accept_loss("accepts the loss of acknowledged writes that no other member has")
                     .required(true),
             )
             .args(admin_flags()),
@@ -134,23 +138,23 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// A member's name, encoded for a request.
+/// Returns the member argument, percent-encoded for a URL.
 fn name_of(matches: &ArgMatches) -> String {
     utf8_percent_encode(required(matches, "member"), NON_ALPHANUMERIC).to_string()
 }
 
-/// Prints the number of a node's clients, until there are none or `limit` has passed.
+/// Prints the number of connected clients until it reaches zero or `limit` elapses.
 fn wait_until_drained(address: &str, limit: Duration) {
     let (started, mut told) = (Instant::now(), None);
     while let Ok(text) = ask(address, "GET", "/status") {
         let status: Value = serde_json::from_str(&text).unwrap_or_default();
         let left = status["clients"].as_u64().unwrap_or_default();
         if left == 0 {
-            return say("no client is left: the node can be stopped");
+            return say("no clients remain; the node can be stopped");
         }
         if started.elapsed() >= limit {
             return say(&format!(
-                "{left} clients stay: they lose their connections when the node stops"
+                "{left} clients remain and will be disconnected when the node stops"
             ));
         }
         if told != Some(left) {
@@ -161,7 +165,7 @@ fn wait_until_drained(address: &str, limit: Duration) {
     }
 }
 
-/// Runs a repair of the whole cluster, and prints its progress. Fails if replicas may still differ.
+/// Runs a cluster-wide repair and prints its progress. Fails if replicas may still differ.
 fn repair(address: &str, waits: bool) -> ExitCode {
     let target = format!("/repair?id={}", RandomState::new().hash_one(std::process::id()));
     let mut printed = None;
@@ -183,23 +187,23 @@ fn repair(address: &str, waits: bool) -> ExitCode {
             return ExitCode::SUCCESS;
         }
         if printed.replace(pending) != Some(pending) {
-            say(&format!("{pending} comparisons are pending"));
+            say(&format!("{pending} anti-entropy sessions are pending"));
         }
         std::thread::sleep(LOOK);
     }
 }
 
-/// Prints the progress of a node that hands over its copies, until it does not answer any more.
+/// Prints the migration progress of a leaving node until it stops responding.
 fn wait_until_gone(address: &str) {
     let mut told = None;
     while let Ok(text) = ask(address, "GET", "/status") {
         let status: Value = serde_json::from_str(&text).unwrap_or_default();
         let moving = status["moving"].as_u64();
         if moving != told && moving.is_some_and(|moving| moving > 0) {
-            say(&format!("{} slots on their way", moving.unwrap_or_default()));
+            say(&format!("{} slots are migrating", moving.unwrap_or_default()));
         }
         told = moving;
         std::thread::sleep(LOOK);
     }
-    say("it has left");
+    say("the node has left the cluster");
 }

@@ -1,8 +1,8 @@
-//! The subcommands of the program: `check`, `cli`, `snapshot`, `snapshots`, `plan`, `restore`, `import`, `export`,
-//! `keygen`, `status`, and those that change a cluster.
+//! The subcommands of the `gridkv` binary: `check`, `cli`, `snapshot`, `snapshots`, `plan`,
+//! `restore`, `import`, `export`, `keygen`, `status`, and the cluster management commands.
 //!
-//! Each reports a problem in one line, with its remedy, and ends with a status that scripts can
-//! tell apart.
+//! Each reports an error in one line that includes the remedy, and exits with a status that scripts
+//! can distinguish.
 
 mod admin;
 mod check;
@@ -30,7 +30,7 @@ use std::process::ExitCode;
 use clap::{Arg, ArgMatches, Command};
 use rustix::rand::{GetRandomFlags, getrandom};
 
-/// The subcommands, for the command line.
+/// Returns the clap definitions of the subcommands.
 pub(crate) fn commands() -> impl Iterator<Item = Command> {
     let data = [check::command(), snapshot::command(), snapshots::command()];
     let restores = [plan::command(), restore::command()];
@@ -40,7 +40,8 @@ pub(crate) fn commands() -> impl Iterator<Item = Command> {
     data.into_iter().chain(restores).chain(redis).chain(cluster).chain(others)
 }
 
-/// Runs the subcommand `name`, if it is one of these. `whole` builds the whole command line.
+/// Runs the subcommand `name`, or returns `None` if it is not defined here. `whole` builds the
+/// definition of the entire command line.
 pub(crate) fn run(name: &str, matches: &ArgMatches, whole: fn() -> Command) -> Option<ExitCode> {
     match name {
         "check" => Some(check::run(matches)),
@@ -61,22 +62,23 @@ pub(crate) fn run(name: &str, matches: &ArgMatches, whole: fn() -> Command) -> O
     }
 }
 
-/// A flag that takes a value.
+/// Defines a flag that takes a value.
 fn flag(name: &'static str, value: &'static str, help: &'static str) -> Arg {
     Arg::new(name).long(name).value_name(value).help(help)
 }
 
-/// The value of a flag that is required.
+/// Returns the value of a required flag.
 fn required<'a>(matches: &'a ArgMatches, name: &str) -> &'a str {
-    matches.get_one::<String>(name).map(String::as_str).expect("clap has asked for it")
+    matches.get_one::<String>(name).map(String::as_str).expect("clap enforces required arguments")
 }
 
-/// Prints one line on standard output. Errors are ignored, as nobody reads it then.
+/// Prints one line to standard output. Errors are ignored, because they mean that the reader has
+/// gone away.
 fn say(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
-/// An error with its causes, in one line.
+/// Formats an error and its chain of causes as one line.
 fn describe(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -88,17 +90,17 @@ fn describe(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Random bytes from the kernel.
+/// Returns random bytes from the kernel.
 fn random<const N: usize>() -> Result<[u8; N], String> {
     let mut bytes = [0; N];
     let fill = || getrandom(&mut bytes[..], GetRandomFlags::empty());
-    let len =
-        rustix::io::retry_on_intr(fill).map_err(|error| format!("no random bytes: {error}"))?;
-    assert_eq!(len, N, "the kernel gives up to 256 bytes at once");
+    let len = rustix::io::retry_on_intr(fill)
+        .map_err(|error| format!("cannot get random bytes: {error}"))?;
+    assert_eq!(len, N, "getrandom fills requests of up to 256 bytes completely");
     Ok(bytes)
 }
 
-/// A readable number of bytes.
+/// Formats a byte count for humans.
 fn human(bytes: u64) -> String {
     bytesize::ByteSize::b(bytes).display().iec().to_string().replace(' ', "")
 }

@@ -1,12 +1,13 @@
-//! `gridkv plan`: decides a new cluster before its nodes run, so that each restores only what it will keep.
+//! `gridkv plan`: computes the topology of a new cluster before its nodes start, so that each node
+//! restores only the slots it will own.
 //!
 //! ```text
 //! # NAME ADDRESS PUBLIC_KEY [zone=NAME] [virtual_nodes=N] [shards=N]
 //! a 10.0.0.1:7380 3b6a27bc... zone=east
 //! ```
 //!
-//! The topology is the one that these members would reach by joining one another, whatever the placement is. Only
-//! the descriptions of the snapshots are read.
+//! The topology is the one these members would reach by joining one another, independent of the
+//! placement algorithm. Only the metadata of the snapshots is read.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -27,24 +28,36 @@ use super::plan_file::{Plan, PlannedSource, directory_id, slots_of};
 use super::sources::{self, Sources, write_new};
 use super::{flag, random, required, say};
 
-/// The options that a line of the members' file may have.
+/// The options allowed on a line of the members file.
 const MEMBER_OPTIONS: [&str; 3] = ["zone", "virtual_nodes", "shards"];
 
 pub(super) fn command() -> Command {
-    let members = "the new members, one a line: NAME ADDRESS PUBLIC_KEY [zone=NAME] [virtual_nodes=N] [shards=N]";
+    let members = "the new members, one per line: NAME ADDRESS PUBLIC_KEY [zone=NAME] [virtual_nodes=N] [shards=N]";
     Command::new("plan")
-        .about("plans a new cluster whose members restore a snapshot at the same time")
+        .about("plans a new cluster whose members restore a snapshot in parallel")
         .args(sources::flags())
         .mut_arg("from", |from| from.required(true))
         .arg(flag("members", "FILE", members).required(true))
-        .arg(flag("out", "FILE", "the plan, for `gridkv restore --plan` on each").required(true))
-        .arg(flag("replicas", "N", "copies of each key [default: 3]"))
-        .arg(flag("min-copies", "N", "fewest copies of an acknowledged write [default: majority]"))
+        .arg(
+            flag(
+                "out",
+                "FILE",
+                "the plan file to write, for `gridkv restore --plan` on each member",
+            )
+            .required(true),
+        )
+        .arg(flag("replicas", "N", "the replication factor [default: 3]"))
+        .arg(flag(
+            "min-copies",
+            "N",
+            "minimum number of replicas that must acknowledge a write [default: majority]",
+        ))
 }
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     let out = Path::new(required(matches, "out"));
-    // A plan is never replaced: members may have restored by it. It has the cluster's secret for tokens.
+    // Never overwrite a plan: members may already have restored from it. It contains the cluster's
+    // token secret.
     let write = |plan: Plan| write_new(out, plan.to_text().as_bytes()).map(|()| plan);
     let plan = match make(matches, out).and_then(write) {
         Ok(plan) => plan,
@@ -57,7 +70,7 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
         let names =
             needs.iter().map(|(it, _)| if it.member.is_empty() { "the node" } else { &it.member });
         let names = names.collect::<Vec<_>>().join(", ");
-        say(&format!("{name} keeps {share:.1}% of the slots, from the snapshots of {names}"));
+        say(&format!("{name} stores {share:.1}% of the slots, from the snapshots of {names}"));
     }
     say(&format!("plan {:016x} is in {}", plan.topology.cluster, out.display()));
     ExitCode::SUCCESS
@@ -72,7 +85,7 @@ fn make(matches: &ArgMatches, out: &Path) -> Result<Plan, String> {
     }
     let sources = Sources::open(matches, out)?;
     let has_all = sources.look_for_gaps(matches)?;
-    // Members get as many shards as the snapshots have, unless their lines say otherwise.
+    // By default, members get the shard count of the snapshots.
     config.shards = Some(sources.all[0].directory.shard_count());
     let file = required(matches, "members");
     let text = std::fs::read_to_string(file).map_err(|error| format!("{file}: {error}"))?;
@@ -83,7 +96,7 @@ fn make(matches: &ArgMatches, out: &Path) -> Result<Plan, String> {
     for (source, slots) in sources.all.iter().zip(taken) {
         let directory = source.directory.id().to_owned();
         if planned.iter().any(|it| it.directory == directory) {
-            return Err(format!("{} is given twice", source.label));
+            return Err(format!("{} is specified twice", source.label));
         }
         let member = source.note.part.as_ref().map(|it| it.member.clone()).unwrap_or_default();
         planned.push(PlannedSource { member, directory, slots });
@@ -91,7 +104,7 @@ fn make(matches: &ArgMatches, out: &Path) -> Result<Plan, String> {
     Ok(Plan { window: sources.window(), topology, sources: planned })
 }
 
-/// Parses the members' file.
+/// Parses the members file.
 fn members(text: &str, file: &str, defaults: &Config) -> Result<Vec<Member>, String> {
     let mut members: Vec<Member> = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
@@ -105,7 +118,7 @@ fn members(text: &str, file: &str, defaults: &Config) -> Result<Vec<Member>, Str
         let is_alike =
             |it: &&Member| it.id == new.id || it.name == new.name || it.address == new.address;
         if let Some(other) = members.iter().find(is_alike) {
-            return Err(format!("{place}: {} has this name, address or key already", other.name));
+            return Err(format!("{place}: {} already has this name, address or key", other.name));
         }
         members.push(new);
     }
@@ -114,19 +127,21 @@ fn members(text: &str, file: &str, defaults: &Config) -> Result<Vec<Member>, Str
 
 fn member(words: &[&str], place: &str, mut config: Config) -> Result<Member, String> {
     let [name, address, key, options @ ..] = words else {
-        return Err(format!("{place}: NAME ADDRESS PUBLIC_KEY is needed"));
+        return Err(format!("{place}: expected NAME ADDRESS PUBLIC_KEY"));
     };
     let mut settings = vec![("node_id", *name), ("cluster", *address)];
     for option in options {
         let known = option.split_once('=').filter(|(name, _)| MEMBER_OPTIONS.contains(name));
         let names = MEMBER_OPTIONS.join("=, ");
-        settings.push(known.ok_or_else(|| format!("{place}: `{option}` is none of {names}="))?);
+        settings.push(known.ok_or_else(|| {
+            format!("{place}: unknown option `{option}`; expected one of {names}=")
+        })?);
     }
     for (name, text) in settings {
         config.set_from(name, text, place).map_err(|error| error.to_string())?;
     }
     let key: PublicKey =
-        key.parse().map_err(|_| format!("{place}: the public key of `gridkv keygen` is needed"))?;
+        key.parse().map_err(|_| format!("{place}: expected a public key from `gridkv keygen`"))?;
     let address = config.cluster.address.filter(|it| !it.ip().is_unspecified() && it.port() != 0);
     Ok(Member {
         id: key.id().0,
@@ -145,27 +160,29 @@ fn member(words: &[&str], place: &str, mut config: Config) -> Result<Member, Str
     })
 }
 
-/// The topology of a new cluster in which all members have their slots.
+/// Computes the topology of a new cluster in which all slot migrations are complete.
 fn topology(members: Vec<Member>, config: &Config) -> Result<Topology, String> {
     let (replica_count, copies_min) = (config.cluster.replica_count, config.cluster.copies_min);
     if members.len() < replica_count.into() {
         let count = members.len();
-        return Err(format!("{count} members cannot keep {replica_count} copies: see --replicas"));
+        return Err(format!(
+            "a replication factor of {replica_count} needs more than {count} members; see --replicas"
+        ));
     }
     if copies_min.is_some_and(|least| least > replica_count) {
         return Err("--min-copies must be at most --replicas".to_owned());
     }
-    // 0 stands for no cluster.
+    // 0 means "no cluster".
     let cluster = u64::from_le_bytes(random()?).max(1);
     let mut members = members.into_iter().map(|member| {
         let store = first_store(&Directory::id_text(directory_id(cluster, &member)));
         Member { store, ..member }
     });
-    let first = members.next().expect("there is a member for each copy");
+    let first = members.next().expect("there are at least as many members as replicas");
     let mut topology = Topology::first(cluster, random()?, replica_count, first);
     topology.copies_min = copies_min.unwrap_or(0);
     let after = |topology: &Topology, change: Change| match topology.after(&change) {
-        Ok(next) => next.ok_or_else(|| "the slots find no places".to_owned()),
+        Ok(next) => next.ok_or_else(|| "cannot place the slots on these members".to_owned()),
         Err(refusal) => Err(refusal.to_string()),
     };
     for member in members {
@@ -176,10 +193,11 @@ fn topology(members: Vec<Member>, config: &Config) -> Result<Topology, String> {
     while topology.moving_count() > 0 {
         topology = after(&topology, all_filled(&topology))?;
     }
-    Topology::decode(&topology.encode()).map_err(|_| "these members make no cluster".to_owned())
+    Topology::decode(&topology.encode())
+        .map_err(|_| "these members do not form a valid cluster".to_owned())
 }
 
-/// The change by which all slots that move take their next step.
+/// Returns the change that advances every migrating slot by one step.
 fn all_filled(topology: &Topology) -> Change {
     let (mut first, mut filled) = (0, Vec::new());
     for run in &topology.slots {
@@ -191,17 +209,19 @@ fn all_filled(topology: &Topology) -> Change {
     Change::Fill(filled)
 }
 
-/// The members of the old cluster whose snapshots are given.
+/// Specifies if snapshots were supplied for all members of the old cluster or only for some.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Given {
     All,
     Some,
 }
 
-/// For each snapshot the runs of slots that are taken from it; `claims` are those of which it has whole copies.
+/// Returns, for each snapshot, the slot ranges to restore from it. `claims` lists the ranges of
+/// which each snapshot has a complete replica.
 ///
-/// A slot is made of all whole copies, since each may lack writes. A slot that had just moved has fewer of them than
-/// the others do, if its new member had not heard of that yet. It is looked for in all snapshots.
+/// A slot is restored by merging all its complete replicas, because each may have missed writes. A
+/// slot that had just migrated has fewer claims than the others if its new owner had not yet
+/// learned of the move. Such a slot is restored from all snapshots.
 fn taken(claims: &[Option<&[(u16, u16)]>], given: Given) -> Vec<Vec<(u16, u16)>> {
     let of = |runs: &Option<&[(u16, u16)]>| -> BTreeSet<Slot> {
         runs.map_or_else(|| Slot::all().collect(), |runs| slots_of(runs).collect())
@@ -252,7 +272,7 @@ mod tests {
         let placement = Placement::new(&planned);
         assert!(Slot::all().all(|slot| placement.replicas(slot.first()).len() == 3));
         assert!(planned.members.iter().all(|member| placement.share(member.node()) > 0.0));
-        // A node that starts asks to join with its address for clients.
+        // At startup, a node rejoins with its client address.
         let clients = Some("127.0.0.1:7379".parse().unwrap());
         let back = Change::Join(Member { clients, ..planned.members[7].clone() });
         let after = planned.after(&back).unwrap().unwrap();
@@ -267,7 +287,7 @@ mod tests {
             ("b 127.0.0.1:1 abc".to_owned(), "public key"),
             (format!("b 0.0.0.0:1 {key}"), "cannot reach"),
             (format!("b off {key}"), "cannot reach"),
-            (format!("b 127.0.0.1:1 {key} rack=1"), "is none of"),
+            (format!("b 127.0.0.1:1 {key} rack=1"), "unknown option"),
             (format!("b 127.0.0.1:1 {key} shards=0"), "a whole number"),
             (format!("n1 127.0.0.1:1 {key}"), "already"),
             (format!("b 127.0.0.1:7001 {key}"), "already"),
@@ -279,7 +299,7 @@ mod tests {
         }
     }
 
-    /// Slot 5 has moved from the first member to the third, which has not heard of it.
+    /// Slot 5 has migrated from the first member to the third, which has not learned of it yet.
     #[test]
     fn slot_without_its_copies_is_sought_everywhere() {
         let claims: [&[(u16, u16)]; 3] = [&[(0, 4), (6, 9)], &[(0, LAST)], &[(10, LAST)]];

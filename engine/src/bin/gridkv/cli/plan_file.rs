@@ -1,20 +1,21 @@
-//! The plan by which the members of a new cluster restore at the same time.
+//! The plan file, from which the members of a new cluster restore in parallel.
 //!
 //! ```text
 //! format = 1
 //! cut = "019a1b2c3d4effff"
-//! cleared = ["019a1b2c3d000001", 2]   the last FLUSHALL that any snapshot knows
-//! topology = "..."                    the cluster's first topology, in base64
+//! cleared = ["019a1b2c3d000001", 2]   the latest FLUSHALL recorded in any snapshot
+//! topology = "..."                    the cluster's initial topology, in base64
 //! [[sources]]
 //! member = "a"
 //! directory = "00112233445566778899aabbccddeeff"
-//! slots = [[0, 5460]]                 first and last of each run that is taken from this snapshot
+//! slots = [[0, 5460]]                 first and last slot of each range restored from this snapshot
 //! # xxh3 = 0123456789abcdef
 //! ```
 //!
-//! Everything on which members must agree is decided once, here: who keeps which slots, which snapshots a slot is
-//! made of, and which versions count. So all copies of a slot are equal, and nothing moves when the nodes start.
-//! The topology has a random number, and nodes with different numbers do not talk: plans cannot be mixed.
+//! The plan fixes everything that members must agree on: the slot assignment, the snapshots from
+//! which each slot is restored, and the versions that are included. All replicas of a slot are
+//! therefore identical, and no rebalancing is needed at startup. The topology contains a random
+//! cluster ID, and nodes with different IDs reject each other, so plans cannot be mixed.
 
 use std::collections::BTreeSet;
 use std::io::Read as _;
@@ -31,7 +32,7 @@ use serde::{Deserialize, Serialize};
 
 const FORMAT: u64 = 1;
 
-/// Largest plan, in bytes: a longer file is not one.
+/// Maximum size of a plan file, in bytes.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 
 pub(super) struct Plan {
@@ -44,9 +45,9 @@ pub(super) struct Plan {
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct PlannedSource {
-    /// Empty for a node without a cluster.
+    /// The member's name. Empty for a standalone node.
     pub(super) member: String,
-    /// Id of the data directory that it was taken of.
+    /// ID of the data directory from which the snapshot was taken.
     pub(super) directory: String,
     pub(super) slots: Vec<(u16, u16)>,
 }
@@ -81,7 +82,7 @@ impl Plan {
         read.map_err(|error| format!("cannot read {}: {error}", path.display()))?;
         Self::parse(&bytes).map_err(|why| {
             format!(
-                "{} is no plan ({why}): copy it again, as `gridkv plan` wrote it",
+                "{} is not a valid plan ({why}); copy the file written by `gridkv plan` again",
                 path.display()
             )
         })
@@ -90,7 +91,7 @@ impl Plan {
     fn parse(bytes: &[u8]) -> Result<Self, String> {
         let Written { cut, cleared, topology, sources, .. } = read_sealed(bytes, FORMAT)?;
         let timestamp = |text: &str| {
-            u64::from_str_radix(text, 16).map(Timestamp).map_err(|_| "a time in it is no number")
+            u64::from_str_radix(text, 16).map(Timestamp).map_err(|_| "invalid timestamp")
         };
         let cleared = Version { timestamp: timestamp(&cleared.0)?, node: NodeId(cleared.1) };
         let topology = STANDARD.decode(topology).ok().and_then(|it| Topology::decode(&it).ok());
@@ -98,11 +99,11 @@ impl Plan {
             let has_shards = it.members.iter().all(|it| it.shard_count <= ShardRange::COUNT_MAX);
             has_shards && it.moving_count() == 0
         });
-        let topology = topology.ok_or("its topology is of another version of the program")?;
+        let topology = topology.ok_or("its topology was written by another version of gridkv")?;
         Ok(Self { window: Window { cleared, cut: timestamp(&cut)? }, topology, sources })
     }
 
-    /// The snapshots that a member reads, each with the slots that it takes from there.
+    /// Returns the snapshots that a member reads, each with the slots that it restores from it.
     pub(super) fn needs_of(&self, member: &Member) -> Vec<(&PlannedSource, BTreeSet<Slot>)> {
         let placement = Placement::new(&self.topology);
         let keeps = |slot: &Slot| placement.replicas(slot.first()).contains(&member.node());
@@ -111,13 +112,15 @@ impl Plan {
     }
 }
 
-/// The id of a member's data directory, by which the others know that it has the store of the plan.
+/// Returns the ID of a member's data directory, by which other members recognize the store that the
+/// plan assigned to it.
 pub(super) fn directory_id(cluster: u64, member: &Member) -> u128 {
-    // The start of an id tells directories apart in the names of their copies.
+    // The names of remote snapshot copies use a prefix of the ID, so the prefix must differ between
+    // directories.
     u128::from(cluster ^ member.id) << 64 | u128::from(member.id)
 }
 
-/// The slots in runs.
+/// Iterates over the slots of inclusive ranges.
 pub(super) fn slots_of(runs: &[(u16, u16)]) -> impl Iterator<Item = Slot> {
     runs.iter().flat_map(|(first, last)| (*first..=*last).map_while(Slot::new))
 }

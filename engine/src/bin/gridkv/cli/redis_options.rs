@@ -1,6 +1,6 @@
-//! Hints for operators who bring the flags or the `redis.conf` of Redis or Valkey.
+//! Hints for operators who pass Redis or Valkey flags, or a `redis.conf`.
 
-/// Their options, with what takes their place.
+/// Redis options and their GridKV equivalents.
 const COUNTERPARTS: [(&str, &str); 27] = [
     ("aclfile", "--acl-file FILE"),
     ("appendfsync", "--durability commit|interval:1s|none"),
@@ -31,14 +31,15 @@ const COUNTERPARTS: [(&str, &str); 27] = [
     ("unixsocket", "--listen unix:PATH"),
 ];
 
-/// The hint for an unknown flag, if Redis has it.
+/// Returns a hint for an unknown flag that is a Redis option.
 pub(crate) fn of_flag(flag: &str) -> Option<String> {
     let name = flag.strip_prefix("--")?;
     let (_, ours) = COUNTERPARTS.iter().find(|(theirs, _)| *theirs == name)?;
-    Some(format!("{flag} is an option of Redis: use {ours}"))
+    Some(format!("{flag} is a Redis option; use {ours}"))
 }
 
-/// The hint for a file that was refused, if it is one of Redis. It shows no values, which may be passwords.
+/// Returns a hint for a rejected file that looks like a Redis configuration. The hint omits values,
+/// which may be passwords.
 pub(crate) fn of_file(text: &str) -> Option<String> {
     let sets = |line: &str, name: &str| {
         let mut words = line.split_whitespace();
@@ -49,7 +50,7 @@ pub(crate) fn of_file(text: &str) -> Option<String> {
     let hints: Vec<String> = set.map(|(theirs, ours)| format!("for {theirs} use {ours}")).collect();
     (!hints.is_empty()).then(|| {
         format!(
-            "a configuration of Redis, but TOML is needed, as `gridkv config` prints it: {}",
+            "a Redis configuration file, but TOML is expected, as printed by `gridkv config`: {}",
             hints.join("; ")
         )
     })

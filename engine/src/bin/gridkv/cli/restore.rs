@@ -1,14 +1,16 @@
-//! `gridkv restore`: makes a data directory from a snapshot, with any number of shards. With a
-//! [plan](super::plan_file) it is that of one member of a new cluster, with the slots that the member keeps.
+//! `gridkv restore`: creates a data directory with any number of shards from a snapshot. With a
+//! [plan](super::plan_file), it creates the directory of one member of a new cluster, containing
+//! only that member's slots.
 //!
-//! The directory is filled under a temporary name, and gets its final name when it is complete, so
-//! that no node can be started on an incomplete one.
+//! The directory is filled under a temporary name and renamed when complete, so a node cannot be
+//! started on a partial restore.
 //!
-//! # Why the member's key moves
+//! # Why the member's key is moved
 //!
-//! The key comes into the directory with the records. So a node that has not restored is a stranger to the others,
-//! and cannot pass for a member with nothing in its slots. And the key leaves its old place, so that the member does
-//! not restore a second time, when the cluster has gone on.
+//! The key enters the directory together with the records. A node that has not restored therefore
+//! cannot authenticate to the others, and cannot act as a member with empty slots. The key is also
+//! removed from its old location, so the member cannot restore a second time after the cluster has
+//! accepted new writes.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -18,7 +20,7 @@ use std::process::ExitCode;
 use clap::{ArgMatches, Command};
 use gridkv::Config;
 use gridkv::identity_files::{certificate_path, key_path, load_key};
-use gridkv::remote::{copies, owner};
+use gridkv::remote::{list_parts, owner};
 use gridkv_cluster::Slot;
 use gridkv_cluster::topology::Member;
 use gridkv_cluster::topology::agreement::kept_of;
@@ -32,26 +34,37 @@ use super::sources::{self, Source, Sources, temporary, unwritable};
 use super::{describe, flag, human, random, required, say};
 
 pub(super) fn command() -> Command {
-    let scratch = "with --at: room for fetched files; what does not fit is fetched twice [default: a quarter of the \
+    let scratch = "with --at: disk space for fetched files; files that do not fit are fetched twice [default: a quarter of the \
                    free disk]";
     Command::new("restore")
-        .about("makes a data directory from a snapshot")
+        .about("creates a data directory from a snapshot")
         .args(sources::flags())
-        .arg(flag("data", "DIR", "the new directory; it must not be there").required(true))
-        .arg(flag("shards", "N", "its number of shards [default: as many as the snapshot has]"))
-        .arg(flag("segment", "SIZE", "size of its log's files [default: as in the snapshot]"))
+        .arg(
+            flag("data", "DIR", "the directory to create; it must not exist or must be empty")
+                .required(true),
+        )
+        .arg(flag("shards", "N", "the number of shards [default: same as the snapshot]"))
+        .arg(flag(
+            "segment",
+            "SIZE",
+            "the size of WAL segment files [default: same as the snapshot]",
+        ))
         .arg(
             flag(
                 "plan",
                 "FILE",
-                "restores the slots of one member of the cluster of `gridkv plan`",
+                "restores only one member's slots, according to a plan from `gridkv plan`",
             )
             .requires("identity")
             .conflicts_with_all(["shards", "partial"]),
         )
         .arg(
-            flag("identity", "DIR", "that member's directory of `gridkv keygen`; the key moves")
-                .requires("plan"),
+            flag(
+                "identity",
+                "DIR",
+                "the member's `gridkv keygen` directory; the key is moved out of it",
+            )
+            .requires("plan"),
         )
         .arg(flag("scratch", "SIZE", scratch).requires("at"))
 }
@@ -68,7 +81,10 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
 fn refuse_used(to: &Path) -> Result<(), String> {
     let is_there = to.try_exists().map_err(|error| format!("{}: {error}", to.display()))?;
     if is_there && std::fs::read_dir(to).is_ok_and(|mut it| it.next().is_some()) {
-        return Err(format!("{} is there and not empty: restore into a new one", to.display()));
+        return Err(format!(
+            "{} exists and is not empty; restore into a new directory",
+            to.display()
+        ));
     }
     Ok(())
 }
@@ -95,7 +111,7 @@ fn restore_member(matches: &ArgMatches, plan: &Plan, to: &Path) -> Result<(), St
         Some(store) => {
             let owners: Vec<_> =
                 needs.iter().map(|(it, _)| owner(&it.member, &it.directory)).collect();
-            let mut parts = copies(&*store)?;
+            let mut parts = list_parts(&*store)?;
             let cut_ms = plan.window.cut.wall().as_millis();
             parts.retain(|it| it.id.cut_ms == cut_ms && owners.contains(&it.owner));
             Sources::of_store(store, parts, to)?
@@ -119,7 +135,7 @@ fn restore_member(matches: &ArgMatches, plan: &Plan, to: &Path) -> Result<(), St
     let Member { name, address, zone, weight, .. } = member;
     let zone = if zone.is_empty() { String::new() } else { format!(" --zone {zone}") };
     say(&format!(
-        "it is member {name} of plan {:016x}: start it with --data {} --cluster {address} --node-id {name}{zone} \
+        "restored member {name} of plan {:016x}; start it with --data {} --cluster {address} --node-id {name}{zone} \
          --virtual-nodes {weight}",
         plan.topology.cluster,
         to.display()
@@ -127,17 +143,17 @@ fn restore_member(matches: &ArgMatches, plan: &Plan, to: &Path) -> Result<(), St
     Ok(())
 }
 
-/// The member of a plan whose key is in a directory.
+/// Returns the member of the plan whose key is in the directory `identity`.
 fn member_of<'a>(plan: &'a Plan, identity: &Path) -> Result<&'a Member, String> {
     let (path, shown) = (key_path(identity), identity.display());
     if !matches!(Directory::open(identity), Err(DirectoryError::Absent { .. })) {
         return Err(format!(
-            "{shown} is no directory of `gridkv keygen` alone: a node keeps its key"
+            "{shown} is a node's data directory, whose key cannot be moved; use a directory from `gridkv keygen`"
         ));
     }
     let key = load_key(&path).map_err(|error| describe(&error))?.ok_or_else(|| {
         format!(
-            "{} is not there. A member restores once: later an empty node takes its place, with --replace",
+            "{} does not exist. A member can restore only once; after that, replace it with an empty node using --replace",
             path.display()
         )
     })?;
@@ -145,7 +161,7 @@ fn member_of<'a>(plan: &'a Plan, identity: &Path) -> Result<&'a Member, String> 
     member.ok_or_else(|| format!("no member of the plan has the key in {shown}, {}", key.public()))
 }
 
-/// Finds the snapshots that a member needs among the given ones.
+/// Selects the snapshots that a member needs from the supplied ones.
 fn portions<'a>(
     plan: &Plan,
     needs: Vec<(&PlannedSource, BTreeSet<Slot>)>,
@@ -156,7 +172,10 @@ fn portions<'a>(
         is_known && source.note.cut == plan.window.cut
     };
     if let Some(other) = sources.all.iter().find(|it| !is_planned(it)) {
-        return Err(format!("{} is not a snapshot that the plan was made of", other.label));
+        return Err(format!(
+            "{} is not one of the snapshots that the plan was created from",
+            other.label
+        ));
     }
     let (mut portions, mut missing) = (Vec::new(), Vec::new());
     for (planned, slots) in needs {
@@ -170,15 +189,15 @@ fn portions<'a>(
         return Ok(portions);
     }
     Err(format!(
-        "the snapshots of {} are missing: they have slots of this member",
+        "the snapshots of {} are missing: they contain slots of this member",
         missing.join(", ")
     ))
 }
 
-/// The properties of the new directory.
+/// Returns the parameters of the new directory.
 fn shape(matches: &ArgMatches, sources: &Sources) -> Result<New, String> {
     let mut config = Config::default();
-    // A member without slots may read no snapshot.
+    // A member without slots may have no snapshot to read.
     if let Some(Source { directory, .. }) = sources.all.first() {
         (config.shards, config.segment) =
             (Some(directory.shard_count()), directory.segment_bytes());
@@ -194,35 +213,36 @@ fn shape(matches: &ArgMatches, sources: &Sources) -> Result<New, String> {
     Ok(New { shard_count, segment_bytes: config.segment, token_secret: random()? })
 }
 
-/// What goes into the new directory.
+/// A restore job: the contents of the new directory.
 struct Work<'a> {
     sources: &'a Sources,
-    /// The slots that are taken from each snapshot.
+    /// The slots to restore from each snapshot.
     portions: Vec<(&'a Source, BTreeSet<Slot>)>,
     window: Window,
     new: New,
     id: u128,
-    /// Further files, by name.
+    /// Additional files to write, by name.
     files: Vec<(std::ffi::OsString, Vec<u8>)>,
 }
 
 impl Work<'_> {
-    /// Makes the directory and says so. After damage in a snapshot it is there in spite of the error.
+    /// Creates the directory and prints a summary. If a snapshot is damaged, the directory is kept
+    /// although an error is returned.
     fn make(&self, matches: &ArgMatches, to: &Path) -> Result<(), String> {
         if let Some(text) = matches.get_one::<String>("scratch") {
             let size = text.parse::<bytesize::ByteSize>();
-            let size = size.map_err(|_| "--scratch: a size such as 100GiB is needed")?;
+            let size = size.map_err(|_| "--scratch: expected a size such as 100GiB")?;
             self.sources.set_room(size.as_u64());
         }
         let partial = temporary(to, "restoring")?;
         let restored = self.fill(&partial).and_then(|restored| {
             std::fs::rename(&partial, to)
                 .and_then(|()| sync_parent(to))
-                .map_err(|error| format!("cannot make {}: {error}", to.display()))?;
+                .map_err(|error| format!("cannot create {}: {error}", to.display()))?;
             Ok(restored)
         });
         if restored.is_err() {
-            // The first error is the one to report.
+            // Report the original error, not a cleanup failure.
             let _ = std::fs::remove_dir_all(&partial);
         }
         self.tell(&restored?, &to.display().to_string())
@@ -251,17 +271,17 @@ impl Work<'_> {
         let fetched_bytes = self.sources.fetched_bytes();
         let check = match self.sources.all.first().filter(|_| fetched_bytes.is_none()) {
             Some(source) => format!("`gridkv check --data {}`", source.label),
-            None => "`gridkv check` of a copy of its files".to_owned(),
+            None => "`gridkv check` on a local copy of its files".to_owned(),
         };
         if damaged_count > 0 {
             return Err(format!(
-                "{to} has the {key_count} keys that could be read: {damaged_count} places of the snapshot are \
+                "{to} contains the {key_count} readable keys, but {damaged_count} locations in the snapshot are \
                  damaged; {check} lists them"
             ));
         }
         if missing_count > 0 {
             return Err(format!(
-                "{to} lacks {missing_count} keys that the snapshot should have: {check} may say why"
+                "{to} is missing {missing_count} keys that the snapshot should contain; {check} may show why"
             ));
         }
         let (records, shards) = (restored.read_record_count, restored.read_shard_count);

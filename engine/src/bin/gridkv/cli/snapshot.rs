@@ -1,4 +1,4 @@
-//! `gridkv snapshot`: makes a running node take a snapshot, and prints its directory.
+//! `gridkv snapshot`: takes a snapshot on a running node and prints its directory.
 
 use std::process::ExitCode;
 
@@ -8,24 +8,25 @@ use gridkv_core::resp::{Value, encode_command, parse_reply};
 use super::admin::{self, Wire, admin_address, admin_flags, connect};
 use super::{flag, required, say};
 
-/// Longest valid reply, in bytes.
+/// Maximum size of a reply, in bytes.
 const REPLY_BYTES_MAX: usize = 64 << 10;
 
 pub(super) fn command() -> Command {
     let name = Arg::new("name").value_name("NAME");
     let password = flag("password", "TEXT", "the node's password [default: GRIDKV_PASSWORD]");
     Command::new("snapshot")
-        .about("takes a snapshot on a running node, and prints its directory")
-        .arg(name.help("letters, digits, `-`, `_` and `.` [default: the time]"))
+        .about("takes a snapshot on a running node and prints its directory")
+        .arg(name.help("letters, digits, `-`, `_` and `.` [default: the current time]"))
         .arg(password)
         .arg(
             Arg::new("cluster")
                 .long("cluster")
                 .action(ArgAction::SetTrue)
-                .help("has all members of the cluster take one"),
+                .help("takes a snapshot on every member of the cluster"),
         )
         .args(admin_flags())
-        // A single node is asked as by a client: `--admin` would be ignored, and another node might answer.
+        // A single node is contacted on its client port, so `--admin` would be ignored and the
+        // request could reach another node.
         .mut_arg("admin", |admin| admin.requires("cluster"))
 }
 
@@ -40,9 +41,10 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     }
 }
 
-/// The members' names and snapshot directories, one line for each.
+/// Takes a cluster-wide snapshot. Returns one line per member, with its name and snapshot
+/// directory.
 fn ask_all(matches: &ArgMatches) -> Result<String, String> {
-    let name = matches.get_one::<String>("name").ok_or("a snapshot of a cluster needs a name")?;
+    let name = matches.get_one::<String>("name").ok_or("a cluster snapshot requires a name")?;
     let taken = admin::ask(&admin_address(matches)?, "POST", &format!("/snapshot?name={name}"))?;
     Ok(taken.trim_end().to_owned())
 }
@@ -60,13 +62,13 @@ fn ask(matches: &ArgMatches) -> Result<String, String> {
     words.extend(name.map(|name| name.as_bytes()));
     match call(&mut *stream, &words)? {
         Value::Bulk(path) => Ok(String::from_utf8_lossy(&path).into_owned()),
-        other => Err(format!("{address} has answered {other:?}: is it a GridKV node?")),
+        other => Err(format!("unexpected reply from {address}: {other:?}; is it a GridKV node?")),
     }
 }
 
-/// Sends a command and waits for its reply, without a time limit, as a snapshot may take long.
+/// Sends a command and waits for its reply. There is no timeout, because a snapshot can take long.
 fn call(stream: &mut dyn Wire, words: &[&[u8]]) -> Result<Value, String> {
-    let broken = |error: std::io::Error| format!("the node has closed the connection: {error}");
+    let broken = |error: std::io::Error| format!("the node closed the connection: {error}");
     let mut request = Vec::new();
     encode_command(&mut request, words);
     stream.write_all(&request).map_err(broken)?;
@@ -81,11 +83,14 @@ fn call(stream: &mut dyn Wire, words: &[&[u8]]) -> Result<Value, String> {
         match parse_reply(&input) {
             Ok(None) => {}
             Ok(Some((Value::Error(text), _))) => {
-                return Err(format!("the node refuses: {}", String::from_utf8_lossy(&text)));
+                return Err(format!(
+                    "the node refused the request: {}",
+                    String::from_utf8_lossy(&text)
+                ));
             }
             Ok(Some((value, _))) => return Ok(value),
-            Err(error) => return Err(format!("the node has answered with no reply: {error}")),
+            Err(error) => return Err(format!("the node sent an invalid reply: {error}")),
         }
     }
-    Err("the node has answered with no end".to_owned())
+    Err("the node's reply is too long".to_owned())
 }

@@ -1,20 +1,20 @@
-//! `gridkv snapshots`: lists the snapshots that nodes have sent to a store.
+//! `gridkv snapshots`: lists the snapshots that nodes have uploaded to a remote store.
 
 use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{ArgMatches, Command};
-use gridkv::remote::{SentPart, Store, copies};
+use gridkv::remote::{SentPart, Store, list_parts};
 
 use super::{flag, say, sources};
 
-/// The last millisecond of the year 9999: later ones have no text.
+/// The last millisecond of the year 9999. Later times cannot be formatted.
 const CUT_MS_MAX: u64 = 253_402_300_799_999;
 
 pub(super) fn command() -> Command {
     Command::new("snapshots")
-        .about("lists the snapshots that were sent with --snapshot-to, oldest first")
-        .arg(flag("at", "TARGET", "where they were sent to, as in --snapshot-to").required(true))
+        .about("lists the snapshots uploaded with --snapshot-to, oldest first")
+        .arg(flag("at", "TARGET", "the upload target, as in --snapshot-to").required(true))
 }
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
@@ -22,8 +22,8 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
 }
 
 fn list(matches: &ArgMatches) -> Result<(), String> {
-    let store = sources::store(matches)?.expect("clap has asked for it");
-    for parts in copies(&*store)?.chunk_by(|one, next| one.id == next.id) {
+    let store = sources::store(matches)?.expect("clap enforces required arguments");
+    for parts in list_parts(&*store)?.chunk_by(|one, next| one.id == next.id) {
         let id = &parts[0].id;
         let time = UNIX_EPOCH + Duration::from_millis(id.cut_ms.min(CUT_MS_MAX));
         let time = humantime::format_rfc3339_seconds(time);
@@ -32,14 +32,18 @@ fn list(matches: &ArgMatches) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether the parts of a snapshot are all there.
+/// Describes a snapshot as complete, damaged or missing parts.
 fn state(store: &dyn Store, parts: &[SentPart]) -> String {
     if let Some(damaged) = parts.iter().find(|it| it.is_damaged) {
-        return format!("has damaged records of {}", damaged.owner);
+        return format!("has damaged records in {}", damaged.owner);
     }
-    match parts[0].receipt(store).as_ref().map(|receipt| receipt.lacking(&parts[0].id, parts)) {
-        Ok(lacking) if lacking.is_empty() => "whole".to_owned(),
-        Ok(lacking) => format!("lacks {}", lacking.join(", ")),
+    match parts[0]
+        .receipt(store)
+        .as_ref()
+        .map(|receipt| receipt.missing_members(&parts[0].id, parts))
+    {
+        Ok(lacking) if lacking.is_empty() => "complete".to_owned(),
+        Ok(lacking) => format!("missing {}", lacking.join(", ")),
         Err(why) => why.clone(),
     }
 }

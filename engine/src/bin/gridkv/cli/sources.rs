@@ -1,7 +1,8 @@
-//! The snapshots that a restore reads: directories on this machine, or copies in a store.
+//! The snapshots that a restore reads: local directories, or copies in a remote store.
 //!
-//! Of a copy the description is fetched first, and each shard when it is read. A restore reads a shard twice, for its
-//! deletions and for its values. So shards stay on the disk as far as there is room, and the others are fetched again.
+//! For a remote copy, the metadata is fetched first and each shard on demand. A restore reads each
+//! shard twice, once for deletions and once for values. Fetched shards therefore stay on disk while
+//! scratch space lasts, and the others are fetched again.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -12,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::{Arg, ArgAction, ArgMatches};
-use gridkv::remote::{Receipt, SentFile, SentPart, SnapshotId, Store, copies};
+use gridkv::remote::{Receipt, SentFile, SentPart, SnapshotId, Store, list_parts};
 use gridkv::{Config, SnapshotTarget};
 use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_storage::directory::{Directory, Part, SnapshotFiles, SnapshotNote};
@@ -20,23 +21,23 @@ use gridkv_storage::file::Window;
 
 use super::{describe, flag, say};
 
-/// In place of a name: the newest snapshot in a store that is whole.
+/// The name that selects the newest complete snapshot in a store.
 const LATEST: &str = "latest";
 
-/// The flags that name snapshots.
+/// Returns the flags that select snapshots.
 pub(super) fn flags() -> [Arg; 3] {
-    let from = "the snapshot's directory; for a cluster, repeat it for each member's. With --at: its name, its id, or \
+    let from = "the snapshot directory; for a cluster, repeat it for each member. With --at: a snapshot name, an ID, or \
                 `latest`";
     [
         flag("from", "SNAPSHOT", from).action(ArgAction::Append),
-        flag("at", "TARGET", "where the snapshot was sent to, as in --snapshot-to"),
-        flag("partial", "", "takes what is there, although some slots are in no snapshot")
+        flag("at", "TARGET", "the snapshot's upload target, as in --snapshot-to"),
+        flag("partial", "", "restores the available data even if some slots are in no snapshot")
             .num_args(0)
             .action(ArgAction::SetTrue),
     ]
 }
 
-/// The store that `--at` names, if it is given.
+/// Opens the store named by `--at`, if given.
 pub(super) fn store(matches: &ArgMatches) -> Result<Option<Box<dyn Store>>, String> {
     let open = |text: &String| {
         let target: SnapshotTarget = text.trim().parse()?;
@@ -48,11 +49,11 @@ pub(super) fn store(matches: &ArgMatches) -> Result<Option<Box<dyn Store>>, Stri
 
 /// A snapshot of one node.
 pub(super) struct Source {
-    /// Its name in messages.
+    /// The name used in messages.
     pub(super) label: String,
     pub(super) directory: Directory,
     pub(super) note: SnapshotNote,
-    /// Set for a copy in a store.
+    /// Set if the snapshot is in a remote store.
     sent: Option<(SentPart, Receipt)>,
 }
 
@@ -63,11 +64,12 @@ pub(super) struct Sources {
 }
 
 impl Sources {
-    /// Opens the snapshots that the flags name, at least one. Fetched files lie beside the path `beside`.
+    /// Opens the snapshots selected by the flags; there is at least one. Fetched files go into a
+    /// sibling directory of `beside`.
     pub(super) fn open(matches: &ArgMatches, beside: &Path) -> Result<Self, String> {
         let from: Vec<&String> = matches.get_many("from").into_iter().flatten().collect();
         let sources = match (store(matches)?, &from[..]) {
-            (_, []) => return Err("--from is needed, or --at with --plan".to_owned()),
+            (_, []) => return Err("specify --from, or --at with --plan".to_owned()),
             (None, paths) => {
                 let all = paths.iter().map(|path| open_here(path)).collect::<Result<_, _>>()?;
                 Self { all, scratch: None }
@@ -76,19 +78,24 @@ impl Sources {
                 let parts = choose(&*store, name)?;
                 Self::of_store(store, parts, beside)?
             }
-            (Some(_), _) => return Err("with --at, one --from names all parts".to_owned()),
+            (Some(_), _) => {
+                return Err(
+                    "with --at, specify --from only once: it selects all parts of the snapshot"
+                        .to_owned(),
+                );
+            }
         };
         let first = &sources.all[0];
         if let Some(other) = sources.all.iter().find(|it| it.note.cut != first.note.cut) {
             return Err(format!(
-                "{} and {} were not taken together: `gridkv snapshot NAME --cluster` takes one of all members",
+                "{} and {} were not taken together; use `gridkv snapshot NAME --cluster` to snapshot all members",
                 first.label, other.label
             ));
         }
         Ok(sources)
     }
 
-    /// Fetches the descriptions of copies.
+    /// Fetches the metadata of remote snapshots.
     pub(super) fn of_store(
         store: Box<dyn Store>,
         parts: Vec<SentPart>,
@@ -99,8 +106,8 @@ impl Sources {
         Ok(Self { all, scratch: Some(scratch) })
     }
 
-    /// Refuses snapshots that leave slots out, unless `--partial` is given. Returns whether those of all members are
-    /// there, and names the others.
+    /// Fails if the snapshots do not cover all slots, unless `--partial` is given. Returns true if
+    /// every member's snapshot is present, and otherwise prints the missing members.
     pub(super) fn look_for_gaps(&self, matches: &ArgMatches) -> Result<bool, String> {
         let parts: Vec<Option<&Part>> = self.all.iter().map(|it| it.note.part.as_ref()).collect();
         let gaps = Gaps::of(&parts);
@@ -117,17 +124,17 @@ impl Sources {
         Window::of(self.all.iter().map(|it| &it.note)).expect("a snapshot was opened")
     }
 
-    /// Sets how many bytes of fetched shards may stay on the disk.
+    /// Sets how many bytes of fetched shards may stay on disk.
     pub(super) fn set_room(&self, bytes: u64) {
         self.scratch.iter().for_each(|scratch| scratch.room_bytes.set(bytes));
     }
 
-    /// Bytes that were fetched; `None` without a store.
+    /// Returns the number of bytes fetched, or `None` for local snapshots.
     pub(super) fn fetched_bytes(&self) -> Option<u64> {
         self.scratch.as_ref().map(|scratch| scratch.fetched_bytes.get())
     }
 
-    /// Brings the files of a shard here. Those of the shard before may go.
+    /// Fetches the files of a shard. May delete those of the previous shard.
     pub(super) fn fetch(&self, source: &Source, shard: u16) -> Result<(), String> {
         let Some((scratch, (part, receipt))) = self.scratch.as_ref().zip(source.sent.as_ref())
         else {
@@ -160,9 +167,10 @@ fn open_here(path: &str) -> Result<Source, String> {
     Ok(Source { label: path.to_owned(), directory, note, sent: None })
 }
 
-/// The parts of the snapshot that a text names: by its id, or the newest of a name, or the newest whole one.
+/// Returns the parts of the snapshot selected by `wanted`: an ID, the newest snapshot with that
+/// name, or the newest complete one for `latest`.
 fn choose(store: &dyn Store, wanted: &str) -> Result<Vec<SentPart>, String> {
-    let all = copies(store)?;
+    let all = list_parts(store)?;
     let of = |id: &SnapshotId| all.iter().filter(|it| it.id == *id).cloned().collect::<Vec<_>>();
     let is_meant = |it: &&SentPart| it.id.name == wanted || it.id.to_string() == wanted;
     if let Some(named) = all.iter().rfind(is_meant) {
@@ -170,26 +178,27 @@ fn choose(store: &dyn Store, wanted: &str) -> Result<Vec<SentPart>, String> {
     }
     if wanted != LATEST {
         return Err(format!(
-            "there is no snapshot `{wanted}`: `gridkv snapshots --at TARGET` lists them"
+            "snapshot `{wanted}` not found; list the snapshots with `gridkv snapshots --at TARGET`"
         ));
     }
     for parts in all.chunk_by(|one, next| one.id == next.id).rev() {
         let SentPart { id, is_damaged, .. } = &parts[0];
-        if !is_damaged && parts[0].receipt(store)?.lacking(id, parts).is_empty() {
+        if !is_damaged && parts[0].receipt(store)?.missing_members(id, parts).is_empty() {
             return Ok(parts.to_vec());
         }
-        say(&format!("{id} is not whole, and is passed over"));
+        say(&format!("skipping {id}, which is incomplete"));
     }
-    Err("there is no whole snapshot: `gridkv snapshots --at TARGET` lists what is there".to_owned())
+    Err("no complete snapshot found; list the snapshots with `gridkv snapshots --at TARGET`"
+        .to_owned())
 }
 
-/// A directory for fetched files, which goes with this value.
+/// A temporary directory for fetched files, removed on drop.
 struct Scratch {
     store: Box<dyn Store>,
     path: PathBuf,
-    /// Bytes of further shards that may stay.
+    /// Remaining bytes available for keeping fetched shards.
     room_bytes: Cell<u64>,
-    /// The shard that found no room: it goes before the next one comes.
+    /// The shard that exceeded the budget. It is deleted before the next one is fetched.
     passing: RefCell<Option<PathBuf>>,
     fetched_bytes: Cell<u64>,
 }
@@ -199,7 +208,7 @@ impl Scratch {
         let path = temporary(beside, "fetching")?;
         let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&path);
         made.map_err(unwritable(&path))?;
-        // The restored directory needs its room on the same disk.
+        // Leave most of the disk for the restored directory.
         let free_bytes = rustix::fs::statvfs(&path).map_or(0, |it| it.f_bavail * it.f_frsize);
         let room_bytes = Cell::new(free_bytes / 4);
         Ok(Self {
@@ -217,11 +226,11 @@ impl Scratch {
         let is_description = |file: &&SentFile| SnapshotFiles::DESCRIPTION.contains(&&*file.path);
         receipt.files.iter().filter(is_description).try_for_each(|it| self.fetch(&part, it))?;
         let label = format!("{} of {}", part.id, part.owner);
-        // A shard with a file less would look sound.
+        // A shard with a missing file would otherwise appear intact.
         let logs = SnapshotFiles::open(&path).map_err(|error| describe(&error))?.logs;
         let sent: BTreeSet<_> = receipt.files.iter().map(|it| (&it.path, it.bytes)).collect();
         if let Some((file, _)) = logs.iter().find(|(file, bytes)| !sent.contains(&(file, *bytes))) {
-            return Err(format!("the receipt of {label} lacks {file}"));
+            return Err(format!("the receipt of {label} does not list {file}"));
         }
         let (directory, note) = Directory::open_description(&path).map_err(|it| describe(&it))?;
         Ok(Source { label, directory, note, sent: Some((part, receipt)) })
@@ -237,27 +246,27 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // The next restore names what is left.
+        // If this fails, the next restore reports the leftover directory.
         let _ = std::fs::remove_dir_all(&self.path);
     }
 }
 
-/// A path beside another one that nothing has yet.
+/// Returns an unused sibling path of `beside` with the given extension.
 pub(super) fn temporary(beside: &Path, extension: &str) -> Result<PathBuf, String> {
-    let name = beside.file_name().ok_or_else(|| format!("{} is no name", beside.display()))?;
+    let name = beside
+        .file_name()
+        .ok_or_else(|| format!("{} is not a valid file name", beside.display()))?;
     let mut name = name.to_owned();
     name.push(format!(".{extension}"));
     let path = beside.with_file_name(name);
     if path.exists() {
         let path = path.display();
-        return Err(format!(
-            "{path} is in the way, from a restore that was interrupted: remove it"
-        ));
+        return Err(format!("{path} is left over from an interrupted restore; remove it"));
     }
     Ok(path)
 }
 
-/// Writes a file that is not there yet, durably, and for its owner only.
+/// Creates a new file with owner-only permissions, writes it and syncs it.
 pub(super) fn write_new(path: &Path, bytes: &[u8]) -> Result<(), String> {
     let made = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
     made.and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))
@@ -268,11 +277,11 @@ pub(super) fn unwritable(path: &Path) -> impl FnOnce(std::io::Error) -> String {
     move |error| format!("cannot write to {}: {error}", path.display())
 }
 
-/// What the snapshots of some members of a cluster may lack.
+/// The data that may be missing from the snapshots of a subset of the members.
 struct Gaps {
-    /// Slots that none of them has.
+    /// Number of slots that no snapshot contains.
     slot_count: usize,
-    /// Members whose snapshots were not given.
+    /// Members whose snapshots were not supplied.
     members: Vec<String>,
 }
 
@@ -299,8 +308,8 @@ impl Display for Gaps {
         if count > 0 {
             write!(
                 f,
-                "no snapshot has the keys of {count} of {SLOT_COUNT} slots: give those of {members}, too, or restore \
-                 what is there with --partial"
+                "{count} of {SLOT_COUNT} slots are in no snapshot; add the snapshots of {members}, or restore \
+                 the available data with --partial"
             )
         } else {
             write!(

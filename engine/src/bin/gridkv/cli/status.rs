@@ -1,7 +1,7 @@
-//! `gridkv status`: the health of a running node, and its view of its cluster.
+//! `gridkv status`: the health of a running node and its view of the cluster.
 //!
-//! The exit status is 0 if all is well, 1 if something needs attention, and 2 if not all requests are served or the
-//! node does not answer, as monitoring programs expect (Monitoring Plugins Guidelines).
+//! The exit status follows the Monitoring Plugins Guidelines: 0 if the node is healthy, 1 if it is
+//! degraded, and 2 if it cannot serve all requests or is unreachable.
 
 use std::fmt::Write as _;
 use std::process::ExitCode;
@@ -13,22 +13,22 @@ use serde_json::Value;
 use super::admin::{admin_address, admin_flags, ask};
 use super::{human, say};
 
-/// Interval at which the status is shown again.
+/// Refresh interval of `--watch`.
 const WATCH_STEP: Duration = Duration::from_secs(2);
 
-/// Exit status if something needs attention.
+/// Exit status of a degraded node.
 const DEGRADED: u8 = 1;
-/// Exit status if not all requests are served.
+/// Exit status of a node that cannot serve all requests.
 const DOWN: u8 = 2;
 
 pub(super) fn command() -> Command {
     let flag = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
     let (json, watch) = (flag("json"), flag("watch").conflicts_with("json"));
     Command::new("status")
-        .about("says whether all is well, then shows members, shards and lags (ends with 1 if degraded, 2 if down)")
+        .about("shows the node's health, members, shards and replication lag (exit status 1 if degraded, 2 if down)")
         .args(admin_flags())
-        .arg(json.help("one JSON object instead of tables"))
-        .arg(watch.help("shows it again every two seconds, until it is interrupted"))
+        .arg(json.help("prints one JSON object instead of tables"))
+        .arg(watch.help("refreshes every two seconds until interrupted"))
 }
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
@@ -40,7 +40,7 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
         }
     };
     if matches.get_flag("json") {
-        // The JSON contains the verdict, so the exit status does not.
+        // The JSON contains the verdict, so the exit status does not reflect it.
         return match ask(address, "GET", "/status") {
             Ok(text) => {
                 say(text.trim_end());
@@ -67,11 +67,11 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     }
 }
 
-/// The readable status of a node, and the exit status.
+/// Returns the formatted status of a node and the exit status.
 fn look(address: &str) -> Result<(String, u8), String> {
     let text = ask(address, "GET", "/status")?;
     let status = serde_json::from_str::<Value>(&text)
-        .map_err(|error| format!("{address} has answered with no status: {error}"))?;
+        .map_err(|error| format!("{address} sent an invalid status: {error}"))?;
     let ended = match status["verdict"].as_str() {
         Some("ok") => 0,
         Some("degraded") => DEGRADED,
@@ -80,13 +80,13 @@ fn look(address: &str) -> Result<(String, u8), String> {
     Ok((table(&status), ended))
 }
 
-/// Writes the verdict, and the node's figures.
+/// Writes the verdict and the node's main metrics.
 fn write_figures(out: &mut String, status: &Value) {
     let reasons = status["reasons"].as_array().cloned().unwrap_or_default();
     let reasons: Vec<String> = reasons.iter().map(text).collect();
     let verdict = text(&status["verdict"]).to_uppercase();
     let separator = if reasons.is_empty() { "" } else { ": " };
-    // Writing into a string does not fail.
+    // Writing to a `String` cannot fail.
     let _ = writeln!(out, "{verdict}{separator}{}", reasons.join("; "));
     let number = |name: &str| status[name].as_f64().unwrap_or(0.0);
     let size = |name: &str| human(status[name].as_u64().unwrap_or(0));
@@ -104,7 +104,7 @@ fn write_figures(out: &mut String, status: &Value) {
     }
     let _ = writeln!(
         out,
-        "; {:.0} requests a second from {} client{}, {:.2} of {} cores busy",
+        "; {:.0} requests per second from {} client{}, {:.2} of {} cores busy",
         number("commands_per_second"),
         status["clients"],
         if status["clients"] == 1 { "" } else { "s" },
@@ -113,7 +113,7 @@ fn write_figures(out: &mut String, status: &Value) {
     );
 }
 
-/// The status as tables for people.
+/// Formats the status as human-readable tables.
 fn table(status: &Value) -> String {
     let mut out = String::new();
     let rows = |name: &str| status[name].as_array().cloned().unwrap_or_default();
@@ -132,7 +132,7 @@ fn table(status: &Value) -> String {
         text(&status["standing"]),
     );
     if let Some(why) = status["refused"].as_str() {
-        let _ = writeln!(out, "not let into the cluster: {why}");
+        let _ = writeln!(out, "not admitted to the cluster: {why}");
     }
     write_members(&mut out, &rows("members"));
     let shards = rows("shards").into_iter().map(|shard| {
@@ -141,7 +141,7 @@ fn table(status: &Value) -> String {
             .map(|name| text(&shard[*name]))
             .collect()
     });
-    let heads = ["SHARD", "CORE", "COPIES", "TOMBSTONES", "TAKES WRITES"];
+    let heads = ["SHARD", "CORE", "KEYS", "TOMBSTONES", "ACCEPTS WRITES"];
     write_table(&mut out, &heads, &shards.collect::<Vec<_>>());
     let lag = rows("lag")
         .into_iter()
@@ -156,26 +156,26 @@ fn table(status: &Value) -> String {
     });
     let compared: Vec<Vec<String>> = compared.collect();
     if !compared.is_empty() {
-        write_table(&mut out, &["COPIES OF", "STATE", "COMPARED", "SINCE"], &compared);
+        write_table(&mut out, &["REPLICA", "STATE", "COMPARED", "SINCE"], &compared);
     }
     if !lag.is_empty() {
-        write_table(&mut out, &["BEHIND", "CORE", "WRITES", "LOST"], &lag);
+        write_table(&mut out, &["LAGGING", "CORE", "WRITES", "LOST"], &lag);
     }
     out
 }
 
-/// Writes changes in progress, and advice about them.
+/// Writes the topology changes in progress and related advice.
 fn write_changes(out: &mut String, status: &Value) {
     if let Some(moving) = status["moving"].as_u64().filter(|moving| *moving > 0) {
         let since = status["moving_since"].as_array().cloned().unwrap_or_default();
         let since: Vec<u64> = since.iter().filter_map(Value::as_u64).collect();
         let left = match since[..] {
             [seconds, first] if first > moving && seconds > 0 => {
-                format!(", about {} s more", seconds * moving / (first - moving))
+                format!(", about {} s remaining", seconds * moving / (first - moving))
             }
             _ => String::new(),
         };
-        let _ = writeln!(out, "\n{moving} of 16384 slots are on their way to other members{left}");
+        let _ = writeln!(out, "\n{moving} of 16384 slots are migrating to other members{left}");
     }
     for member in status["leaving"].as_array().into_iter().flatten() {
         let _ = writeln!(out, "{} is leaving", text(member));
@@ -187,13 +187,13 @@ fn write_changes(out: &mut String, status: &Value) {
                 format!(" for {}", humantime::format_duration(Duration::from_secs(seconds)))
             });
             let remedy = if member["is_overdue"] == true {
-                "It has been away for longer than --max-absence: start it again, or"
+                "It has been absent for longer than --max-absence. Restart it, or run:"
             } else {
-                "If it is gone for good:"
+                "If it is permanently lost, run:"
             };
             let _ = writeln!(
                 out,
-                "\n{name} has not answered{since}: deletions are kept until it does. {remedy} gridkv remove \
+                "\n{name} has been unreachable{since}; tombstones are retained until it returns. {remedy} gridkv remove \
                  {name}"
             );
         }
@@ -201,12 +201,12 @@ fn write_changes(out: &mut String, status: &Value) {
     if let Some(lacking) = status["lacking"].as_u64().filter(|lacking| *lacking > 0) {
         let _ = writeln!(
             out,
-            "\n{lacking} parts of this node's copies may lack writes: it fetches them"
+            "\n{lacking} ranges of this node's replicas may be missing writes and are being recovered"
         );
     }
 }
 
-/// A readable form of a value.
+/// Formats a JSON value for display.
 fn text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),

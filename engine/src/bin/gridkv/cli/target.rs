@@ -1,4 +1,4 @@
-//! A node to which keys are written, many at a time.
+//! A pipelined connection for writing keys to a node.
 
 use std::io::{Read, Write};
 use std::time::{Duration, Instant};
@@ -7,30 +7,31 @@ use gridkv_core::resp::{ReplyScanner, Value, encode_command, parse_reply};
 
 use super::admin::{Wire, connect};
 
-/// Largest numbers of requests and of bytes that are sent before their replies are read.
+/// Maximum number of requests and of bytes sent before their replies are read.
 const BATCH_COUNT: usize = 512;
 const BATCH_BYTES: usize = 1 << 20;
-/// Time limit for a batch, also for a node that refuses writes for a moment, and the interval of its tries.
+/// Timeout of a batch, including retries after transient errors, and the interval between retries.
 const PATIENCE: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Requests of at least this length are sent alone: a node that takes no such value closes the connection.
+/// Requests of at least this size are not pipelined, because a node closes the connection if a
+/// value exceeds its limit.
 const ALONE_BYTES: usize = 64 << 10;
 
-/// Errors after which nothing was done, and the same request may succeed soon.
+/// Errors that mean the request was not applied and may succeed if retried.
 const PASSING: [&str; 3] = ["NOQUORUM ", "LOADING ", "TRYAGAIN "];
 
 pub(super) struct Target {
     address: String,
     stream: Box<dyn Wire>,
-    /// Longest value that the node takes, if it has told.
+    /// The node's maximum value size, or `usize::MAX` if unknown.
     pub(super) value_bytes_max: usize,
-    /// The requests that are not answered yet, and where each ends.
+    /// The encoded outstanding requests. `due` records where each ends.
     requests: Vec<u8>,
     due: Vec<Due>,
     replies: Vec<u8>,
     refused: Vec<Refused>,
-    /// Keys that the node has written.
+    /// Number of keys that the node has written.
     pub(super) written_count: u64,
 }
 
@@ -61,7 +62,7 @@ impl Target {
             refused: Vec::new(),
             written_count: 0,
         };
-        // A user without the right to ask finds out with the first longer value.
+        // Without permission for `CONFIG GET`, the limit shows only when a value exceeds it.
         if let Value::Array(pair) = target.ask(&[b"CONFIG", b"GET", b"proto-max-bulk-len"])?
             && let Some(Value::Bulk(text)) = pair.get(1)
             && let Some(bytes) = std::str::from_utf8(text).ok().and_then(|it| it.parse().ok())
@@ -83,7 +84,7 @@ impl Target {
         self.send(&words, key)
     }
 
-    /// Replaces a key by a payload of `DUMP`.
+    /// Replaces a key with a `DUMP` payload.
     pub(super) fn restore(
         &mut self,
         key: &[u8],
@@ -94,7 +95,7 @@ impl Target {
         self.send(&[b"RESTORE", key, time.as_bytes(), payload, b"REPLACE", b"ABSTTL"], key)
     }
 
-    /// What the node has refused since the last call.
+    /// Returns the keys that the node has rejected since the last call.
     pub(super) fn take_refused(&mut self) -> Vec<Refused> {
         std::mem::take(&mut self.refused)
     }
@@ -115,7 +116,8 @@ impl Target {
         Ok(())
     }
 
-    /// Sends one long value. If the node closes the connection for its length, the key is passed over.
+    /// Sends one large value. If the node closes the connection because of its size, the key is
+    /// skipped.
     fn settle_long(&mut self) -> Result<(), String> {
         let key = self.due[0].key.clone();
         let Err(problem) = self.settle() else { return Ok(()) };
@@ -124,7 +126,8 @@ impl Target {
         if !is_for_length && !self.replies.is_empty() {
             return Err(problem);
         }
-        // The reason may be lost with the connection, but a node that is there takes the next one.
+        // The error reply may have been lost with the connection. If a reconnect succeeds, the node
+        // is up and the size is taken to be the cause.
         self.stream = open(&self.address).map_err(|_| problem)?;
         self.requests.clear();
         self.due.clear();
@@ -133,7 +136,7 @@ impl Target {
         Ok(())
     }
 
-    /// Sends the remaining requests, and reads all replies.
+    /// Sends the remaining requests and reads all replies.
     pub(super) fn settle(&mut self) -> Result<(), String> {
         let begun_at = Instant::now();
         while !self.due.is_empty() {
@@ -157,7 +160,7 @@ impl Target {
                     self.refused.push(Refused { key: it.key, reason: TOO_LARGE.to_owned() });
                 } else {
                     let name = it.key.escape_ascii();
-                    return Err(format!("{} refuses {name}: {text}", self.address));
+                    return Err(format!("{} rejected {name}: {text}", self.address));
                 }
             }
             (self.requests, self.due) = (requests, due);
@@ -174,7 +177,7 @@ impl Target {
         written.map_err(|error| format!("{}: {error}", self.address))
     }
 
-    /// Sends one request, while no other is under way.
+    /// Sends one request and returns its reply. No other request may be in flight.
     pub(super) fn ask(&mut self, words: &[&[u8]]) -> Result<Value, String> {
         encode_command(&mut self.requests, words);
         self.write()?;
@@ -188,7 +191,7 @@ impl Target {
     }
 }
 
-/// Connects to a node as a client, and logs in.
+/// Connects to a node's client port and authenticates.
 pub(super) fn open(address: &str) -> Result<Box<dyn Wire>, String> {
     let (user, mut stream) = connect(address, "tls://", Some(PATIENCE))?;
     if let Ok(password) = std::env::var("GRIDKV_PASSWORD") {
@@ -202,20 +205,18 @@ pub(super) fn open(address: &str) -> Result<Box<dyn Wire>, String> {
     Ok(stream)
 }
 
-/// The reply of a node to `INFO server`.
+/// Returns a node's reply to `INFO server`.
 pub(super) fn server_info(address: &str) -> Result<String, String> {
     let mut stream = open(address)?;
     stream.write_all(b"INFO server\r\n").map_err(|error| format!("{address}: {error}"))?;
     match next_reply(&mut stream, &mut Vec::new()) {
         Ok(Value::Bulk(text)) => Ok(String::from_utf8_lossy(&text).into_owned()),
         Ok(Value::Error(text)) => Err(format!("{address}: {}", String::from_utf8_lossy(&text))),
-        _ => {
-            Err(format!("{address} is no address for clients: an admin address goes after --admin"))
-        }
+        _ => Err(format!("{address} is not a client address; pass an admin address with --admin")),
     }
 }
 
-/// Reads the next reply, of which `received` has the first bytes.
+/// Reads the next reply. `received` holds bytes that have already been read.
 fn next_reply(stream: &mut Box<dyn Wire>, received: &mut Vec<u8>) -> Result<Value, String> {
     let mut scanner = ReplyScanner::new();
     let mut chunk = [0; 16 << 10];
@@ -226,7 +227,7 @@ fn next_reply(stream: &mut Box<dyn Wire>, received: &mut Vec<u8>) -> Result<Valu
             return Ok(parsed.expect("the reply is complete").0);
         }
         match stream.read(&mut chunk) {
-            Ok(0) => return Err("the node has closed the connection".to_owned()),
+            Ok(0) => return Err("the node closed the connection".to_owned()),
             Ok(len) => received.extend_from_slice(&chunk[..len]),
             Err(error) => return Err(error.to_string()),
         }

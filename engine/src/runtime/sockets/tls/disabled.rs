@@ -76,7 +76,7 @@ impl Secure {
 }
 
 pub(crate) fn identify(_: &TlsConfig) -> Result<Identity, String> {
-    Err("this program was built without TLS".to_owned())
+    Err("gridkv was built without TLS".to_owned())
 }
 
 pub(crate) fn names(secure: &Secure, _: CertificateUser) -> Vec<String> {
@@ -84,5 +84,5 @@ pub(crate) fn names(secure: &Secure, _: CertificateUser) -> Vec<String> {
 }
 
 pub(crate) fn nodes(_: &NodeIdentity) -> Result<Nodes, OpenError> {
-    Err(wrong("cluster_security", "this program was built without TLS"))
+    Err(wrong("cluster_security", "gridkv was built without TLS"))
 }

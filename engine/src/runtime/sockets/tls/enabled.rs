@@ -7,18 +7,18 @@ pub(crate) use gridkv_net::tls::{Identity, Nodes, Secure};
 use crate::config::{CertificateUser, ClientCertificates, TlsConfig};
 use crate::error::OpenError;
 
-/// Reads the node's certificate and key.
+/// Loads the node's certificate and key.
 ///
 /// # Errors
 ///
-/// The problem with the options or the files.
+/// Describes the problem with the options or the files.
 pub(crate) fn identify(config: &TlsConfig) -> Result<Identity, String> {
     let asks_clients = config.client_certificates != ClientCertificates::Off;
     if config.certificate.as_os_str().is_empty() || config.key.as_os_str().is_empty() {
-        return Err("tls_cert and tls_key are needed".to_owned());
+        return Err("tls_cert and tls_key are required".to_owned());
     }
     if asks_clients && config.clients.is_none() {
-        return Err("tls_clients needs tls_ca: who signs their certificates".to_owned());
+        return Err("tls_clients needs tls_ca to verify client certificates".to_owned());
     }
     Identity::open(Files {
         certificate: config.certificate.clone(),
@@ -28,7 +28,7 @@ pub(crate) fn identify(config: &TlsConfig) -> Result<Identity, String> {
     })
 }
 
-/// The names in a client's certificate that may be the name of a user.
+/// Returns the names in a client's certificate that may identify a user.
 pub(crate) fn names(secure: &Secure, wanted: CertificateUser) -> Vec<String> {
     match wanted {
         CertificateUser::Off => Vec::new(),
@@ -38,7 +38,7 @@ pub(crate) fn names(secure: &Secure, wanted: CertificateUser) -> Vec<String> {
 }
 
 /// Builds the TLS configuration for connections between nodes.
-#[expect(clippy::unnecessary_wraps, reason = "without TLS it fails")]
+#[expect(clippy::unnecessary_wraps, reason = "fails in builds without TLS")]
 pub(crate) fn nodes(identity: &NodeIdentity) -> Result<Nodes, OpenError> {
     Ok(Nodes::new(identity.secret(), &identity.public().0))
 }

@@ -1,4 +1,4 @@
-//! Each request ends, whatever the disks and the other cores do.
+//! Every request completes, regardless of what the disks and the other cores do.
 
 use crate::standalone::node::Node;
 

@@ -1,4 +1,5 @@
-//! When all clients have their answers or have gone with their cores, no key stays locked and nothing waits.
+//! Once every client has received its replies or has stopped with its core, no key remains locked
+//! and no request is waiting.
 
 use crate::standalone::node::Node;
 

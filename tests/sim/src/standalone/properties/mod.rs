@@ -1,4 +1,5 @@
-//! What must hold on one node. A `check` judges one operation, and returns whether there was something to judge.
+//! The properties of a standalone node. Each `check` function checks one operation and returns
+//! whether the property applied to it.
 
 mod each_request_ends;
 mod lock_without_holder_is_free;

@@ -1,4 +1,5 @@
-//! A read sees each write that was acknowledged or read before it, and none that was refused or removed.
+//! A read sees every write that was acknowledged or read before it, and no write that was rejected
+//! or removed.
 
 use crate::standalone::history::{Action, Entry, History, Verdict};
 

@@ -1,4 +1,4 @@
-//! Of two keys that are renamed to each other, a read finds exactly one.
+//! When a value is renamed back and forth between two keys, a read finds exactly one of them.
 
 use crate::standalone::history::{Action, Entry, History, Verdict};
 

@@ -1,4 +1,5 @@
-//! The requests of a connection are answered in their order, and those on one key also run in it.
+//! Replies on a connection are sent in request order, and requests for the same key also execute in
+//! that order.
 
 use crate::standalone::history::{Entry, History, Verdict};
 

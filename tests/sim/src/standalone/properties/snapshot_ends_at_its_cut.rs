@@ -1,4 +1,5 @@
-//! A restored snapshot has no write that began after its cut. In all else it is judged like a read of each key.
+//! A restored snapshot contains no write that started after its cut. In all other respects it is
+//! checked like a read of each key.
 
 use crate::standalone::history::{Action, Entry, History};
 

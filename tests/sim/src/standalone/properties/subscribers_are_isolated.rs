@@ -1,9 +1,11 @@
-//! A subscriber receives the messages of each publishing core in order and without gaps. A bystander is never
-//! disconnected, and its messages are not held up by subscribers that read slowly or not at all.
+//! A subscriber receives the messages of each publishing core in order and without gaps. A
+//! bystander is never disconnected, and its messages are not delayed by slow or stalled
+//! subscribers.
 
 use crate::standalone::fanout::Subscriber;
 
-/// The most rounds that a bystander waits for a message. Only the CPU time for the backlog of its core counts.
+/// Maximum number of rounds that a bystander waits for a message. The only allowed delay is the CPU
+/// time for its core's backlog.
 pub(in crate::standalone) const DELAY_ROUNDS_MAX: usize = 40;
 
 /// Consumes the complete messages that a subscriber has read by `round`.

@@ -1,4 +1,5 @@
-//! A read of several keys sees each transaction in all of them or in none, also beside flushes, eviction and expiry.
+//! A multi-key read sees each transaction in all of its keys or in none, even concurrently with
+//! flushes, eviction and expiry.
 
 use crate::standalone::history::{Action, Entry, History, Verdict};
 
@@ -9,7 +10,7 @@ pub(super) fn check(history: &History, read: &Entry) -> bool {
     let shard = |key: &String| history.layout.shard_of(crate::token_of(key.as_bytes()));
     for (index, (key, list)) in read.values().enumerate() {
         for (other_key, other_list) in read.values().take(index) {
-            // A transaction without an answer is whole on each shard.
+            // A transaction with an unknown outcome is only atomic within each shard.
             let is_whole =
                 |it: &Entry| it.verdict != Verdict::Unknown || shard(key) == shard(other_key);
             let is_joint = |number: &usize| {
@@ -18,7 +19,7 @@ pub(super) fn check(history: &History, read: &Entry) -> bool {
             let [a, b] = [list, other_list]
                 .map(|list| list.iter().copied().filter(is_joint).collect::<Vec<_>>());
             let removals: Vec<&Entry> = history.removals(key, read).collect();
-            // A part of a transaction may also have taken the expiry from one key.
+            // A partially applied transaction may also have cleared the expiry time of one key.
             let is_torn =
                 |it: &Entry| it.action == Action::Append && it.keys.len() > 1 && !is_whole(it);
             let expires_alone = removals.iter().any(|it| it.action == Action::AppendExpiring)

@@ -1,4 +1,4 @@
-//! A walk shows each key once that was there all the time, and no key twice.
+//! A scan returns every key that existed throughout the scan, and returns no key twice.
 
 use crate::standalone::history::{Action, Entry, History};
 

@@ -1,4 +1,5 @@
-//! A request for n keys costs at most a multiple of n in reads, lookups and turns, and few messages.
+//! A request for n keys takes O(n) disk reads, lookups and event loop iterations, and only a few
+//! messages.
 
 use gridkv_core::resp::Value;
 
@@ -9,7 +10,8 @@ use crate::standalone::{SharedNode, serve};
 
 const READ_BY_SCRIPT: &str = "EVAL return\tredis.call('get',KEYS[1]) 1";
 
-/// Reads of disks, lookups in stores, turns, and batches between cores.
+/// Returns the numbers of disk reads, store lookups, event loop iterations, and batches between
+/// cores.
 fn costs(node: &Node) -> [u64; 4] {
     let stats =
         node.cores.iter().flatten().flat_map(|core| core.shards.iter()).map(|it| it.stats());
@@ -22,7 +24,8 @@ fn costs(node: &Node) -> [u64; 4] {
     ]
 }
 
-/// Lets some clients read all keys in one way, at the same time, on a node that does nothing else.
+/// Runs concurrent clients that read all keys with one kind of request on an otherwise idle node,
+/// and checks the cost.
 pub(in crate::standalone) fn work_is_bounded(node: &SharedNode) {
     let (options, before) = (node.borrow().options, costs(&node.borrow()));
     let kind = ["MULTI", "scripts", "MGET", "walk"][node.borrow_mut().rng.usize(..4)];
@@ -45,7 +48,7 @@ pub(in crate::standalone) fn work_is_bounded(node: &SharedNode) {
     });
     let node = &mut *node.borrow_mut();
     let (key_count, core_count) = (options.filler_count as u64, options.layout.core_count as u64);
-    // Records that were read one after the other would take several turns each.
+    // Reading records sequentially would take several iterations each and exceed this bound.
     let turn_count = if kind == "walk" { 400 + 4 * key_count } else { 200 + key_count };
     let bounds = [
         ("reads", 30 + 2 * key_count),

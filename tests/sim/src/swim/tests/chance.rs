@@ -1,10 +1,10 @@
-//! Arbitrary faults for a cluster that has to recover.
+//! Randomized test: a cluster must recover from arbitrary faults.
 
 use std::net::SocketAddr;
 
 use super::*;
 
-/// A cluster under faults, with the state needed to end them.
+/// A cluster under fault injection, with the state needed to undo the faults.
 struct Trouble {
     simulation: Simulation,
     rng: fastrand::Rng,
@@ -27,7 +27,7 @@ impl Trouble {
         self.seeds.len()
     }
 
-    /// Starts a node: at its own address or another, with the right time or a clock set back.
+    /// Starts a node, sometimes at a different address and sometimes with its clock set back.
     fn start(&mut self, node: usize) {
         let address = if self.rng.u32(0..4) == 0 {
             Simulation::address(node + 100 * self.rng.usize(1..5))
@@ -75,7 +75,7 @@ impl Trouble {
         self.is_paused[node] = false;
     }
 
-    /// Ends all faults. Some node runs at the address of a seed, as in any cluster.
+    /// Stops all faults, and ensures that some node runs at a seed address, as in any real cluster.
     fn end(&mut self) {
         self.simulation.heal();
         self.simulation.set_loss(0);
@@ -95,7 +95,8 @@ impl Trouble {
     }
 }
 
-/// Runs a cluster under all kinds of faults for two minutes, then without: it must agree, and be quiet.
+/// Injects random faults for about two minutes. Afterwards the cluster must converge and send only
+/// its regular traffic.
 fn a_cluster_mends_after_faults(seed: u64) {
     let mut trouble = Trouble::new(seed);
     for _ in 0..40 {
@@ -116,7 +117,7 @@ fn a_cluster_mends_after_faults(seed: u64) {
     let after = simulation.stats();
     let probes = after.probe_count - before.probe_count;
     let datagrams = after.datagram_out_count - before.datagram_out_count;
-    // Besides probes, the nodes may still probe the dead that they remember.
+    // In addition to regular probes, nodes may still probe dead members that they remember.
     assert!(datagrams <= 2 * probes + 40, "seed {seed}: {datagrams} for {probes} probes");
 }
 

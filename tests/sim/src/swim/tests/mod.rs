@@ -1,4 +1,4 @@
-//! Whole clusters on a simulated network: one story each.
+//! SWIM scenarios for whole clusters on a simulated network.
 
 mod chance;
 
@@ -43,7 +43,7 @@ fn killed_node_is_dead_within_three_seconds() {
     assert!(worst > SECOND, "{worst:?} leaves no time to refute");
 }
 
-/// A flood of forged datagrams, or a firewall, may keep away all datagrams, but not what links carry.
+/// A flood of forged datagrams, or a firewall, may block all datagrams without affecting TCP links.
 #[test]
 fn members_without_datagrams_live_by_their_links() {
     for (seed, count) in [(0, 3), (1, 3), (2, 5), (3, 12)] {
@@ -53,7 +53,7 @@ fn members_without_datagrams_live_by_their_links() {
         simulation.set_loss(100);
         simulation.run_for(SECOND * 120);
         assert_eq!(deaths(&simulation.take_happenings()), 0, "seed {seed}");
-        // A process that stands still keeps its connections, and is found all the same.
+        // A paused process keeps its connections open, but must still be detected.
         simulation.pause(count - 1);
         let others = |it: &Simulation| {
             (0..count - 1).all(|node| it.sees(node, count - 1) == Some(State::Dead))
@@ -72,7 +72,7 @@ fn idle_cluster_sends_only_probes_and_exchanges() {
     let after = simulation.stats();
     let probes = after.probe_count - before.probe_count;
     assert!(probes <= 3 * 60_000 / 350 + 3);
-    // One ping and one ack per probe, and hardly another datagram.
+    // Expect one ping and one ack per probe, and almost no other datagrams.
     let datagrams = after.datagram_out_count - before.datagram_out_count;
     assert!(datagrams <= 2 * probes + 3);
     let exchanges = after.exchange_out_count - before.exchange_out_count;
@@ -93,7 +93,7 @@ fn one_joins_through_any_member() {
 #[test]
 fn order_in_which_nodes_start_does_not_matter() {
     let mut simulation = Simulation::new(Options::lan(3));
-    // The seed of both starts an hour after them.
+    // The seed of both nodes starts an hour after they do.
     for _ in 0..2 {
         let node = simulation.add();
         simulation.input(node, Input::Join(&[Simulation::address(2)]));
@@ -132,7 +132,8 @@ fn partition_heals_by_itself_and_kills_nobody_again() {
         assert_eq!(simulation.sees(count - 1, 0), Some(State::Dead));
         simulation.heal();
         simulation.take_happenings();
-        // Each of the dead is probed once in some intervals; the first that answers brings the rest.
+        // Each dead member is probed once every few intervals. The first one to reply reveals the
+        // rest.
         agrees(&mut simulation, Config::lan().exchange_interval * 2);
         assert_eq!(deaths(&simulation.take_happenings()), 0, "of {count}");
     }
@@ -162,7 +163,7 @@ fn partition_that_outlasts_memory_heals_through_the_seeds() {
     agrees(&mut simulation, SECOND * 10);
 }
 
-/// A node that forgot all and is forgotten comes back without seeds.
+/// A node that has forgotten all members, and has been forgotten by them, rejoins without seeds.
 #[test]
 fn forgotten_node_returns_without_seeds() {
     let config = Config { forget_after: SECOND * 30, ..Config::lan() };
@@ -178,7 +179,7 @@ fn forgotten_node_returns_without_seeds() {
     agrees(&mut simulation, Config::lan().exchange_interval * 3);
 }
 
-/// A node restarts at once at its own or another address.
+/// A node restarts immediately, at the same or a different address.
 #[test]
 fn node_restarts_at_any_address() {
     for (seed, address) in [(7, 2), (8, 9)] {
@@ -218,7 +219,7 @@ fn node_returns_with_an_earlier_clock() {
     }
 }
 
-/// A node that was asleep believes nobody dead and is taken back.
+/// A resumed node declares no other node dead, and is readmitted.
 #[test]
 fn paused_node_blames_nobody_and_returns() {
     for seed in 10..20 {
@@ -295,7 +296,7 @@ fn leave_is_known_quickly_and_is_no_death() {
     assert_eq!(deaths(&simulation.take_happenings()), 0);
 }
 
-/// Of two processes with one identity the later is told.
+/// If two processes share an identity, the later one is notified of the conflict.
 #[test]
 fn later_duplicate_identity_is_told() {
     for loss_percent in [0, 20] {
@@ -308,7 +309,7 @@ fn later_duplicate_identity_is_told() {
         let told = conflicts(&simulation.take_happenings());
         assert!(!told.is_empty());
         assert!(told.iter().all(|it| *it == (duplicate, Simulation::address(2))), "{told:?}");
-        // The driver stops the later process, and the first one is a member again.
+        // The driver stops the later process, after which the first one is a member again.
         simulation.kill(duplicate);
         agrees(&mut simulation, SECOND * 30);
     }
@@ -320,7 +321,7 @@ fn two_hundred_nodes_agree_soon() {
     assert!(joined.agreed_after < SECOND * 20, "{joined:?}");
 }
 
-/// A tenth of all datagrams may be lost without a death.
+/// With 10% datagram loss, no node is declared dead.
 #[test]
 fn ten_percent_loss_kills_nobody() {
     for seed in 27..32 {
@@ -346,7 +347,8 @@ fn one_seed_is_one_story() {
     assert_ne!(run(1), run(2));
 }
 
-/// Gossip alone would take a minute for a thousand nodes: a datagram holds some thirty claims.
+/// Gossip alone would take a minute for a thousand nodes, because a datagram holds only about 30
+/// updates.
 #[test]
 fn mass_start_converges_in_seconds() {
     let joined = join(Options::lan(25), 150);

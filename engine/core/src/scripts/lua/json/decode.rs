@@ -5,7 +5,7 @@ use mlua::{Error, LuaString, Result, Table, Value};
 use super::super::native::Call;
 use super::{Settings, Switch};
 
-/// Bounds the references that are held outside of the interpreter if a script raises `decode_max_depth`.
+/// Bounds the references held outside the interpreter if a script raises `decode_max_depth`.
 const DEPTH_MAX: usize = 100_000;
 
 enum Token {
@@ -29,7 +29,7 @@ struct Decoder<'a> {
     settings: &'a Settings,
     text: &'a [u8],
     position: usize,
-    /// Where the last token begins, or where it is invalid.
+    /// The position at which the last token starts or became invalid.
     token_at: usize,
 }
 
@@ -56,7 +56,8 @@ pub(super) fn decode(call: &Call<'_>, text: &[u8], settings: &Settings) -> Resul
             }
             other => return Err(decoder.expected("value", &other)),
         };
-        // Stores the value in its table, and that in its own if it ends here.
+        // Store the value in its table. If that completes the table, repeat for the enclosing
+        // table.
         loop {
             token = decoder.token()?;
             let Some(Open { table, key, len }) = open.last_mut() else {
@@ -80,7 +81,7 @@ pub(super) fn decode(call: &Call<'_>, text: &[u8], settings: &Settings) -> Resul
                     break;
                 }
                 (Token::Mark(b'}'), Some(_)) | (Token::Mark(b']'), None) => {
-                    value = Value::Table(open.pop().expect("it was just used").table);
+                    value = Value::Table(open.pop().expect("a table is open").table);
                 }
                 (_, Some(_)) => return Err(decoder.expected("comma or object end", &token)),
                 (_, None) => return Err(decoder.expected("comma or array end", &token)),
@@ -224,7 +225,8 @@ impl Decoder<'_> {
     }
 }
 
-/// The length of the digits, fraction and exponent at the start of `text`; 0 if there is no digit.
+/// Returns the length of the digits, fraction and exponent at the start of `text`, or 0 if there is
+/// no digit.
 fn numeral_len(text: &[u8], radix: u32) -> usize {
     let digits_end = |start: usize, radix| {
         start + text.iter().skip(start).take_while(|it| char::from(**it).is_digit(radix)).count()
@@ -245,7 +247,8 @@ fn numeral_len(text: &[u8], radix: u32) -> usize {
     Some(digits_end(exponent_at, 10)).filter(|it| *it > exponent_at).unwrap_or(end)
 }
 
-/// The character of the `\uXXXX` or surrogate pair at the start of `text`, and the length of the escape.
+/// Decodes the `\uXXXX` escape or surrogate pair at the start of `text`. Returns the character and
+/// the length of the escape.
 fn unicode_escape(text: &[u8]) -> Option<(char, usize)> {
     let unit = |at: usize| {
         let digits = text.get(at..at + 6)?.strip_prefix(b"\\u")?;

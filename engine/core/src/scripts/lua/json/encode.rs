@@ -5,7 +5,8 @@ use mlua::{Error, Result, Table, Value};
 use super::super::native::{Call, format_number, number_of, type_name};
 use super::{Settings, Switch};
 
-/// Upper bounds for the memory that an open table and each of its keys take outside of the interpreter's limit.
+/// Upper bounds on the memory that an open table and each of its keys use outside the interpreter's
+/// limit.
 const LEVEL_BYTES: usize = 256;
 const KEY_BYTES: usize = 64;
 
@@ -23,7 +24,7 @@ struct Encoder<'a> {
     settings: &'a Settings,
     out: Vec<u8>,
     open: Vec<Open>,
-    /// The number of keys in `open`. A table that contains itself is there once for each level.
+    /// The number of keys in `open`. A table that contains itself is counted once per level.
     key_count: usize,
 }
 
@@ -94,7 +95,8 @@ impl Encoder<'_> {
         Ok(())
     }
 
-    /// Closes the finished tables, and writes what precedes the next element. `None` at the end.
+    /// Closes the finished tables, writes the separator and key of the next element, and returns
+    /// its value. Returns `None` at the end.
     fn next_element(&mut self) -> Result<Option<Value>> {
         while let Some(done) = self.open.pop_if(|open| open.written_count == open.len) {
             self.out.push(if done.keys.is_some() { b'}' } else { b']' });

@@ -1,7 +1,8 @@
-//! The library `cjson`: JSON with the rules and error messages of Lua CJSON 2.1, which Valkey has.
+//! The Lua library `cjson`: JSON with the rules and error messages of Lua CJSON 2.1, as in Valkey.
 //!
-//! A strict JSON library does not fit: strings are arbitrary bytes, numbers are whatever `strtod` reads, and scripts
-//! match on the messages. Neither direction recurses, because 1,000 levels are allowed.
+//! A strict JSON library would not be compatible: strings are arbitrary bytes, numbers are whatever
+//! `strtod` accepts, and scripts match on the error messages. Neither encoding nor decoding
+//! recurses, because 1,000 levels of nesting are allowed.
 
 mod decode;
 mod encode;

@@ -29,9 +29,9 @@ use super::doctor::allowed_memory_bytes;
 use super::target::{Refused, TOO_LARGE, Target};
 use super::{flag, random, required, say};
 
-/// The number of bytes of a skipped key that are printed.
+/// Maximum number of bytes printed of a skipped key.
 const SHOWN_KEY_BYTES_MAX: usize = 1 << 10;
-/// The largest value of Redis, in bytes.
+/// The maximum value size of Redis, in bytes.
 const VALUE_BYTES_MAX: usize = 512 << 20;
 
 pub(super) fn command() -> Command {
@@ -93,7 +93,7 @@ fn import(path: &Path, address: &str, database: Option<u64>) -> Result<Report, S
     let replayed_count = source.parts().iter().map(|part| part.command_count).sum();
     let recovered = replay(&source, value_bytes_max, replayed_count)?;
     let mut import = Import {
-        // A second connection, because the node may close one that is idle during a long replay.
+        // Reconnect, because the node may close a connection that is idle during a long replay.
         target: Target::connect(address)?,
         database,
         now: now(),
@@ -144,10 +144,11 @@ fn replay(
     Ok(replay.finish())
 }
 
-/// Writes keys to the node, and reports those that it skips.
+/// Writes keys to the node and reports the skipped ones.
 struct Import {
     target: Target,
-    /// The database that the user has chosen. Without one, keys outside of database 0 count as skipped.
+    /// The database selected with `--database`. If `None`, keys outside database 0 count as
+    /// skipped.
     database: Option<u64>,
     now: WallTime,
     report: Report,
@@ -203,7 +204,7 @@ impl Import {
         Ok(())
     }
 
-    /// Reports what is skipped apart from keys.
+    /// Reports skipped data other than keys.
     fn report_other_data(&mut self, source: &Source, recovered: &Recovered) {
         for name in recovered.libraries() {
             self.skip("function library", &format!("function library {name:?}"));

@@ -18,7 +18,7 @@ pub(super) struct Source {
     pub(super) touched: TouchedKeys,
     /// The function libraries in the dump.
     pub(super) libraries: Vec<String>,
-    /// Whether the last file ends within a command or a transaction, which is then ignored.
+    /// True if the last file ends in the middle of a command or transaction, which is then ignored.
     pub(super) is_truncated: bool,
 }
 
@@ -27,9 +27,9 @@ pub(super) struct Part {
     path: PathBuf,
     file: File,
     len: u64,
-    /// The length of the dump in bytes; 0 without one.
+    /// The length of the dump in bytes, or 0 if the file has none.
     dump_len: u64,
-    /// The number of commands, without those of an unfinished transaction.
+    /// The number of commands, excluding those of an unfinished transaction.
     pub(super) command_count: usize,
 }
 
@@ -38,11 +38,12 @@ fn failed(path: &Path, problem: impl std::fmt::Display) -> String {
 }
 
 impl Source {
-    /// Opens and validates all files that `path` stands for. Reads each once.
+    /// Opens and validates all files that `path` refers to, reading each once.
     ///
     /// # Errors
     ///
-    /// A message naming the file if one is missing or corrupt, or if `path` is only a part of a multi-part log.
+    /// Returns a message that names the file if one is missing or corrupt, or if `path` is only one
+    /// part of a multi-part log.
     pub(super) fn open(path: &Path) -> Result<Self, String> {
         let paths = resolve(path)?;
         let parts = paths.into_iter().map(Part::open).collect::<Result<Vec<_>, _>>()?;
@@ -130,7 +131,7 @@ impl Part {
         Ok(BufReader::with_capacity(1 << 20, (&self.file).take(self.len - offset)))
     }
 
-    /// Calls `visit` with the words of each complete command.
+    /// Calls `visit` with the arguments of each complete command.
     pub(super) fn for_each_command(
         &self,
         mut visit: impl FnMut(Vec<Vec<u8>>) -> Result<(), String>,
@@ -141,7 +142,8 @@ impl Part {
     }
 }
 
-/// Opens a file and returns its length. Checks its type first, because opening a FIFO blocks.
+/// Opens a file and returns it with its length. Checks the file type first, because opening a FIFO
+/// blocks.
 fn open_regular(path: &Path) -> io::Result<(File, u64)> {
     if !std::fs::metadata(path)?.is_file() {
         return Err(io::Error::other("not a regular file; the input is read more than once"));
@@ -151,7 +153,7 @@ fn open_regular(path: &Path) -> io::Result<(File, u64)> {
     Ok((file, len))
 }
 
-/// The files to read for a directory, a manifest or a single file, in order.
+/// Resolves a directory, manifest or single file to the ordered list of files to read.
 fn resolve(path: &Path) -> Result<Vec<PathBuf>, String> {
     let name = path.as_os_str().as_bytes();
     if path.is_dir() {
@@ -179,7 +181,7 @@ fn manifests_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut manifests = Vec::new();
     for entry in std::fs::read_dir(directory)? {
         let name = entry?.file_name();
-        // The servers write a new manifest under a temporary name.
+        // Redis and Valkey write a new manifest under a temporary name.
         if name.as_bytes().ends_with(b".manifest") && !name.as_bytes().starts_with(b"temp-") {
             manifests.push(directory.join(name));
         }
