@@ -155,9 +155,9 @@ fn redis(socket: &std::path::Path) -> Option<Store> {
 fn row(name: &str, mut round: impl FnMut() -> Result<Vec<f64>>) -> Result<()> {
     let rounds = (0..ROUNDS).map(|_| round()).collect::<Result<Vec<_>>>()?;
     let median = |column: usize| {
-        let mut figures: Vec<f64> = rounds.iter().map(|round| round[column]).collect();
-        figures.sort_by(f64::total_cmp);
-        format!(" {:.0} |", figures[ROUNDS / 2])
+        let mut samples: Vec<f64> = rounds.iter().map(|round| round[column]).collect();
+        samples.sort_by(f64::total_cmp);
+        format!(" {:.0} |", samples[ROUNDS / 2])
     };
     println!("| {name} |{}", (0..rounds[0].len()).map(median).collect::<String>());
     Ok(())
@@ -194,7 +194,7 @@ struct Load {
 }
 
 /// Measures throughput in thousands of calls per second.
-fn rate(store: &Store, load: Load) -> Result<f64> {
+fn throughput(store: &Store, load: Load) -> Result<f64> {
     let started = Instant::now();
     let run = || -> Result<f64> {
         let (mut call, mut rng, mut count) = (store()?, Rng::new(), 0_u32);
@@ -227,7 +227,7 @@ fn threads() -> Result<()> {
         [("1 thread reads", 1, 0), ("8 threads read", 8, 0), ("8 threads, 5 % writes", 8, 5)]
     {
         let load = Load { thread_count, write_percent, key_count: KEY_COUNT };
-        quiet_and_busy(name, || stores.iter().map(|(_, store)| rate(store, load)).collect())?;
+        quiet_and_busy(name, || stores.iter().map(|(_, store)| throughput(store, load)).collect())?;
     }
     Ok(())
 }
@@ -318,9 +318,9 @@ fn large() -> Result<()> {
     for thread_count in [1, 8] {
         let load = Load { thread_count, write_percent: 0, key_count };
         quiet_and_busy(&format!("threads: {thread_count}"), || {
-            let (before, shared) = (hit_count()?, rate(&gridkv(&with), load)?);
+            let (before, shared) = (hit_count()?, throughput(&gridkv(&with), load)?);
             let percent = (hit_count()? - before) / (shared * 10.0 * TIME.as_secs_f64());
-            Ok(vec![shared, rate(&gridkv(&without), load)?, percent])
+            Ok(vec![shared, throughput(&gridkv(&without), load)?, percent])
         })?;
     }
     Ok(())

@@ -91,7 +91,7 @@ fn timed<E>(
 }
 
 /// Adapts an infallible call to the signature that `timed` expects.
-fn sure(mut call: impl FnMut(&[u8])) -> impl FnMut(&[u8]) -> Result<(), Error> {
+fn infallible(mut call: impl FnMut(&[u8])) -> impl FnMut(&[u8]) -> Result<(), Error> {
     move |key| {
         call(key);
         Ok(())
@@ -189,16 +189,16 @@ fn call_others(keys: &[Vec<u8>], note: &mut dyn FnMut(&str, Latencies)) -> Resul
     let map = DashMap::new();
     keys.iter().for_each(|key| drop(map.insert(key.clone(), VALUE.to_vec())));
     let get = |key: &[u8]| drop(black_box(map.get(key).map(|value| value.clone())));
-    note("dashmap: get", timed(keys, sure(get))?);
+    note("dashmap: get", timed(keys, infallible(get))?);
     let set = |key: &[u8]| drop(map.insert(key.to_vec(), VALUE.to_vec()));
-    note("dashmap: set", timed(keys, sure(set))?);
+    note("dashmap: set", timed(keys, infallible(set))?);
 
     let cache = moka::sync::Cache::new(10 * KEY_COUNT as u64);
     keys.iter().for_each(|key| cache.insert(key.clone(), VALUE.to_vec()));
     let get = |key: &[u8]| drop(black_box(cache.get(key)));
-    note("moka: get", timed(keys, sure(get))?);
+    note("moka: get", timed(keys, infallible(get))?);
     let set = |key: &[u8]| cache.insert(key.to_vec(), VALUE.to_vec());
-    note("moka: set", timed(keys, sure(set))?);
+    note("moka: set", timed(keys, infallible(set))?);
 
     let table: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("items");
     let database = redb::Builder::new().create_with_backend(InMemoryBackend::new())?;

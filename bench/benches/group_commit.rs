@@ -25,7 +25,7 @@ use std::path::Path;
 use std::time::{Duration, Instant as Clock};
 
 use criterion::{BenchmarkId, Criterion, Throughput};
-use gridkv::storage::disk::{Faults, IoPort, SharedRoom, SimulatedDisk, probe};
+use gridkv::storage::disk::{Faults, IoPort, SharedSpace, SimulatedDisk, probe};
 use gridkv::storage::file::{FileStorage, Setup};
 use gridkv::storage::{
     DiskOptions, Durability, Error, Eviction, Options, Registry, Storage, Tombstones,
@@ -133,7 +133,7 @@ fn simulated() -> Shard {
         durability: Durability::Commit,
         segment_bytes: SEGMENT_BYTES,
         scrub_interval: Duration::ZERO,
-        room: SharedRoom::default(),
+        space: SharedSpace::default(),
         directory: "simulated".to_owned(),
     };
     let disk = SimulatedDisk::new(1, Faults::NONE);
@@ -152,7 +152,7 @@ fn on_disk(directory: &Path) -> Shard {
         segment_bytes: SEGMENT_BYTES,
         scrub_interval: Duration::ZERO,
         sync_method,
-        room: SharedRoom::default(),
+        space: SharedSpace::default(),
     };
     let store = Registry::default().open("file", &options(Some(disk)));
     Shard::new(store.expect("the directory is empty"), Some(io))

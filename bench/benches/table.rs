@@ -52,11 +52,11 @@ fn key(index: u64) -> Key {
 
 /// The baseline: a directory indexed by the top 11 bits of the token, with key and value in one
 /// boxed slice.
-struct Plain {
+struct Baseline {
     directory: Vec<HashTable<Box<[u8]>>>,
 }
 
-impl Plain {
+impl Baseline {
     fn slot(token: Token) -> (usize, u64) {
         (usize::try_from(token.0 >> 53).expect("eleven bits"), token.0.rotate_left(11))
     }
@@ -75,7 +75,7 @@ impl Plain {
     }
 }
 
-fn see(value: &[u8]) -> usize {
+fn touch(value: &[u8]) -> usize {
     usize::from(value[0] & value[value.len() - 1])
 }
 
@@ -148,7 +148,8 @@ impl Filled {
     fn get_nanos(&mut self) -> f64 {
         let Self { store, keys, .. } = self;
         time(|| {
-            let get = |key: &Key| found(store.get(token_of(key), key, NOW)).map(|it| see(it.value));
+            let get =
+                |key: &Key| found(store.get(token_of(key), key, NOW)).map(|it| touch(it.value));
             keys.iter().filter_map(get).sum()
         })
     }
@@ -172,9 +173,9 @@ fn measured(name: &str) -> [f64; 3] {
     let output = Command::new(program).arg(name).output().expect("the child process starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let text = String::from_utf8(output.stdout).expect("the output is UTF-8");
-    let figures: Vec<f64> =
-        text.split_whitespace().map(|figure| figure.parse().expect("a number")).collect();
-    figures.try_into().expect("the child prints three numbers")
+    let values: Vec<f64> =
+        text.split_whitespace().map(|value| value.parse().expect("a number")).collect();
+    values.try_into().expect("the child prints three numbers")
 }
 
 fn compare_tagged_with_others() {
@@ -193,15 +194,15 @@ fn main() {
         Some(UNTAGGED) => measure_filled(untagged_key),
         Some(TAGGED) => measure_filled(tagged_key),
         _ => {
-            compare_with_the_plain_shape();
+            compare_with_baseline();
             compare_tagged_with_others();
         }
     }
 }
 
-fn compare_with_the_plain_shape() {
+fn compare_with_baseline() {
     let mut table = open();
-    let mut plain = Plain { directory: (0..2_048).map(|_| HashTable::new()).collect() };
+    let mut plain = Baseline { directory: (0..2_048).map(|_| HashTable::new()).collect() };
     let version = Version { timestamp: Timestamp(1), node: NodeId(1) };
     for index in 0..KEY_COUNT {
         let key = key(index);
@@ -215,9 +216,10 @@ fn compare_with_the_plain_shape() {
     println!("{KEY_COUNT} keys, {GET_COUNT} GETs per round, ns per GET");
     println!("{:>12} {:>12} {:>12} {:>14}", "baseline", "table", "table of 16", "base / table");
     for _ in 0..ROUNDS {
-        let plainly = time(|| keys.iter().filter_map(|key| plain.get(key)).map(see).sum());
+        let plainly = time(|| keys.iter().filter_map(|key| plain.get(key)).map(touch).sum());
         let singly = time(|| {
-            let get = |key: &Key| found(table.get(token_of(key), key, NOW)).map(|it| see(it.value));
+            let get =
+                |key: &Key| found(table.get(token_of(key), key, NOW)).map(|it| touch(it.value));
             keys.iter().filter_map(get).sum()
         });
         let batched = time(|| {
@@ -226,7 +228,7 @@ fn compare_with_the_plain_shape() {
                 let tokens: [Token; BATCH] = std::array::from_fn(|at| token_of(&batch[at]));
                 table.prefetch(&tokens);
                 for (key, token) in batch.iter().zip(tokens) {
-                    seen += found(table.get(token, key, NOW)).map_or(0, |it| see(it.value));
+                    seen += found(table.get(token, key, NOW)).map_or(0, |it| touch(it.value));
                 }
             }
             seen

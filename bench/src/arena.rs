@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use crate::options::{MeasureOptions, ServerOptions, TargetName};
 use crate::proc::ServerProcess;
-use crate::report::{Figures, Rival};
+use crate::report::{Rival, RunMetrics};
 use crate::server::{Running, Side, Values};
 use crate::sweep::knob;
 use crate::target::{self, Preparation};
@@ -117,10 +117,10 @@ impl Arena {
     #[must_use]
     pub fn name(&self, index: usize) -> String {
         let plain = |(contender, _, entry): &(Contender, Workload, Option<Entry>)| {
-            let told = entry.as_ref().and_then(|it| it.preparation.program.clone());
+            let reported = entry.as_ref().and_then(|it| it.preparation.program.clone());
             let program = || contender.side.program().map(str::to_owned);
             let target = || contender.side.to_string();
-            contender.name.clone().or(told).or_else(program).unwrap_or_else(target)
+            contender.name.clone().or(reported).or_else(program).unwrap_or_else(target)
         };
         let name = plain(&self.contenders[index]);
         let same = |all: &[_]| all.iter().filter(|it| plain(it) == name).count();
@@ -138,23 +138,23 @@ impl Arena {
     ///
     /// Returns a message if the target cannot be started or reached. A later failure yields a
     /// partial result instead.
-    pub fn measure(&mut self, index: usize, rate: Option<f64>) -> Result<Figures, String> {
+    pub fn measure(&mut self, index: usize, rate: Option<f64>) -> Result<RunMetrics, String> {
         let measured = interrupt::reason().map_or_else(|| self.try_measure(index, rate), Err);
         // A signal also interrupts blocking calls. Report the signal instead of their error.
         let measured = measured.map_err(|why| interrupt::reason().unwrap_or(why));
         let mut explain = |why: String| {
-            let obituary = self.servers.last_mut().and_then(|it| it.running.await_obituary());
-            let Some(obituary) = obituary else { return why };
+            let exit_report = self.servers.last_mut().and_then(|it| it.running.await_exit_report());
+            let Some(exit_report) = exit_report else { return why };
             self.servers.pop();
-            format!("{why}; {obituary}")
+            format!("{why}; {exit_report}")
         };
-        let mut figures = measured.map_err(&mut explain)?;
-        figures.partial = figures.partial.or_else(interrupt::reason).map(explain);
-        Ok(figures)
+        let mut metrics = measured.map_err(&mut explain)?;
+        metrics.partial = metrics.partial.or_else(interrupt::reason).map(explain);
+        Ok(metrics)
     }
 
-    fn try_measure(&mut self, index: usize, rate: Option<f64>) -> Result<Figures, String> {
-        let name = self.wake(index)?;
+    fn try_measure(&mut self, index: usize, rate: Option<f64>) -> Result<RunMetrics, String> {
+        let name = self.activate(index)?;
         let (contender, workload, entry) = &self.contenders[index];
         let run_number = entry.as_ref().map_or(0, |it| it.run_count);
         let workload = &Workload { run_number, ..workload.clone() };
@@ -180,11 +180,11 @@ impl Arena {
         let measurement = target.measure();
         let (after, seconds) = (self.cpu_seconds(), begun_at.elapsed().as_secs_f64());
         target.rest();
-        let mut figures = Figures::new(&measurement.map_err(text)?);
-        figures.offered_rate = measure.rate;
-        let own = figures.server.as_ref().filter(|it| !is_started && !it.includes_callers);
+        let mut metrics = RunMetrics::new(&measurement.map_err(text)?);
+        metrics.offered_rate = measure.rate;
+        let own = metrics.server.as_ref().filter(|it| !is_started && !it.includes_callers);
         let own = own.map(|it| ServerProcess::of(it.process_ids.clone()));
-        figures.rival = (0..self.contenders.len()).find_map(|other| {
+        metrics.rival = (0..self.contenders.len()).find_map(|other| {
             let is_other = self.entry(other)?.process != own;
             let cpus_busy = (after[other]? - before[other]?) / seconds;
             (is_other && cpus_busy > RIVAL_CPUS_MAX)
@@ -192,7 +192,7 @@ impl Arena {
         });
         let entry = self.contenders[index].2.as_mut().expect("it was set");
         (entry.process, entry.run_count) = (own, run_number + 1);
-        Ok(figures)
+        Ok(metrics)
     }
 
     /// Returns the cumulative CPU time of each contender's server, if it is external and
@@ -204,7 +204,7 @@ impl Arena {
     }
 
     /// Starts or resumes a contender's servers, suspends all others, and returns its target.
-    fn wake(&mut self, index: usize) -> Result<TargetName, String> {
+    fn activate(&mut self, index: usize) -> Result<TargetName, String> {
         let (Contender { side, group, knobs, .. }, workload, _) = &self.contenders[index];
         let in_commands = side.command_placeholders();
         let mut values = knobs.clone();

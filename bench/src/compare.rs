@@ -9,10 +9,10 @@ use serde_json::Value;
 use crate::arena::{Arena, Contender};
 use crate::options::{CompareOptions, MeasureOptions, RunOptions, TargetName};
 use crate::report::{BaselineReport, CompareReport, Comparison, RunReport, SCHEMA, Setting};
-use crate::rounds::{Row, Turn, take_round};
+use crate::rounds::{Procedure, Row, run_round};
 use crate::server::{Side, Values};
 use crate::statistics::Ratio;
-use crate::summary::{Figure, Summary};
+use crate::summary::{Metric, Summary};
 use crate::text;
 
 /// The fields that must match for two saved reports to be comparable.
@@ -50,9 +50,9 @@ fn alternate<const N: usize>(
     round_count: u32,
 ) -> Result<([Row; N], Option<String>), String> {
     let mut rows: [Row; N] = std::array::from_fn(Row::new);
-    let mut turns = (0..round_count).flat_map(|_| 0..N);
-    let partial = turns
-        .find_map(|index| take_round(arena, &mut [&mut rows[index]], 0, Turn::default()).err());
+    let mut run_order = (0..round_count).flat_map(|_| 0..N);
+    let partial = run_order
+        .find_map(|index| run_round(arena, &mut [&mut rows[index]], 0, Procedure::default()).err());
     rows.iter_mut().for_each(|it| it.describe(arena));
     match partial {
         Some(why) if rows.iter().any(|it| it.refusal.is_some()) || rows[0].runs.is_empty() => {
@@ -98,7 +98,7 @@ pub(crate) fn files(old: &Path, new: &Path, command: String) -> Result<BaselineR
         rounds.iter().filter_map(|it| it.get(figure)).collect::<Vec<_>>()
     };
     let ratio = |figure| {
-        Ratio::unpaired(&all(&new_rounds, figure), &all(&old_rounds, figure), Figure::ALL.len())
+        Ratio::unpaired(&all(&new_rounds, figure), &all(&old_rounds, figure), Metric::ALL.len())
     };
     Ok(BaselineReport {
         schema: SCHEMA,

@@ -148,7 +148,7 @@ impl KeyChooser {
     /// Returns true if [`Self::draw`] yields a key's age (0 for the newest) instead of its number.
     #[inline]
     #[must_use]
-    pub fn goes_by_age(&self) -> bool {
+    pub fn draws_age(&self) -> bool {
         matches!(self.shape, Shape::Latest { .. } | Shape::Exponential { .. })
     }
 
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn zeta_equals_the_plain_sum_at_any_count() {
+    fn zeta_matches_direct_summation() {
         for count in [1, 2, 1000, ZETA_TERMS_EXACT, ZETA_TERMS_EXACT + 1, 3_000_000] {
             let error = zeta(count, 0.99) / reference_zeta(count, 0.99) - 1.0;
             assert!(error.abs() < 1e-11, "{count}: {error}");
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn ranks_are_drawn_with_probability_of_law() {
+    fn ranks_follow_the_zipfian_distribution() {
         let (count, theta) = (1000_u64, 0.99);
         let zipf = Zipf::new(count, theta);
         let mut rng = Rng::with_seed(7);
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn hot_keys_are_no_neighbours() {
+    fn hot_keys_are_not_adjacent() {
         let factor = coprime_factor(1_000_000);
         let hot: Vec<u64> = (0..10).map(|rank| scatter(rank, factor, 1_000_000)).collect();
         for (index, key) in hot.iter().enumerate() {
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn uniform_draws_reach_every_key_alike() {
+    fn uniform_draws_cover_keys_evenly() {
         let chooser = KeyChooser::new(100, Distribution::Uniform);
         let mut rng = Rng::with_seed(1);
         let mut drawn = [0_u64; 100];
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn one_or_two_keys_are_drawn_too() {
+    fn zipfian_supports_one_or_two_keys() {
         for key_count in [1, 2] {
             let chooser = KeyChooser::new(key_count, Distribution::Zipfian { theta: 0.99 });
             let mut rng = Rng::with_seed(1);
@@ -397,10 +397,10 @@ mod tests {
     }
 
     #[test]
-    fn ages_are_exponential_and_those_of_keys() {
+    fn ages_are_exponential_and_in_range() {
         let distribution = Distribution::Exponential { keys: 0.2, requests: 0.8 };
         let chooser = KeyChooser::new(1000, distribution);
-        assert!(chooser.goes_by_age());
+        assert!(chooser.draws_age());
         let mut rng = Rng::with_seed(1);
         let drawn: Vec<u64> = (0..DRAWS).map(|_| chooser.draw(&mut rng)).collect();
         assert!(drawn.iter().all(|it| *it < 1000));
@@ -416,7 +416,7 @@ mod tests {
     #[test]
     fn newest_key_has_the_lowest_rank() {
         let chooser = KeyChooser::new(1000, Distribution::Latest { theta: 0.99 });
-        assert!(chooser.goes_by_age());
+        assert!(chooser.draws_age());
         let mut rng = Rng::with_seed(1);
         let newest = (0..DRAWS).filter(|_| chooser.draw(&mut rng) == 0).count() as f64;
         let law = 1.0 / reference_zeta(1000, 0.99);
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_have_a_size_of_their_own() {
+    fn key_sizes_are_stable_per_key() {
         let mut key = KeyBuffer::new(Sizes::Uniform(10, 40), 1);
         let all: Vec<Vec<u8>> = (0..10_000).map(|it| key.write(it).to_vec()).collect();
         assert!(all.iter().enumerate().all(|(index, it)| key.write(index as u64) == it));
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_have_fixed_width_and_forget_one_before() {
+    fn key_buffer_pads_and_overwrites_previous_key() {
         let mut key = KeyBuffer::new(Sizes::Fixed(16), 1);
         assert_eq!(key.write(999_999_999_999), b"key:999999999999");
         assert_eq!(key.write(12), b"key:000000000012");

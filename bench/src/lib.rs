@@ -61,20 +61,20 @@ use options::{
     AgentOptions, ClusterOptions, Command, Compared, OutputOptions, RespondOptions, join,
     without_passwords,
 };
-use report::{ClusterReport, Figures, Report, Setting, publish};
+use report::{ClusterReport, Report, RunMetrics, Setting, publish};
 use responder::Responder;
 use sweep::Plan;
 
 /// The reason for a non-zero exit status, as a one-line message.
 #[derive(Debug)]
-pub enum Stop {
+pub enum ExitError {
     /// No report was produced, or the report is partial or unreliable.
     Failure(String),
     /// A `--fail-if` condition holds.
     Threshold(String),
 }
 
-impl From<String> for Stop {
+impl From<String> for ExitError {
     fn from(why: String) -> Self {
         Self::Failure(why)
     }
@@ -84,9 +84,9 @@ impl From<String> for Stop {
 ///
 /// # Errors
 ///
-/// Returns [`Stop`] if the benchmark fails or a `--fail-if` condition holds.
-pub fn execute(command: Command, argv: &[String]) -> Result<(), Stop> {
-    let mut command = command.with_likeness(argv)?;
+/// Returns [`ExitError`] if the benchmark fails or a `--fail-if` condition holds.
+pub fn execute(command: Command, argv: &[String]) -> Result<(), ExitError> {
+    let mut command = command.with_sampled_profile(argv)?;
     interrupt::listen().map_err(|error| format!("cannot install signal handlers: {error}"))?;
     server::orphans::adopt()
         .map_err(|error| format!("cannot become a child subreaper: {error}"))?;
@@ -97,23 +97,29 @@ pub fn execute(command: Command, argv: &[String]) -> Result<(), Stop> {
     }
     let line = join(&without_passwords(argv));
     match command {
-        Command::Capacity(it) => end(&it.output, &Plan::of_capacity(&it)?.run(line)?, is_ratio),
+        Command::Capacity(it) => {
+            publish_and_check(&it.output, &Plan::of_capacity(&it)?.run(line)?, is_ratio)
+        }
         Command::Tune(it) => {
             let report = tune::run(&it, line)?;
             let saved = report.toml().map_or(Ok(()), |text| std::fs::write(&it.toml, text));
-            end(&it.output, &report, is_ratio)?;
+            publish_and_check(&it.output, &report, is_ratio)?;
             Ok(saved.map_err(|error| format!("cannot write {}: {error}", it.toml.display()))?)
         }
-        Command::Run(it) => end(&it.output, &compare::run(&it, line)?, is_ratio),
+        Command::Run(it) => publish_and_check(&it.output, &compare::run(&it, line)?, is_ratio),
         Command::Compare(it) => match (&it.a, &it.b) {
             (Compared::File(old), Compared::File(new)) => {
-                end(&it.output, &compare::files(old, new, line)?, is_ratio)
+                publish_and_check(&it.output, &compare::files(old, new, line)?, is_ratio)
             }
-            _ if it.has_knees() => end(&it.output, &Plan::of_knees(&it)?.run(line)?, is_ratio),
-            _ => end(&it.output, &compare::targets(&it, line)?, is_ratio),
+            _ if it.has_knees() => {
+                publish_and_check(&it.output, &Plan::of_knees(&it)?.run(line)?, is_ratio)
+            }
+            _ => publish_and_check(&it.output, &compare::targets(&it, line)?, is_ratio),
         },
-        Command::Sweep(it) => end(&it.output, &Plan::of_sweep(&it)?.run(line)?, is_ratio),
-        Command::Cluster(it) => end(&it.output, &load_cluster(&it, line)?, is_ratio),
+        Command::Sweep(it) => {
+            publish_and_check(&it.output, &Plan::of_sweep(&it)?.run(line)?, is_ratio)
+        }
+        Command::Cluster(it) => publish_and_check(&it.output, &load_cluster(&it, line)?, is_ratio),
         Command::Respond(it) => Ok(respond(&it)?),
         Command::Transport(it) => Ok(transport::run(&it)?),
         Command::Agent(it) => Ok(serve_as_agent(&it)?),
@@ -121,12 +127,18 @@ pub fn execute(command: Command, argv: &[String]) -> Result<(), Stop> {
 }
 
 /// Publishes a report, then checks it for failures and `--fail-if` conditions.
-fn end(output: &OutputOptions, report: &impl Report, is_ratio: bool) -> Result<(), Stop> {
+fn publish_and_check(
+    output: &OutputOptions,
+    report: &impl Report,
+    is_ratio: bool,
+) -> Result<(), ExitError> {
     publish(output, report).map_err(|error| format!("cannot write the report: {error}"))?;
     report.failure().map_or(Ok(()), Err)?;
-    let figures = report.judged(is_ratio);
+    let figures = report.threshold_metrics(is_ratio);
     for threshold in &output.fail_if {
-        threshold.judge(&figures, is_ratio)?.map_or(Ok(()), |why| Err(Stop::Threshold(why)))?;
+        threshold
+            .evaluate(&figures, is_ratio)?
+            .map_or(Ok(()), |why| Err(ExitError::Threshold(why)))?;
     }
     Ok(())
 }
@@ -150,9 +162,9 @@ fn load_cluster(options: &ClusterOptions, command: String) -> Result<ClusterRepo
         node_options: without_passwords(&node_options),
         target: outcome.target.to_string(),
         preparation: outcome.preparation,
-        figures: Figures {
+        figures: RunMetrics {
             offered_rate: options.measure.rate,
-            ..Figures::new(&outcome.measurement)
+            ..RunMetrics::new(&outcome.measurement)
         },
         events: outcome.events,
         effects: outcome.effects,

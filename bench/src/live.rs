@@ -144,18 +144,18 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::Answer;
+    use crate::record::RequestOutcome;
 
     #[test]
-    fn counters_go_on_and_latencies_end() {
+    fn counters_accumulate_and_latencies_expire() {
         let origin = Instant::now();
         let timeline = Timeline::new(origin);
-        let mut feed = timeline.feed();
+        let mut writer = timeline.writer();
         for at in 0..2000 {
-            let answer = if at == 7 { Answer::Refused } else { Answer::Done };
-            feed.record(origin + Duration::from_millis(at), Duration::from_nanos(100), answer);
+            let answer = if at == 7 { RequestOutcome::Refused } else { RequestOutcome::Done };
+            writer.record(origin + Duration::from_millis(at), Duration::from_nanos(100), answer);
         }
-        feed.flush();
+        writer.flush();
         let mut state = State {
             target: "a\"b".to_owned(),
             timeline: Some(Arc::clone(&timeline)),

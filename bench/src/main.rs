@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use clap::error::ErrorKind;
 use gridkv_bench::options::{Cli, usage_error_line};
-use gridkv_bench::{Stop, execute, report};
+use gridkv_bench::{ExitError, execute, report};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -21,21 +21,21 @@ const THRESHOLD_STATUS: u8 = 3;
 fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
-        Err(error) => return refuse(&error),
+        Err(error) => return report_usage(&error),
     };
     let argv: Vec<String> =
         std::env::args_os().map(|it| it.to_string_lossy().into_owned()).collect();
     let (why, status) = match execute(cli.command, &argv) {
         Ok(()) => return ExitCode::SUCCESS,
-        Err(Stop::Failure(why)) => (why, ExitCode::FAILURE),
-        Err(Stop::Threshold(why)) => (why, ExitCode::from(THRESHOLD_STATUS)),
+        Err(ExitError::Failure(why)) => (why, ExitCode::FAILURE),
+        Err(ExitError::Threshold(why)) => (why, ExitCode::from(THRESHOLD_STATUS)),
     };
     report::print_failure(&why);
     status
 }
 
 /// Prints help if it was requested, and otherwise the usage error on one line.
-fn refuse(error: &clap::Error) -> ExitCode {
+fn report_usage(error: &clap::Error) -> ExitCode {
     let asked = [
         ErrorKind::DisplayHelp,
         ErrorKind::DisplayVersion,

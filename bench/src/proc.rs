@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn cpu_time_is_read_behind_any_process_name() {
+    fn cpu_time_parsing_handles_any_process_name() {
         let text = "42 (a) b) S 1 42 42 0 -1 4194560 2500 0 0 0 150 50 0 0 20 0 5 0 100 1000 200";
         let time = (Duration::from_millis(1500), Duration::from_millis(500));
         assert_eq!(parse_cpu_time(text, 100), Some(time));
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn status_tells_memory_and_cpus() {
+    fn status_file_yields_memory_and_cpus() {
         let text = "Name:\tredis-server\nVmRSS:\t   10240 kB\nCpus_allowed_list:\t0,2-3\n";
         assert_eq!(parse_resident_bytes(text), Some(10_485_760));
         assert_eq!(parse_allowed_cpus(text), Some([0, 2, 3].into()));

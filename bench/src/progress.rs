@@ -68,11 +68,11 @@ impl Progress {
             }
         };
         let what = if matches!(self.goal, Goal::Loading(_)) { "loading: " } else { "" };
-        format!("{what}{}{errors} errors, {left}", latest.map(figures).unwrap_or_default())
+        format!("{what}{}{errors} errors, {left}", latest.map(format_metrics).unwrap_or_default())
     }
 }
 
-fn figures(point: TimelinePoint) -> String {
+fn format_metrics(point: TimelinePoint) -> String {
     let micros = |it: Option<f64>| match it {
         None => "-".to_owned(),
         Some(it) if it < 10.0 => format!("{it:.2} us"),
@@ -92,22 +92,22 @@ impl Drop for Progress {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::Answer;
+    use crate::record::RequestOutcome;
 
     #[test]
     fn progress_line_shows_rate_latency_and_errors() {
         let now = Instant::now();
         let timeline = Timeline::new(now - Duration::from_secs(2));
-        let mut feed = timeline.feed();
+        let mut writer = timeline.writer();
         for at in 0..2000 {
-            let answer = if at == 7 { Answer::Refused } else { Answer::Done };
-            feed.record(
+            let answer = if at == 7 { RequestOutcome::Refused } else { RequestOutcome::Done };
+            writer.record(
                 timeline.origin() + Duration::from_millis(at),
                 Duration::from_millis(1),
                 answer,
             );
         }
-        feed.flush();
+        writer.flush();
         let line = |goal| Progress { goal, written_at: None, is_shown: true }.line(&timeline, now);
         assert_eq!(
             line(Goal::Duration(Duration::from_secs(5))),
@@ -118,15 +118,15 @@ mod tests {
     }
 
     #[test]
-    fn short_latencies_are_not_told_as_none() {
+    fn submicrosecond_latencies_are_not_rounded_to_zero() {
         let now = Instant::now();
         let timeline = Timeline::new(now - Duration::from_secs(2));
-        let mut feed = timeline.feed();
+        let mut writer = timeline.writer();
         for at in 0..2000 {
             let ended_at = timeline.origin() + Duration::from_millis(at);
-            feed.record(ended_at, Duration::from_nanos(300), Answer::Done);
+            writer.record(ended_at, Duration::from_nanos(300), RequestOutcome::Done);
         }
-        feed.flush();
+        writer.flush();
         let line = Progress::new(Goal::Requests(4000)).line(&timeline, now);
         assert!(line.contains("p50 0.30 us"), "{line}");
     }

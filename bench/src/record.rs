@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-use crate::timeline::Feed;
+use crate::timeline::TimelineWriter;
 use crate::workload::Operation;
 
 /// The highest recordable latency. Longer ones are clamped to it.
@@ -174,7 +174,7 @@ pub struct Errors {
 
 impl Errors {
     /// Records an error reply.
-    pub fn refuse(&mut self, text: &str) {
+    pub fn record_error(&mut self, text: &str) {
         self.error_replies += 1;
         if self.first_error_reply.is_none() {
             self.first_error_reply = Some(text.to_owned());
@@ -201,7 +201,7 @@ impl Errors {
 
 /// The outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum RequestOutcome {
     /// Success.
     Done,
     /// The key was not found.
@@ -212,7 +212,7 @@ pub enum Answer {
     Unanswered,
 }
 
-impl Answer {
+impl RequestOutcome {
     /// Returns true if the request failed.
     #[inline]
     #[must_use]
@@ -283,22 +283,22 @@ pub struct Recorder {
     window: Option<(Instant, Option<Instant>)>,
     /// This thread's writer for the timeline.
     #[serde(skip)]
-    feed: Option<Feed>,
+    writer: Option<TimelineWriter>,
 }
 
 impl Recorder {
     /// Creates a recorder that also writes to a timeline.
     #[must_use]
-    pub fn feeding(feed: Feed) -> Self {
-        Self { feed: Some(feed), ..Self::default() }
+    pub fn with_timeline(writer: TimelineWriter) -> Self {
+        Self { writer: Some(writer), ..Self::default() }
     }
 
-    /// Like [`Self::feeding`], but for requests that may complete outside the window from `start`
+    /// Like [`Self::with_timeline`], but for requests that may complete outside the window from `start`
     /// to `end`.
     #[must_use]
-    pub fn within(feed: Feed, start: Instant, end: Option<Instant>) -> Self {
+    pub fn within(writer: TimelineWriter, start: Instant, end: Option<Instant>) -> Self {
         let (replies, window) = (Some(Replies::default()), Some((start, end)));
-        Self { replies, window, ..Self::feeding(feed) }
+        Self { replies, window, ..Self::with_timeline(writer) }
     }
 
     /// Returns the counts of the replies that arrived within the window.
@@ -311,44 +311,50 @@ impl Recorder {
     /// Counts `count` completions without adding to the latency histograms. Call it directly for
     /// requests that started before the window.
     #[inline]
-    pub fn record_ends(&mut self, sample: Sample, answer: Answer, count: u32) {
+    pub fn record_completions(&mut self, sample: Sample, answer: RequestOutcome, count: u32) {
         if let (Some((start, end)), Some(replies)) = (self.window, &mut self.replies) {
             if sample.ended_at < start || end.is_some_and(|end| sample.ended_at >= end) {
                 return;
             }
             replies.completed += u64::from(if answer.is_error() { 0 } else { count });
-            replies.refused += u64::from(if answer == Answer::Refused { count } else { 0 });
+            replies.refused += u64::from(if answer == RequestOutcome::Refused { count } else { 0 });
         }
-        if let Some(feed) = &mut self.feed {
-            feed.record_n(sample.ended_at, sample.response, answer, count);
+        if let Some(writer) = &mut self.writer {
+            writer.record_n(sample.ended_at, sample.response, answer, count);
         }
     }
 
     /// Records a finished request. The latency of an error reply is included, because the client
     /// waits for it as for any other reply.
     #[inline]
-    pub fn record(&mut self, operation: Operation, latency: Duration, answer: Answer) {
+    pub fn record(&mut self, operation: Operation, latency: Duration, answer: RequestOutcome) {
         self.record_n(operation, latency, answer, 1);
     }
 
     #[inline]
-    fn record_n(&mut self, operation: Operation, latency: Duration, answer: Answer, count: u32) {
+    fn record_n(
+        &mut self,
+        operation: Operation,
+        latency: Duration,
+        answer: RequestOutcome,
+        count: u32,
+    ) {
         self.latencies_of(operation).record_n(latency, count);
         let count = u64::from(count);
         match answer {
-            Answer::Done => self.completed += count,
-            Answer::Missing => {
+            RequestOutcome::Done => self.completed += count,
+            RequestOutcome::Missing => {
                 self.completed += count;
                 self.missing += count;
             }
-            Answer::Refused => self.errors.error_replies += count,
-            Answer::Unanswered => self.errors.unanswered += count,
+            RequestOutcome::Refused => self.errors.error_replies += count,
+            RequestOutcome::Unanswered => self.errors.unanswered += count,
         }
     }
 
     /// Like [`Self::record`], with the full timing of the request.
     #[inline]
-    pub fn record_sample(&mut self, operation: Operation, sample: Sample, answer: Answer) {
+    pub fn record_sample(&mut self, operation: Operation, sample: Sample, answer: RequestOutcome) {
         self.record_samples(operation, sample, answer, 1);
     }
 
@@ -359,22 +365,22 @@ impl Recorder {
         &mut self,
         operation: Operation,
         sample: Sample,
-        answer: Answer,
+        answer: RequestOutcome,
         count: u32,
     ) {
         self.record_n(operation, sample.response, answer, count);
         if let Some(service) = sample.service {
             self.service.get_or_insert_default().record_n(service, count);
         }
-        self.record_ends(sample, answer, count);
+        self.record_completions(sample, answer, count);
     }
 
     /// Records a request that received an error reply.
-    pub fn refuse(&mut self, operation: Operation, sample: Sample, error: &dyn Display) {
+    pub fn record_error(&mut self, operation: Operation, sample: Sample, error: &dyn Display) {
         if self.errors.first_error_reply.is_none() {
             self.errors.first_error_reply = Some(error.to_string());
         }
-        self.record_sample(operation, sample, Answer::Refused);
+        self.record_sample(operation, sample, RequestOutcome::Refused);
     }
 
     /// Records a group of requests, of which one was timed.
@@ -386,8 +392,8 @@ impl Recorder {
         if self.errors.first_error_reply.is_none() {
             self.errors.first_error_reply.clone_from(&group.first_error);
         }
-        if let Some(feed) = &mut self.feed {
-            feed.record_group(sample.ended_at, sample.response, group.count, group.refused);
+        if let Some(writer) = &mut self.writer {
+            writer.record_group(sample.ended_at, sample.response, group.count, group.refused);
         }
     }
 
@@ -399,8 +405,8 @@ impl Recorder {
 
     /// Flushes buffered results to the timeline.
     pub fn flush(&mut self) {
-        if let Some(feed) = &mut self.feed {
-            feed.flush();
+        if let Some(writer) = &mut self.writer {
+            writer.flush();
         }
     }
 
@@ -496,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn curve_ends_at_the_largest_and_never_falls() {
+    fn percentile_curve_is_monotonic_and_accurate() {
         let mut latencies = Latencies::new();
         (1..=100_000).for_each(|it| latencies.record(Duration::from_nanos(it * 100)));
         let curve = latencies.curve();
@@ -508,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn no_latencies_have_no_percentiles() {
+    fn empty_histogram_has_no_percentiles() {
         assert_eq!(Latencies::new().summary(), None);
     }
 
@@ -520,12 +526,12 @@ mod tests {
     }
 
     #[test]
-    fn threads_add_up() {
+    fn recorders_merge_across_threads() {
         let mut first = Recorder::default();
-        first.record(Operation::Get, micros(10), Answer::Done);
-        first.record(Operation::Get, micros(20), Answer::Missing);
+        first.record(Operation::Get, micros(10), RequestOutcome::Done);
+        first.record(Operation::Get, micros(20), RequestOutcome::Missing);
         let mut second = Recorder::default();
-        second.record(Operation::Set, micros(30), Answer::Refused);
+        second.record(Operation::Set, micros(30), RequestOutcome::Refused);
         second.errors.lost_connections = 2;
         second.errors.first_error_reply = Some("OOM".to_owned());
         first.add(&second);

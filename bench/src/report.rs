@@ -230,7 +230,7 @@ impl LoadReport {
 
 /// The results of one measurement.
 #[derive(Clone, Debug, Serialize)]
-pub struct Figures {
+pub struct RunMetrics {
     /// The reason why the measurement stopped early, if it did.
     pub partial: Option<String>,
     /// Duration of the measurement.
@@ -254,13 +254,13 @@ pub struct Figures {
     /// Service time in an open loop, from the actual start.
     pub latency_service: Option<LatencySummary>,
     /// Latencies per operation.
-    pub operations: Vec<OperationFigures>,
+    pub operations: Vec<OperationMetrics>,
     /// Delays between intended and actual start times in an open loop.
     pub send_delay: Option<LatencySummary>,
     /// The server's CPU usage.
-    pub server: Option<ServerFigures>,
+    pub server: Option<ServerMetrics>,
     /// The load generator's CPU usage, if it is separate from the target's.
-    pub generator: Option<GeneratorFigures>,
+    pub generator: Option<GeneratorMetrics>,
     /// The CPUs of the cores of an in-process engine.
     pub engine_cpus: Vec<usize>,
     /// Throughput per engine core.
@@ -289,18 +289,18 @@ pub struct Rival {
 
 /// The latencies of one operation.
 #[derive(Clone, Debug, Serialize)]
-pub struct OperationFigures {
+pub struct OperationMetrics {
     /// The operation's name.
     pub operation: String,
     /// The latency percentiles.
     pub latency: LatencySummary,
-    /// The latency curve, as in [`Figures::curve`].
+    /// The latency curve, as in [`RunMetrics::curve`].
     pub curve: Vec<(f64, f64)>,
 }
 
 /// The CPU usage of the server's processes during a measurement.
 #[derive(Clone, Debug, Serialize)]
-pub struct ServerFigures {
+pub struct ServerMetrics {
     /// The IDs of the listening processes.
     pub process_ids: Vec<u32>,
     /// True if the CPU time includes the callers, as it does for an in-process engine.
@@ -321,7 +321,7 @@ pub struct ServerFigures {
 
 /// The CPU usage of the load generator during a measurement.
 #[derive(Clone, Debug, Serialize)]
-pub struct GeneratorFigures {
+pub struct GeneratorMetrics {
     /// Number of load threads.
     pub threads: usize,
     /// The CPUs to which the load threads were pinned; empty if they were unpinned.
@@ -334,7 +334,7 @@ pub struct GeneratorFigures {
     pub starved_share: f64,
 }
 
-impl Figures {
+impl RunMetrics {
     /// Computes the results of `measurement`.
     #[must_use]
     pub fn new(measurement: &Measurement) -> Self {
@@ -360,7 +360,7 @@ impl Figures {
             send_delay: recorder.send_delays.summary(),
             server: server.as_ref().map(|server| {
                 let micros = |time: Duration| time.as_secs_f64() * 1e6;
-                ServerFigures {
+                ServerMetrics {
                     process_ids: server.process_ids.clone(),
                     includes_callers: server.includes_callers,
                     pinned_cpus: server.pinned_cpus.clone(),
@@ -371,7 +371,7 @@ impl Figures {
                     cpus_awaited: per(server.cpu_wait.as_secs_f64(), seconds),
                 }
             }),
-            generator: generator.as_ref().map(|generator| GeneratorFigures {
+            generator: generator.as_ref().map(|generator| GeneratorMetrics {
                 threads: generator.threads,
                 pinned_cpus: generator.cpus.clone(),
                 busy_share: generator.busy_share,
@@ -414,11 +414,11 @@ impl Figures {
     }
 }
 
-fn operations(measurement: &Measurement) -> Vec<OperationFigures> {
+fn operations(measurement: &Measurement) -> Vec<OperationMetrics> {
     let latencies = measurement.recorder.by_operation();
     let named = latencies.filter_map(|(place, latencies)| {
         let operation = measurement.operation_names[place].clone();
-        Some(OperationFigures {
+        Some(OperationMetrics {
             operation,
             latency: latencies.summary()?,
             curve: latencies.curve(),
@@ -428,7 +428,7 @@ fn operations(measurement: &Measurement) -> Vec<OperationFigures> {
 }
 
 /// Merges the latency histograms of several runs.
-fn sum(runs: &[Figures]) -> Latencies {
+fn sum(runs: &[RunMetrics]) -> Latencies {
     let mut sum = Latencies::new();
     runs.iter().flat_map(|it| &it.latencies).for_each(|it| sum.add(it));
     sum

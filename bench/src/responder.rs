@@ -59,7 +59,7 @@ struct Peer {
     filled: usize,
     output: Vec<u8>,
     written: usize,
-    awaits_room: bool,
+    awaits_writable: bool,
 }
 
 impl Responder {
@@ -102,7 +102,7 @@ impl Responder {
                 match event.data.u64() {
                     LISTENER => self.accept()?,
                     // The token was created from a `usize`, so the cast is lossless.
-                    index => self.turn(index as usize),
+                    index => self.on_ready(index as usize),
                 }
             }
         }
@@ -128,18 +128,18 @@ impl Responder {
             filled: 0,
             output: Vec::new(),
             written: 0,
-            awaits_room: false,
+            awaits_writable: false,
         });
         Ok(())
     }
 
-    fn turn(&mut self, index: usize) {
+    fn on_ready(&mut self, index: usize) {
         self.pause();
         let Some(peer) = &mut self.peers[index] else { return };
         let is_first = self.stall_at.is_none();
-        match peer.turn(&self.epoll, index) {
-            Ok(is_asked) => {
-                if let (true, true, Some(stall)) = (is_first, is_asked, self.stall) {
+        match peer.on_ready(&self.epoll, index) {
+            Ok(has_request) => {
+                if let (true, true, Some(stall)) = (is_first, has_request, self.stall) {
                     self.stall_at = Some(Instant::now() + stall.after);
                 }
             }
@@ -160,35 +160,35 @@ impl Responder {
 impl Peer {
     /// Performs one cycle of reading, replying and writing. Returns true if a request other than
     /// `PING` or `INFO` arrived.
-    fn turn(&mut self, epoll: &OwnedFd, index: usize) -> io::Result<bool> {
-        let mut is_asked = false;
-        if !self.awaits_room {
+    fn on_ready(&mut self, epoll: &OwnedFd, index: usize) -> io::Result<bool> {
+        let mut has_request = false;
+        if !self.awaits_writable {
             match self.stream.read(&mut self.input[self.filled..]) {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
                 Ok(read) => self.filled += read,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
                 Err(error) => return Err(error),
             }
-            is_asked = self.answer()?;
+            has_request = self.process_requests()?;
         }
         let is_done = self.flush()?;
-        if is_done == self.awaits_room {
-            self.awaits_room = !is_done;
+        if is_done == self.awaits_writable {
+            self.awaits_writable = !is_done;
             let flags = if is_done { EventFlags::IN } else { EventFlags::OUT };
             epoll::modify(epoll, &self.stream, EventData::new_u64(index as u64), flags)?;
         }
-        Ok(is_asked)
+        Ok(has_request)
     }
 
-    fn answer(&mut self) -> io::Result<bool> {
+    fn process_requests(&mut self) -> io::Result<bool> {
         let limits = Limits::new(LIMITS.0, LIMITS.1);
-        let (mut taken, mut is_asked) = (0, false);
+        let (mut taken, mut has_request) = (0, false);
         loop {
             let input = &self.input[taken..self.filled];
             match self.parser.parse(input, &limits, &mut self.arguments) {
                 Ok(Step::Request { consumed }) => {
                     let name = self.arguments.get(0, input);
-                    is_asked |= name != b"PING" && name != b"INFO";
+                    has_request |= name != b"PING" && name != b"INFO";
                     self.output.extend_from_slice(match name {
                         b"GET" => b"$2\r\nok\r\n",
                         b"PING" => b"+PONG\r\n",
@@ -202,7 +202,7 @@ impl Peer {
         }
         self.input.copy_within(taken..self.filled, 0);
         self.filled -= taken;
-        Ok(is_asked)
+        Ok(has_request)
     }
 
     fn flush(&mut self) -> io::Result<bool> {
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_ends_the_connection_and_no_other() {
+    fn protocol_error_closes_only_that_connection() {
         let responder = Responder::bind("127.0.0.1:0".parse().unwrap(), None).unwrap();
         let address = responder.address().unwrap();
         let stop = Arc::new(AtomicBool::new(false));

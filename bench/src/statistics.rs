@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use statrs::distribution::{ContinuousCDF, StudentsT};
 
 /// The family-wise error rate: the probability that any interval of a family misses the true value.
-const ERROR_SHARE: f64 = 0.05;
+const SIGNIFICANCE_LEVEL: f64 = 0.05;
 
 /// The median and range of a metric over several runs.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
@@ -27,10 +27,10 @@ pub struct Spread {
 }
 
 impl Spread {
-    /// Computes the spread of `figures`. Returns `None` if it is empty.
+    /// Computes the spread of `samples`. Returns `None` if it is empty.
     #[must_use]
-    pub fn of(figures: impl IntoIterator<Item = f64>) -> Option<Self> {
-        let mut sorted: Vec<f64> = figures.into_iter().collect();
+    pub fn of(samples: impl IntoIterator<Item = f64>) -> Option<Self> {
+        let mut sorted: Vec<f64> = samples.into_iter().collect();
         sorted.sort_by(f64::total_cmp);
         let (&min, &max) = (sorted.first()?, sorted.last()?);
         let middle = sorted.len() / 2;
@@ -71,17 +71,17 @@ pub struct Estimate {
 }
 
 impl Estimate {
-    /// Computes the mean and its 95 % confidence interval. Returns `None` if `figures` is empty or
+    /// Computes the mean and its 95 % confidence interval. Returns `None` if `samples` is empty or
     /// contains a value that is not positive.
     #[must_use]
-    pub fn of(figures: impl IntoIterator<Item = f64>) -> Option<Self> {
-        Some(Logarithms::of(figures)?.estimate(1))
+    pub fn of(samples: impl IntoIterator<Item = f64>) -> Option<Self> {
+        Some(Logarithms::of(samples)?.estimate(1))
     }
 
     /// Wraps a single measurement, which has no confidence interval.
     #[must_use]
-    pub const fn single(figure: f64) -> Self {
-        Self { count: 1, mean: figure, interval_low: None, interval_high: None }
+    pub const fn single(sample: f64) -> Self {
+        Self { count: 1, mean: sample, interval_low: None, interval_high: None }
     }
 
     /// Returns both ends of the confidence interval.
@@ -100,8 +100,8 @@ struct Logarithms {
 }
 
 impl Logarithms {
-    fn of(figures: impl IntoIterator<Item = f64>) -> Option<Self> {
-        let all: Vec<f64> = figures.into_iter().map(f64::ln).collect();
+    fn of(samples: impl IntoIterator<Item = f64>) -> Option<Self> {
+        let all: Vec<f64> = samples.into_iter().map(f64::ln).collect();
         let count = all.len() as f64;
         let mean = all.iter().sum::<f64>() / count;
         let squares: f64 = all.iter().map(|it| (it - mean).powi(2)).sum();
@@ -110,15 +110,15 @@ impl Logarithms {
     }
 
     fn estimate(&self, family: usize) -> Estimate {
-        let quantile = 1.0 - ERROR_SHARE / 2.0 / family.max(1) as f64;
-        let reach = self.noise.and_then(|(variance, freedom)| {
+        let quantile = 1.0 - SIGNIFICANCE_LEVEL / 2.0 / family.max(1) as f64;
+        let margin = self.noise.and_then(|(variance, freedom)| {
             Some(StudentsT::new(0.0, 1.0, freedom).ok()?.inverse_cdf(quantile) * variance.sqrt())
         });
         Estimate {
             count: self.count,
             mean: self.mean.exp(),
-            interval_low: reach.map(|it| (self.mean - it).exp()),
-            interval_high: reach.map(|it| (self.mean + it).exp()),
+            interval_low: margin.map(|it| (self.mean - it).exp()),
+            interval_high: margin.map(|it| (self.mean + it).exp()),
         }
     }
 }
@@ -139,7 +139,7 @@ impl Ratio {
     #[must_use]
     pub fn of(pairs: impl IntoIterator<Item = (f64, f64)>, family: usize) -> Option<Self> {
         let ratios = pairs.into_iter().map(|(a, b)| if b > 0.0 { a / b } else { f64::NAN });
-        Some(Self::judged(Logarithms::of(ratios)?.estimate(family)))
+        Some(Self::with_verdict(Logarithms::of(ratios)?.estimate(family)))
     }
 
     /// Computes the ratio of runs that were not interleaved, using Welch's approximation. It cannot
@@ -153,10 +153,10 @@ impl Ratio {
             (a + b, freedom.max(1.0))
         });
         let difference = Logarithms { count: a.count.min(b.count), mean: a.mean - b.mean, noise };
-        Some(Self::judged(difference.estimate(family)))
+        Some(Self::with_verdict(difference.estimate(family)))
     }
 
-    fn judged(estimate: Estimate) -> Self {
+    fn with_verdict(estimate: Estimate) -> Self {
         let verdict = match estimate.interval() {
             None => Verdict::Undecidable,
             Some((low, _)) if low > 1.0 => Verdict::Higher,
@@ -174,24 +174,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn even_number_of_figures_has_its_median_between() {
+    fn median_of_even_count_is_the_midpoint() {
         let spread = Spread { median: 2.5, min: 1.0, max: 4.0 };
         assert_eq!(Spread::of([4.0, 1.0, 3.0, 2.0]), Some(spread));
         assert_eq!(Spread::of([]), None);
     }
 
     #[test]
-    fn interval_is_that_of_a_worked_example() {
+    fn interval_matches_a_worked_example() {
         // Ratios e^0.1, e^0.2, e^0.3: mean 0.2, standard deviation 0.1, standard error 0.1 /
         // sqrt 3. The 0.975 and 0.995 quantiles are from the NIST/SEMATECH handbook of statistical
         // methods, 1.3.6.7.2.
         for (family, quantile) in [(1, 4.303), (5, 9.925)] {
             let ratio = Ratio::of([0.1, 0.2, 0.3_f64].map(|it| (it.exp(), 1.0)), family).unwrap();
-            let ((low, high), reach) =
+            let ((low, high), margin) =
                 (ratio.estimate.interval().unwrap(), quantile * 0.1 / 3.0_f64.sqrt());
             assert!((ratio.estimate.mean.ln() - 0.2).abs() < 1e-9);
             assert!(
-                (low.ln() - (0.2 - reach)).abs() < 1e-4 && (high.ln() - (0.2 + reach)).abs() < 1e-4
+                (low.ln() - (0.2 - margin)).abs() < 1e-4
+                    && (high.ln() - (0.2 + margin)).abs() < 1e-4
             );
             assert_eq!((ratio.verdict, ratio.estimate.count), (Verdict::NoDifference, 3));
         }
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn noiseless_figures_differ_only_when_unequal() {
+    fn noiseless_samples_differ_only_when_unequal() {
         let verdict = |a| Ratio::of([(a, 2.0); 5], 1).unwrap().verdict;
         assert_eq!(verdict(2.0), Verdict::NoDifference);
         assert_eq!(verdict(2.1), Verdict::Higher);
@@ -257,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn difference_of_three_noises_is_found() {
+    fn three_sigma_difference_is_detected() {
         assert!(share(&verdicts(5, 515.0, 500.0), Verdict::Higher) > 0.9);
         assert!(share(&verdicts(5, 500.0, 515.0), Verdict::Lower) > 0.9);
         assert!(share(&verdicts(10, 515.0, 500.0), Verdict::Higher) > 0.999);

@@ -2,12 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::report::Figures;
+use crate::report::RunMetrics;
 use crate::statistics::{Estimate, Ratio};
 
 /// One of the compared metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Figure {
+pub enum Metric {
     /// Throughput in requests per second. For a search, this is the saturation point.
     Rate,
     /// The median latency, in microseconds.
@@ -20,7 +20,7 @@ pub enum Figure {
     Cpu,
 }
 
-impl Figure {
+impl Metric {
     /// All metrics, in table order.
     pub const ALL: [Self; 5] = [Self::Rate, Self::P50, Self::P99, Self::P99_9, Self::Cpu];
 
@@ -38,7 +38,7 @@ impl Figure {
 
     /// Returns the value of this metric in `run`, if it was measured.
     #[must_use]
-    pub fn of(self, run: &Figures) -> Option<f64> {
+    pub fn of(self, run: &RunMetrics) -> Option<f64> {
         match self {
             Self::Rate => run.rate,
             Self::P50 => Some(run.latency.as_ref()?.p50_us),
@@ -49,7 +49,7 @@ impl Figure {
     }
 }
 
-/// One value per [`Figure`], or `None` where it was not measured.
+/// One value per [`Metric`], or `None` where it was not measured.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the fields mirror the documented metrics")]
 pub struct Summary<T = f64> {
@@ -68,20 +68,20 @@ impl<T: Copy> Default for Summary<T> {
 
 impl<T: Copy> Summary<T> {
     /// Builds a summary by calling `of` for each metric.
-    pub fn new(of: impl Fn(Figure) -> Option<T>) -> Self {
-        let [rate, p50_us, p99_us, p99_9_us, server_cpu_us_per_request] = Figure::ALL.map(of);
+    pub fn new(of: impl Fn(Metric) -> Option<T>) -> Self {
+        let [rate, p50_us, p99_us, p99_9_us, server_cpu_us_per_request] = Metric::ALL.map(of);
         Self { rate, p50_us, p99_us, p99_9_us, server_cpu_us_per_request }
     }
 
     /// Returns the value for one metric.
     #[must_use]
-    pub const fn get(&self, figure: Figure) -> Option<T> {
+    pub const fn get(&self, figure: Metric) -> Option<T> {
         match figure {
-            Figure::Rate => self.rate,
-            Figure::P50 => self.p50_us,
-            Figure::P99 => self.p99_us,
-            Figure::P99_9 => self.p99_9_us,
-            Figure::Cpu => self.server_cpu_us_per_request,
+            Metric::Rate => self.rate,
+            Metric::P50 => self.p50_us,
+            Metric::P99 => self.p99_us,
+            Metric::P99_9 => self.p99_9_us,
+            Metric::Cpu => self.server_cpu_us_per_request,
         }
     }
 }
@@ -89,7 +89,7 @@ impl<T: Copy> Summary<T> {
 impl Summary {
     /// Extracts the metrics of a run.
     #[must_use]
-    pub fn of(run: &Figures) -> Self {
+    pub fn of(run: &RunMetrics) -> Self {
         Self::new(|figure| figure.of(run))
     }
 

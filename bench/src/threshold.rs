@@ -5,13 +5,13 @@ use std::str::FromStr;
 
 use crate::report::units;
 use crate::statistics::Estimate;
-use crate::summary::{Figure, Summary};
+use crate::summary::{Metric, Summary};
 
 /// A condition such as `p99>5ms`, or `rate<0.95` for a ratio.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Threshold {
     text: String,
-    figure: Figure,
+    figure: Metric,
     is_above: bool,
     /// The limit, in microseconds if it is a duration.
     limit: f64,
@@ -24,7 +24,7 @@ impl FromStr for Threshold {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let parse = |(name, limit): (&str, &str)| {
             let figure =
-                Figure::ALL.into_iter().find(|it| it.name().eq_ignore_ascii_case(name.trim()))?;
+                Metric::ALL.into_iter().find(|it| it.name().eq_ignore_ascii_case(name.trim()))?;
             let number = limit.trim().parse().ok().filter(|it: &f64| it.is_finite());
             let time =
                 || humantime::parse_duration(limit.trim()).ok().map(|it| it.as_secs_f64() * 1e6);
@@ -52,8 +52,8 @@ impl Threshold {
     pub fn check(&self, is_ratio: bool) -> Result<(), String> {
         let why = match (self.is_time, self.figure) {
             (true, _) if is_ratio => "a comparison yields ratios: give a number, such as 'p99>1.2'",
-            (true, Figure::Rate) => "the limit for rate must be a number of requests per second",
-            (false, figure) if !is_ratio && figure != Figure::Rate => {
+            (true, Metric::Rate) => "the limit for rate must be a number of requests per second",
+            (false, figure) if !is_ratio && figure != Metric::Rate => {
                 "the limit must be a duration, such as 'p99>5ms'"
             }
             _ => return Ok(()),
@@ -67,13 +67,13 @@ impl Threshold {
     /// # Errors
     ///
     /// Fails if the metric was not measured, or if a ratio has no confidence interval.
-    pub fn judge(
+    pub fn evaluate(
         &self,
-        figures: &Summary<Estimate>,
+        metrics: &Summary<Estimate>,
         is_ratio: bool,
     ) -> Result<Option<String>, String> {
         let name = self.figure.name();
-        let found = figures.get(self.figure).ok_or_else(|| {
+        let found = metrics.get(self.figure).ok_or_else(|| {
             format!("{self}: {name} was not measured in every round, or is only a lower bound")
         })?;
         let single = (!is_ratio).then_some((found.mean, found.mean));
@@ -93,7 +93,7 @@ impl Threshold {
 mod tests {
     use super::*;
 
-    fn judge(
+    fn evaluate(
         text: &str,
         mean: f64,
         interval: Option<(f64, f64)>,
@@ -103,20 +103,20 @@ mod tests {
         threshold.check(is_ratio)?;
         let (interval_low, interval_high) = interval.unzip();
         let found = Estimate { count: 5, mean, interval_low, interval_high };
-        let figures = Summary { server_cpu_us_per_request: None, ..Summary::new(|_| Some(found)) };
-        Ok(threshold.judge(&figures, is_ratio)?.is_some())
+        let metrics = Summary { server_cpu_us_per_request: None, ..Summary::new(|_| Some(found)) };
+        Ok(threshold.evaluate(&metrics, is_ratio)?.is_some())
     }
 
     #[test]
     fn condition_holds_only_for_the_whole_interval() {
-        assert_eq!(judge("rate<0.95", 0.9, Some((0.85, 0.94)), true), Ok(true));
-        assert_eq!(judge("rate<0.95", 0.9, Some((0.8, 1.0)), true), Ok(false));
-        assert_eq!(judge("p99 > 5ms", 5001.0, None, false), Ok(true));
-        assert_eq!(judge("p99>5ms", 6000.0, Some((4000.0, 9000.0)), false), Ok(false));
+        assert_eq!(evaluate("rate<0.95", 0.9, Some((0.85, 0.94)), true), Ok(true));
+        assert_eq!(evaluate("rate<0.95", 0.9, Some((0.8, 1.0)), true), Ok(false));
+        assert_eq!(evaluate("p99 > 5ms", 5001.0, None, false), Ok(true));
+        assert_eq!(evaluate("p99>5ms", 6000.0, Some((4000.0, 9000.0)), false), Ok(false));
     }
 
     #[test]
-    fn condition_that_cannot_be_judged_never_passes() {
+    fn invalid_or_undecidable_condition_is_an_error() {
         for (text, is_ratio) in [
             ("p99>5", false),
             ("p99>5ms", true),
@@ -126,7 +126,7 @@ mod tests {
             ("cpu>1us", false),
             ("rate<1", true),
         ] {
-            assert!(judge(text, 1.0, None, is_ratio).is_err(), "{text}");
+            assert!(evaluate(text, 1.0, None, is_ratio).is_err(), "{text}");
         }
     }
 }

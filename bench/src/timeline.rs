@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-use crate::record::{Answer, Counts};
+use crate::record::{Counts, RequestOutcome};
 
 /// The initial interval width.
 const WIDTH_MIN: Duration = Duration::from_millis(100);
@@ -131,8 +131,8 @@ impl Timeline {
 
     /// Creates a writer for a load thread.
     #[must_use]
-    pub fn feed(self: &Arc<Self>) -> Feed {
-        Feed {
+    pub fn writer(self: &Arc<Self>) -> TimelineWriter {
+        TimelineWriter {
             timeline: Arc::clone(self),
             until: self.origin + WIDTH_MIN,
             bucket: Bucket::new(),
@@ -240,7 +240,7 @@ fn index_of(at: Duration, width: Duration) -> usize {
 
 /// One load thread's buffered writer for a timeline.
 #[derive(Clone, Debug)]
-pub struct Feed {
+pub struct TimelineWriter {
     timeline: Arc<Timeline>,
     /// The end of the current interval, which is [`WIDTH_MIN`] wide and contains all buffered
     /// results.
@@ -249,16 +249,22 @@ pub struct Feed {
     is_empty: bool,
 }
 
-impl Feed {
+impl TimelineWriter {
     /// Records a request that completed at `now`.
     #[inline]
-    pub fn record(&mut self, now: Instant, latency: Duration, answer: Answer) {
+    pub fn record(&mut self, now: Instant, latency: Duration, answer: RequestOutcome) {
         self.record_n(now, latency, answer, 1);
     }
 
     /// Records `count` requests that completed at `now` with the same latency.
     #[inline]
-    pub fn record_n(&mut self, now: Instant, latency: Duration, answer: Answer, count: u32) {
+    pub fn record_n(
+        &mut self,
+        now: Instant,
+        latency: Duration,
+        answer: RequestOutcome,
+        count: u32,
+    ) {
         self.add(
             now,
             (latency, count),
@@ -282,7 +288,7 @@ impl Feed {
         errors: u64,
     ) {
         if now >= self.until {
-            self.pass_on(now);
+            self.advance_interval(now);
         }
         let nanoseconds = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
         self.bucket.nanoseconds.saturating_record_n(nanoseconds.max(1), timed_count);
@@ -293,7 +299,7 @@ impl Feed {
 
     /// Flushes the buffered results and moves to the interval that contains `now`.
     #[cold]
-    fn pass_on(&mut self, now: Instant) {
+    fn advance_interval(&mut self, now: Instant) {
         self.flush();
         let elapsed = now.saturating_duration_since(self.timeline.origin);
         let next = u32::try_from(index_of(elapsed, WIDTH_MIN) + 1).unwrap_or(u32::MAX);
@@ -324,12 +330,16 @@ mod tests {
     fn timeline_sums_threads_by_completion_time() {
         let timeline = Timeline::new(Instant::now());
         for thread in 0..2 {
-            let mut feed = timeline.feed();
+            let mut writer = timeline.writer();
             for at in 0..1000 {
-                let answer = if at == 250 && thread == 1 { Answer::Refused } else { Answer::Done };
-                feed.record(timeline.origin() + millis(at), millis(1 + at / 500), answer);
+                let answer = if at == 250 && thread == 1 {
+                    RequestOutcome::Refused
+                } else {
+                    RequestOutcome::Done
+                };
+                writer.record(timeline.origin() + millis(at), millis(1 + at / 500), answer);
             }
-            feed.flush();
+            writer.flush();
         }
         let points = timeline.points(millis(1000));
         assert_eq!(points.len(), 10);
@@ -345,10 +355,10 @@ mod tests {
     #[test]
     fn pause_shows_as_points_without_requests() {
         let timeline = Timeline::new(Instant::now());
-        let mut feed = timeline.feed();
-        feed.record(timeline.origin(), millis(1), Answer::Done);
-        feed.record(timeline.origin() + millis(350), millis(300), Answer::Done);
-        feed.flush();
+        let mut writer = timeline.writer();
+        writer.record(timeline.origin(), millis(1), RequestOutcome::Done);
+        writer.record(timeline.origin() + millis(350), millis(300), RequestOutcome::Done);
+        writer.flush();
         let points = timeline.points(millis(400));
         let rates: Vec<f64> = points.iter().map(|it| it.rate).collect();
         assert_eq!(rates, [10.0, 0.0, 0.0, 10.0]);
@@ -356,23 +366,27 @@ mod tests {
     }
 
     #[test]
-    fn point_that_is_not_over_is_not_told() {
+    fn incomplete_interval_is_omitted() {
         let timeline = Timeline::new(Instant::now());
-        let mut feed = timeline.feed();
-        feed.record(timeline.origin() + millis(150), millis(1), Answer::Done);
-        feed.flush();
+        let mut writer = timeline.writer();
+        writer.record(timeline.origin() + millis(150), millis(1), RequestOutcome::Done);
+        writer.flush();
         assert_eq!(timeline.points(millis(160)).len(), 1);
     }
 
     #[test]
     fn long_runs_have_wider_points() {
         let timeline = Timeline::new(Instant::now());
-        let mut feed = timeline.feed();
+        let mut writer = timeline.writer();
         let seconds = 4 * 3600;
         for at in 0..seconds {
-            feed.record(timeline.origin() + Duration::from_secs(at), millis(1), Answer::Done);
+            writer.record(
+                timeline.origin() + Duration::from_secs(at),
+                millis(1),
+                RequestOutcome::Done,
+            );
         }
-        feed.flush();
+        writer.flush();
         let points = timeline.points(Duration::from_secs(seconds));
         assert!(points.len() <= POINTS_MAX);
         let answered: f64 = points.iter().map(|it| it.rate * it.seconds).sum();
@@ -382,12 +396,12 @@ mod tests {
     #[test]
     fn latest_is_about_the_last_second() {
         let timeline = Timeline::new(Instant::now());
-        let mut feed = timeline.feed();
+        let mut writer = timeline.writer();
         assert_eq!(timeline.latest(timeline.origin() + millis(50)), None);
         for at in 0..3000 {
-            feed.record(timeline.origin() + millis(at), millis(1), Answer::Done);
+            writer.record(timeline.origin() + millis(at), millis(1), RequestOutcome::Done);
         }
-        feed.flush();
+        writer.flush();
         let latest = timeline.latest(timeline.origin() + millis(3000)).unwrap();
         assert!((latest.rate - 1000.0).abs() < 1e-6);
         assert!((latest.seconds - 1.0).abs() < 1e-6);

@@ -306,7 +306,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn archive_gives_back_the_mutation(
+        fn mutation_round_trips(
             key: Vec<u8>, value: Option<Vec<u8>>, timestamp: u64, node: u16, is_hash: bool,
             expires_at in proptest::option::of(0_u64..1 << 48),
         ) {

@@ -120,7 +120,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn split_gives_back_what_was_joined(value: Vec<u8>, all: Vec<(u128, u64, u64, u32, Vec<u8>)>) {
+        fn split_inverts_join(value: Vec<u8>, all: Vec<(u128, u64, u64, u32, Vec<u8>)>) {
             let receipts = all.iter().map(|(id, sequence, request, until, answer)| Receipt {
                 id: *id,
                 sequence: *sequence,

@@ -25,7 +25,7 @@ const PORTS_PER_PROCESS: u32 = 64;
 /// address.
 pub fn free_address(ip: IpAddr) -> io::Result<SocketAddr> {
     static ASKED_COUNT: AtomicU32 = AtomicU32::new(0);
-    let ports = ports_outside(&chosen_by_kernel());
+    let ports = ports_outside(&ephemeral_ports());
     let port_count = u32::try_from(ports.len()).expect("the number of ports fits 32 bits");
     let first = std::process::id().wrapping_mul(PORTS_PER_PROCESS);
     for _ in 0..port_count {
@@ -41,7 +41,7 @@ pub fn free_address(ip: IpAddr) -> io::Result<SocketAddr> {
 }
 
 /// Returns the kernel's ephemeral port range.
-fn chosen_by_kernel() -> RangeInclusive<u16> {
+fn ephemeral_ports() -> RangeInclusive<u16> {
     // Fall back to the Linux default if `/proc` is unavailable.
     let text = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range");
     let mut bounds = text.iter().flat_map(|it| it.split_whitespace()).map(str::parse);
@@ -65,8 +65,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn free_addresses_are_never_the_kernels_choice() {
-        let chosen = chosen_by_kernel();
+    fn free_addresses_avoid_ephemeral_ports() {
+        let chosen = ephemeral_ports();
         let (one, other) =
             (free_address(Ipv4Addr::LOCALHOST.into()), free_address(Ipv4Addr::LOCALHOST.into()));
         let (one, other) = (one.unwrap().port(), other.unwrap().port());
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn taken_port_is_passed_over() {
+    fn port_in_use_is_skipped() {
         let ip = IpAddr::from(Ipv4Addr::new(127, 0, 0, 77));
         let next = free_address(ip).unwrap();
         let _held = UdpSocket::bind((ip, next.port() + 1));

@@ -26,11 +26,11 @@ pub(crate) use self::nodes::quic_key;
 pub use self::stream::{Stream, connect};
 
 /// Interval at which the files are checked for changes.
-const LOOK: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A warning is logged daily once a certificate expires within this time.
-const ENDS_SOON: Duration = Duration::from_secs(14 * 86_400);
-const TELL: Duration = Duration::from_secs(86_400);
+const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(14 * 86_400);
+const WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// The PEM files of a server's identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub struct Files {
     /// requested.
     pub clients: Option<PathBuf>,
     /// True if a client certificate is required. Otherwise only invalid certificates are rejected.
-    pub must_show: bool,
+    pub requires_client_certificate: bool,
 }
 
 /// The server identity for new connections. The files are reloaded when they change, and existing
@@ -59,11 +59,11 @@ pub struct Identity {
 struct Current {
     config: Arc<ServerConfig>,
     changed_at: Vec<Option<SystemTime>>,
-    looked_at: Instant,
+    checked_at: Instant,
     /// The earliest expiry of the presented certificates.
     ends_at: SystemTime,
     /// When the last expiry warning was logged.
-    told_at: Option<Instant>,
+    warned_at: Option<Instant>,
 }
 
 impl Current {
@@ -72,15 +72,16 @@ impl Current {
         let ends = certificates(&files.certificate)?;
         let ends_at = ends.iter().filter_map(|it| ends_at(it)).min();
         let ends_at = ends_at.ok_or("cannot read the expiry date of the certificate")?;
-        Ok(Self { config, changed_at, looked_at: now, ends_at, told_at: None })
+        Ok(Self { config, changed_at, checked_at: now, ends_at, warned_at: None })
     }
 
     /// Logs a warning if a certificate expires soon.
     fn warn(&mut self, now: Instant) {
         let left = self.ends_at.duration_since(SystemTime::now()).unwrap_or_default();
-        let is_told = self.told_at.is_some_and(|at| now.saturating_duration_since(at) < TELL);
-        if left < ENDS_SOON && !is_told {
-            self.told_at = Some(now);
+        let is_warned =
+            self.warned_at.is_some_and(|at| now.saturating_duration_since(at) < WARNING_INTERVAL);
+        if left < EXPIRY_WARNING_PERIOD && !is_warned {
+            self.warned_at = Some(now);
             tracing::warn!(
                 days = left.as_secs() / 86_400,
                 "the TLS certificate for clients expires soon"
@@ -148,8 +149,11 @@ impl Files {
                 }
                 let verifier =
                     WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
-                let verifier =
-                    if self.must_show { verifier } else { verifier.allow_unauthenticated() };
+                let verifier = if self.requires_client_certificate {
+                    verifier
+                } else {
+                    verifier.allow_unauthenticated()
+                };
                 builder.with_client_cert_verifier(verifier.build().map_err(|it| it.to_string())?)
             }
             None => builder.with_no_client_auth(),
@@ -202,8 +206,8 @@ impl Identity {
 
     fn begin(&self, now: Instant) -> ServerConnection {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        if now.saturating_duration_since(current.looked_at) >= LOOK {
-            current.looked_at = now;
+        if now.saturating_duration_since(current.checked_at) >= CHECK_INTERVAL {
+            current.checked_at = now;
             let changed_at = self.files.changed_at();
             if changed_at != current.changed_at {
                 match Current::read(&self.files, now) {
@@ -233,7 +237,7 @@ pub struct Secure {
 
 impl std::fmt::Debug for Secure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Secure").field("is_handshaking", &self.is_beginning()).finish()
+        f.debug_struct("Secure").field("is_handshaking", &self.is_handshaking()).finish()
     }
 }
 
@@ -254,7 +258,7 @@ impl Secure {
     /// Returns true while the handshake is in progress. A handshake costs as much as thousands of
     /// requests.
     #[must_use]
-    pub fn is_beginning(&self) -> bool {
+    pub fn is_handshaking(&self) -> bool {
         self.connection.is_handshaking()
     }
 

@@ -18,11 +18,11 @@ use rustix::event::{PollFd, PollFlags, poll};
 enum Fault {
     None,
     /// Swaps two consecutive pieces.
-    Swaps,
+    Reorder,
     /// Buffers everything, even if the other end does not read.
-    Hoards,
+    NoBackpressure,
     /// Closes both directions when one end shuts down its write side.
-    Slams,
+    NoHalfClose,
 }
 
 /// TCP streams that are relayed through threads, like those of a transport without its own sockets.
@@ -79,7 +79,7 @@ fn join(fault: Fault, near: UnixStream, far: OwnedFd) {
     far.set_nonblocking(false).expect("it is a socket");
     let (near_reader, far_reader) =
         (near.try_clone().expect("a copy"), far.try_clone().expect("a copy"));
-    let how = if fault == Fault::Slams { Shutdown::Both } else { Shutdown::Write };
+    let how = if fault == Fault::NoHalfClose { Shutdown::Both } else { Shutdown::Write };
     spawn(move || read_all(fault, near_reader, far, move |far| far.shutdown(how)));
     spawn(move || read_all(fault, far_reader, near, move |near| near.shutdown(how)));
 }
@@ -91,18 +91,20 @@ fn read_all<W: Write + Send + 'static>(
     to: W,
     finish: impl FnOnce(&W) -> io::Result<()> + Send + 'static,
 ) {
-    let (pieces, written) = sync_channel(if fault == Fault::Hoards { 1 << 16 } else { 0 });
+    let (pieces, written) = sync_channel(if fault == Fault::NoBackpressure { 1 << 16 } else { 0 });
     spawn(move || write_all(&written, to, finish));
     let mut kept = None;
     let mut buffer = [0; 16 << 10];
     while let Ok(len @ 1..) = from.read(&mut buffer) {
         let piece = buffer[..len].to_vec();
         let sent = match (fault, kept.take()) {
-            (Fault::Swaps, None) if len == buffer.len() => {
+            (Fault::Reorder, None) if len == buffer.len() => {
                 kept = Some(piece);
                 Ok(())
             }
-            (Fault::Swaps, Some(earlier)) => pieces.send(piece).and_then(|()| pieces.send(earlier)),
+            (Fault::Reorder, Some(earlier)) => {
+                pieces.send(piece).and_then(|()| pieces.send(earlier))
+            }
             _ => pieces.send(piece),
         };
         if sent.is_err() {
@@ -140,19 +142,19 @@ fn transport_of_another_crate_keeps_the_contract() {
 
 #[test]
 #[should_panic(expected = "order: wrong byte at this position")]
-fn transport_that_swaps_two_pieces_is_convicted() {
-    contract::check(&Relay::transport(Fault::Swaps));
+fn contract_catches_reordering() {
+    contract::check(&Relay::transport(Fault::Reorder));
 }
 
 #[test]
 #[should_panic(expected = "backpressure: unread data is buffered without limit")]
-fn transport_that_takes_what_nobody_reads_is_convicted() {
+fn contract_catches_missing_backpressure() {
     // A stall of the relay's thread looks like backpressure, so try several times.
-    (0..5).for_each(|_| contract::check(&Relay::transport(Fault::Hoards)));
+    (0..5).for_each(|_| contract::check(&Relay::transport(Fault::NoBackpressure)));
 }
 
 #[test]
 #[should_panic(expected = "half-open: ")]
-fn contract_convicts_transport_without_half_close() {
-    contract::check(&Relay::transport(Fault::Slams));
+fn contract_catches_missing_half_close() {
+    contract::check(&Relay::transport(Fault::NoHalfClose));
 }

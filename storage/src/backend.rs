@@ -31,7 +31,7 @@ use ambassador::delegatable_trait;
 use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
-use crate::disk::{IoPort, SharedRoom, SyncMethod};
+use crate::disk::{IoPort, SharedSpace, SyncMethod};
 
 pub use self::eviction::Eviction;
 pub use self::key_range::KeyRange;
@@ -87,7 +87,7 @@ pub struct DiskOptions {
     /// Duration of one scrub pass, which checks the whole WAL for corruption. Zero disables it.
     pub scrub_interval: Duration,
     /// Free space accounting shared by the WALs of all shards on the same disk.
-    pub room: SharedRoom,
+    pub space: SharedSpace,
 }
 
 /// The result of a lookup.

@@ -25,15 +25,15 @@ pub struct ChangeLog {
     entry: AlignedVec,
     /// Groups of entries that are not visible yet. Each pair holds the WAL position that must
     /// become durable and the sequence number below which entries are then visible.
-    settling: VecDeque<(LogPosition, Sequence)>,
-    shown: Arc<AtomicU64>,
+    pending: VecDeque<(LogPosition, Sequence)>,
+    visible: Arc<AtomicU64>,
 }
 
 /// The reading end of the change log. It has no cursor; the caller passes the position to read.
 #[derive(Clone)]
 pub struct ChangeReader {
     reader: SyncReader,
-    shown: Arc<AtomicU64>,
+    visible: Arc<AtomicU64>,
 }
 
 /// The result of reading one position of the change log.
@@ -56,9 +56,9 @@ pub enum Seen<'a> {
 #[must_use]
 pub fn change_log(bytes: usize) -> (ChangeLog, ChangeReader) {
     let (log, reader) = sync_log(bytes);
-    let shown = Arc::new(AtomicU64::new(log.next().0));
-    let reader = ChangeReader { reader, shown: Arc::clone(&shown) };
-    (ChangeLog { log, entry: AlignedVec::new(), settling: VecDeque::new(), shown }, reader)
+    let visible = Arc::new(AtomicU64::new(log.next().0));
+    let reader = ChangeReader { reader, visible: Arc::clone(&visible) };
+    (ChangeLog { log, entry: AlignedVec::new(), pending: VecDeque::new(), visible }, reader)
 }
 
 impl ChangeLog {
@@ -84,21 +84,21 @@ impl ChangeLog {
     /// true if more entries became visible to followers.
     pub fn settle(&mut self, appended: LogPosition, durable: LogPosition) -> bool {
         let next = self.log.next();
-        match self.settling.back_mut() {
+        match self.pending.back_mut() {
             Some((position, until)) if *position == appended => *until = next,
             Some((_, until)) if *until == next => {}
-            None if self.shown.load(Ordering::Relaxed) == next.0 => {}
-            _ => self.settling.push_back((appended, next)),
+            None if self.visible.load(Ordering::Relaxed) == next.0 => {}
+            _ => self.pending.push_back((appended, next)),
         }
-        let mut shown = None;
-        while let Some((_, until)) = self.settling.front().filter(|(at, _)| *at <= durable) {
-            shown = Some(*until);
-            self.settling.pop_front();
+        let mut visible = None;
+        while let Some((_, until)) = self.pending.front().filter(|(at, _)| *at <= durable) {
+            visible = Some(*until);
+            self.pending.pop_front();
         }
-        if let Some(until) = shown {
-            self.shown.store(until.0, Ordering::Release);
+        if let Some(until) = visible {
+            self.visible.store(until.0, Ordering::Release);
         }
-        shown.is_some()
+        visible.is_some()
     }
 }
 
@@ -121,7 +121,7 @@ impl ChangeReader {
     /// Returns the sequence number of the next entry to become visible.
     #[must_use]
     pub fn next(&self) -> Sequence {
-        Sequence(self.shown.load(Ordering::Acquire))
+        Sequence(self.visible.load(Ordering::Acquire))
     }
 }
 
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn followers_see_what_no_crash_can_take_back() {
+    fn followers_see_only_durable_entries() {
         let (mut log, reader) = change_log(0);
         let mut buffer = AlignedVec::new();
         let set = |timestamp| {

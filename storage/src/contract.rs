@@ -27,25 +27,25 @@ const START: WallTime = WallTime::from_millis(1_700_000_000_000);
 
 /// Runs all checks.
 pub fn check(open: Open<'_>) {
-    a_written_value_is_found_with_its_version(open);
-    the_larger_version_wins(open);
-    a_record_keeps_its_type(open);
-    a_patch_is_whole_or_declined(open);
+    written_value_is_found_with_its_version(open);
+    higher_version_wins(open);
+    record_keeps_its_type(open);
+    patch_is_applied_fully_or_declined(open);
     mutations_converge_in_any_order_and_repetition(open);
-    a_deleted_key_is_absent_and_stays_so(open);
-    what_was_dropped_does_not_come_back(open);
-    a_record_is_dead_from_its_expiry_on(open);
-    expired_records_are_collected_without_being_asked_for(open);
-    a_mutation_that_is_expired_already_deletes(open);
-    a_walk_visits_in_token_order_and_nothing_twice(open);
-    a_walk_finds_what_stays_while_others_come_and_go(open);
-    a_walk_of_a_shard_stays_in_its_range(open);
-    clearing_removes_what_is_older_and_keeps_what_is_newer(open);
-    a_write_beyond_the_bound_is_refused_and_changes_nothing(open);
-    what_is_too_large_is_refused(open);
-    several_are_applied_as_one_or_not_at_all(open);
-    statistics_agree_with_a_walk(open);
-    random_records_are_live_and_many(open);
+    deleted_key_stays_absent(open);
+    dropped_record_is_not_resurrected(open);
+    record_is_absent_once_expired(open);
+    expired_records_are_reclaimed_without_reads(open);
+    already_expired_mutation_deletes(open);
+    scan_visits_records_once_in_token_order(open);
+    scan_finds_stable_keys_during_writes(open);
+    shard_scan_stays_in_its_range(open);
+    clear_removes_only_older_records(open);
+    write_over_memory_limit_changes_nothing(open);
+    oversized_record_is_rejected(open);
+    batch_is_applied_atomically(open);
+    statistics_match_a_scan(open);
+    random_records_are_live_and_varied(open);
     range::check(open);
     replication::check(open);
 }
@@ -124,17 +124,17 @@ pub fn try_apply(
     }
 }
 
-fn a_record_keeps_its_type(open: Open<'_>) {
+fn record_keeps_its_type(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     for (number, value_type) in (1..).zip([ValueType::Hash, ValueType::String, ValueType::Hash]) {
         apply(&mut *store, &Mutation { value_type, ..set(b"k", b"same", number) }, START);
-        bring_in(&mut *store, b"k");
+        preload(&mut *store, b"k");
         let found = store.get(token_of(b"k"), b"k", START);
         assert!(matches!(found, Lookup::Found(it) if it.value_type == value_type), "{found:?}");
     }
 }
 
-fn a_patch_is_whole_or_declined(open: Open<'_>) {
+fn patch_is_applied_fully_or_declined(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Drop));
     let (mut value, expires_at) = (vec![0; 20], Some(START + Duration::from_secs(9)));
     let first = Mutation { value_type: ValueType::Hash, expires_at, ..set(b"k", &value, 1) };
@@ -146,7 +146,7 @@ fn a_patch_is_whole_or_declined(open: Open<'_>) {
         if store.patch(token_of(b"k"), b"k", patch, START).is_some() {
             (value, last) = (vec![number; value_len], patch.version);
         }
-        bring_in(&mut *store, b"k");
+        preload(&mut *store, b"k");
         let expected =
             Record { value: &value, value_type: ValueType::Hash, version: last, expires_at };
         assert_eq!(store.get(token_of(b"k"), b"k", START), Lookup::Found(expected));
@@ -154,7 +154,7 @@ fn a_patch_is_whole_or_declined(open: Open<'_>) {
 }
 
 /// Loads a key so that its lookups are served from memory until the store is dropped.
-fn bring_in(store: &mut dyn Storage, key: &[u8]) {
+fn preload(store: &mut dyn Storage, key: &[u8]) {
     if store.accepted(token_of(key), key) == Accepted::Unknown {
         let ticket = store.load(token_of(key), key);
         wait_for(store, ticket);
@@ -163,7 +163,7 @@ fn bring_in(store: &mut dyn Storage, key: &[u8]) {
 
 /// Looks up a key, loading it first if necessary.
 fn get<'a>(store: &'a mut dyn Storage, key: &[u8], now: WallTime) -> Lookup<'a> {
-    bring_in(store, key);
+    preload(store, key);
     store.get(token_of(key), key, now)
 }
 
@@ -244,7 +244,7 @@ pub fn step(
 }
 
 /// Returns the key of a random record.
-fn drawn(store: &mut dyn Storage, now: WallTime) -> Option<Vec<u8>> {
+fn random_key(store: &mut dyn Storage, now: WallTime) -> Option<Vec<u8>> {
     let mut tickets = Vec::new();
     let key = loop {
         match store.random(now) {
@@ -266,7 +266,7 @@ const WON_NEW: Applied = Applied::Won { replaced: false };
 const WON_OVER: Applied = Applied::Won { replaced: true };
 
 /// Returns the tokens, keys and values of a full scan made in steps of `budget`.
-pub fn walked(
+pub fn scan_all(
     store: &mut dyn Storage,
     budget: usize,
     now: WallTime,
@@ -287,7 +287,7 @@ pub fn walked(
 }
 
 /// A written value is found with its version.
-pub fn a_written_value_is_found_with_its_version(open: Open<'_>) {
+pub fn written_value_is_found_with_its_version(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Drop));
     for (key, value) in [(&b"a"[..], &b"1"[..]), (b"", b""), (&[0; 500], &[0xff; 100_000])] {
         assert_eq!(get(&mut *store, key, START), Lookup::Absent);
@@ -304,7 +304,7 @@ pub fn a_written_value_is_found_with_its_version(open: Open<'_>) {
 }
 
 /// The higher version wins, regardless of arrival order.
-pub fn the_larger_version_wins(open: Open<'_>) {
+pub fn higher_version_wins(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
         assert_eq!(apply(&mut *store, &set(b"k", b"second", 2), START), WON_NEW);
@@ -346,7 +346,7 @@ pub fn mutations_converge_in_any_order_and_repetition(open: Open<'_>) {
                 START + Duration::from_millis((index / repeat) as u64 / 2),
             );
         }
-        walked(&mut *store, 10, START + Duration::from_millis(150))
+        scan_all(&mut *store, 10, START + Duration::from_millis(150))
     };
     let expected = state(1, 1);
     assert!(!expected.is_empty());
@@ -356,7 +356,7 @@ pub fn mutations_converge_in_any_order_and_repetition(open: Open<'_>) {
 }
 
 /// A deleted key is absent, and an older write does not resurrect it.
-pub fn a_deleted_key_is_absent_and_stays_so(open: Open<'_>) {
+pub fn deleted_key_stays_absent(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
         apply(&mut *store, &set(b"k", b"v", 5), START);
@@ -364,7 +364,7 @@ pub fn a_deleted_key_is_absent_and_stays_so(open: Open<'_>) {
         assert_eq!(get(&mut *store, b"k", START), Lookup::Absent);
         assert_eq!(apply(&mut *store, &set(b"k", b"late", 6), START), Applied::Superseded);
         assert_eq!(apply(&mut *store, &delete(b"k", 7), START), Applied::Superseded);
-        assert!(walked(&mut *store, 100, START).is_empty());
+        assert!(scan_all(&mut *store, 100, START).is_empty());
         let stats = store.stats();
         let kept = u64::from(tombstones == Tombstones::Keep);
         assert_eq!((stats.key_count, stats.tombstone_count, stats.payload_bytes), (0, kept, 0));
@@ -376,7 +376,7 @@ pub fn a_deleted_key_is_absent_and_stays_so(open: Open<'_>) {
 }
 
 /// Without tombstones, a mutation at or below the highest removed version does not create a record.
-pub fn what_was_dropped_does_not_come_back(open: Open<'_>) {
+pub fn dropped_record_is_not_resurrected(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Drop));
     let soon = START + Duration::from_secs(1);
     apply(&mut *store, &Mutation { expires_at: Some(soon), ..set(b"k", b"v", 5) }, START);
@@ -387,7 +387,7 @@ pub fn what_was_dropped_does_not_come_back(open: Open<'_>) {
 }
 
 /// Every method treats a record as expired from the exact millisecond of its expiry.
-pub fn a_record_is_dead_from_its_expiry_on(open: Open<'_>) {
+pub fn record_is_absent_once_expired(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
         let expires_at = START + Duration::from_millis(1_500);
@@ -405,8 +405,8 @@ pub fn a_record_is_dead_from_its_expiry_on(open: Open<'_>) {
         };
         assert_eq!(store.get(token, b"k", before), Lookup::Found(record));
         assert_eq!(store.peek(token, b"k", expires_at), Lookup::Absent);
-        assert!(walked(&mut *store, 10, expires_at).is_empty());
-        assert!(drawn(&mut *store, expires_at).is_none());
+        assert!(scan_all(&mut *store, 10, expires_at).is_empty());
+        assert!(random_key(&mut *store, expires_at).is_none());
         assert_eq!(store.idle_time(token, b"k", expires_at), None);
         assert_eq!(store.record_bytes(token, b"k", expires_at), None);
         assert_eq!(store.stats().expired_count, 0);
@@ -423,7 +423,7 @@ pub fn a_record_is_dead_from_its_expiry_on(open: Open<'_>) {
 
 /// Expired records are reclaimed without being read, and each call examines a bounded number of
 /// slots.
-pub fn expired_records_are_collected_without_being_asked_for(open: Open<'_>) {
+pub fn expired_records_are_reclaimed_without_reads(open: Open<'_>) {
     const KEY_COUNT: u64 = 5_000;
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
@@ -452,7 +452,7 @@ pub fn expired_records_are_collected_without_being_asked_for(open: Open<'_>) {
 }
 
 /// An already expired mutation is applied like any other, and leaves no visible value.
-pub fn a_mutation_that_is_expired_already_deletes(open: Open<'_>) {
+pub fn already_expired_mutation_deletes(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
         apply(&mut *store, &set(b"k", b"v", 1), START);
@@ -466,10 +466,10 @@ pub fn a_mutation_that_is_expired_already_deletes(open: Open<'_>) {
 }
 
 /// A scan visits every record once, in token order, with any budget.
-pub fn a_walk_visits_in_token_order_and_nothing_twice(open: Open<'_>) {
+pub fn scan_visits_records_once_in_token_order(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Drop));
     let mut expected = BTreeMap::new();
-    assert!(walked(&mut *store, 10, START).is_empty());
+    assert!(scan_all(&mut *store, 10, START).is_empty());
     for number in 0..5_000 {
         let key = key(number);
         apply(&mut *store, &set(&key, b"v", 1), START);
@@ -478,12 +478,12 @@ pub fn a_walk_visits_in_token_order_and_nothing_twice(open: Open<'_>) {
     let expected: Vec<_> =
         expected.into_iter().map(|((token, key), value)| (token, key, value)).collect();
     for budget in [0, 1, 100, 1_000_000] {
-        assert_eq!(walked(&mut *store, budget, START), expected, "budget {budget}");
+        assert_eq!(scan_all(&mut *store, budget, START), expected, "budget {budget}");
     }
 }
 
 /// A record that exists throughout a scan is visited once, despite concurrent inserts and deletes.
-pub fn a_walk_finds_what_stays_while_others_come_and_go(open: Open<'_>) {
+pub fn scan_finds_stable_keys_during_writes(open: Open<'_>) {
     const STAY_COUNT: u64 = 2_000;
     let mut store = open(&options(Tombstones::Drop));
     for number in 0..STAY_COUNT {
@@ -515,7 +515,7 @@ pub fn a_walk_finds_what_stays_while_others_come_and_go(open: Open<'_>) {
 }
 
 /// The stores of adjacent shards each scan only their own keys, and together cover all keys.
-pub fn a_walk_of_a_shard_stays_in_its_range(open: Open<'_>) {
+pub fn shard_scan_stays_in_its_range(open: Open<'_>) {
     const SHARD_COUNT: u16 = 3;
     let mut all = Vec::new();
     for index in 0..SHARD_COUNT {
@@ -527,23 +527,24 @@ pub fn a_walk_of_a_shard_stays_in_its_range(open: Open<'_>) {
                 apply(&mut *store, &set(&key, b"v", 1), START);
             }
         }
-        let walked = walked(&mut *store, 50, START);
-        assert_eq!(walked.len() as u64, store.stats().key_count);
-        all.extend(walked);
+        let scan_all = scan_all(&mut *store, 50, START);
+        assert_eq!(scan_all.len() as u64, store.stats().key_count);
+        all.extend(scan_all);
     }
     assert_eq!(all.len(), 1_000);
     assert!(all.is_sorted());
 }
 
 /// Clearing permanently removes the older records and keeps the newer ones.
-pub fn clearing_removes_what_is_older_and_keeps_what_is_newer(open: Open<'_>) {
+pub fn clear_removes_only_older_records(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
         for number in 1..=3_000 {
             apply(&mut *store, &set(&key(number), b"v", number), START);
         }
         store.clear(version(2_990)).expect("there is room");
-        let mut left: Vec<_> = walked(&mut *store, 100, START).into_iter().map(|it| it.1).collect();
+        let mut left: Vec<_> =
+            scan_all(&mut *store, 100, START).into_iter().map(|it| it.1).collect();
         left.sort_unstable();
         assert_eq!(left, (2_991..=3_000).map(key).collect::<Vec<_>>());
         assert_eq!(store.stats().key_count, 10);
@@ -566,7 +567,7 @@ pub fn clearing_removes_what_is_older_and_keeps_what_is_newer(open: Open<'_>) {
 }
 
 /// An admitted batch is applied in full; a rejected batch changes nothing.
-pub fn several_are_applied_as_one_or_not_at_all(open: Open<'_>) {
+pub fn batch_is_applied_atomically(open: Open<'_>) {
     const BOUND: u64 = 64 << 10;
     let options = Options { memory_bytes_max: Some(BOUND), ..options(Tombstones::Drop) };
     let mut store = open(&options);
@@ -607,7 +608,7 @@ fn admit(store: &mut dyn Storage, mutations: &[(Token, Mutation<'_>)]) -> Result
 
 /// A write that exceeds the memory limit is rejected and leaves its key unchanged, while a write
 /// that needs no additional memory succeeds. A store that needs no memory per key also passes.
-pub fn a_write_beyond_the_bound_is_refused_and_changes_nothing(open: Open<'_>) {
+pub fn write_over_memory_limit_changes_nothing(open: Open<'_>) {
     const BOUND: u64 = 64 << 10;
     let options = Options { memory_bytes_max: Some(BOUND), ..options(Tombstones::Drop) };
     let mut store = open(&options);
@@ -645,7 +646,7 @@ pub fn a_write_beyond_the_bound_is_refused_and_changes_nothing(open: Open<'_>) {
 }
 
 /// A record whose key exceeds the length limit is rejected.
-pub fn what_is_too_large_is_refused(open: Open<'_>) {
+pub fn oversized_record_is_rejected(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Drop));
     let largest = vec![1; 1 << 16];
     assert_eq!(apply(&mut *store, &set(&largest, b"v", 1), START), WON_NEW);
@@ -657,7 +658,7 @@ pub fn what_is_too_large_is_refused(open: Open<'_>) {
 }
 
 /// The statistics match a scan, and memory use is at least the payload size.
-pub fn statistics_agree_with_a_walk(open: Open<'_>) {
+pub fn statistics_match_a_scan(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     for number in 1..=5_000 {
         let key = key(number * 31 % 700);
@@ -666,7 +667,7 @@ pub fn statistics_agree_with_a_walk(open: Open<'_>) {
             if number % 4 == 0 { delete(&key, number) } else { set(&key, &value, number) };
         apply(&mut *store, &mutation, START);
     }
-    let entries = walked(&mut *store, 100, START);
+    let entries = scan_all(&mut *store, 100, START);
     let payload: usize = entries.iter().map(|(_, key, value)| key.len() + value.len()).sum();
     let stats = store.stats();
     assert_eq!(stats.key_count, entries.len() as u64);
@@ -676,20 +677,20 @@ pub fn statistics_agree_with_a_walk(open: Open<'_>) {
 }
 
 /// Random records are live, and differ between calls.
-pub fn random_records_are_live_and_many(open: Open<'_>) {
+pub fn random_records_are_live_and_varied(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
-    assert!(drawn(&mut *store, START).is_none());
+    assert!(random_key(&mut *store, START).is_none());
     for number in 0..1_000 {
         apply(&mut *store, &set(&key(number), b"v", 1), START);
     }
     let mut counts: BTreeMap<Vec<u8>, u32> = BTreeMap::new();
     for _ in 0..5_000 {
-        let key = drawn(&mut *store, START).expect("there are live records");
+        let key = random_key(&mut *store, START).expect("there are live records");
         *counts.entry(key).or_default() += 1;
     }
     assert!(counts.len() > 950, "{} of 1,000 records drawn", counts.len());
     for number in 0..999 {
         apply(&mut *store, &delete(&key(number), 2), START);
     }
-    assert_eq!(drawn(&mut *store, START), Some(key(999)));
+    assert_eq!(random_key(&mut *store, START), Some(key(999)));
 }

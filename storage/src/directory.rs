@@ -26,11 +26,11 @@
 //! Changing it requires copying all records, either by restoring a snapshot or with
 //! [`Directory::reshard`].
 
-mod copies;
 mod lock;
 mod manifest;
 mod resharding;
 mod snapshot;
+mod snapshot_files;
 #[cfg(test)]
 mod tests;
 
@@ -44,12 +44,12 @@ use gridkv_cluster::TokenKey;
 use rustix::io::Errno;
 
 use crate::disk::BLOCK_BYTES;
-pub use copies::SnapshotFiles;
 use lock::Lock;
 use manifest::{FORMAT, Manifest};
 pub use manifest::{read_sealed, sealed};
 use snapshot::SNAPSHOT;
-pub use snapshot::{Contents, NameError, Part, SnapshotName, SnapshotNote};
+pub use snapshot::{Contents, NameError, Part, SnapshotInfo, SnapshotName};
+pub use snapshot_files::SnapshotFiles;
 
 /// Minimum size of a WAL segment, in bytes.
 pub const SEGMENT_BYTES_MIN: usize = 16 * BLOCK_BYTES;
@@ -83,7 +83,7 @@ const MANIFEST_BYTES_MAX: u64 = 64 << 10;
 
 /// The settings of a new data directory. They are immutable after creation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct New {
+pub struct DirectorySettings {
     /// Number of shards, at least one.
     pub shard_count: u16,
     /// Maximum size of a WAL segment, in bytes: a power of two from 64 KiB to 64 MiB.
@@ -224,7 +224,7 @@ impl Directory {
     /// # Errors
     ///
     /// [`DirectoryError`].
-    pub fn open_or_create(path: &Path, new: &New) -> Result<Self, DirectoryError> {
+    pub fn open_or_create(path: &Path, new: &DirectorySettings) -> Result<Self, DirectoryError> {
         let lock = prepare(path)?;
         resharding::finish(path)?;
         match read_manifest(path)? {
@@ -233,7 +233,7 @@ impl Directory {
                 directory.remove_partial_snapshots();
                 Ok(directory)
             }
-            None => Self::make(path, new, random_id(path)?, lock),
+            None => Self::initialize(path, new, random_id(path)?, lock),
         }
     }
 
@@ -259,7 +259,7 @@ impl Directory {
     /// # Errors
     ///
     /// [`DirectoryError`].
-    pub fn create(path: &Path, new: &New) -> Result<Self, DirectoryError> {
+    pub fn create(path: &Path, new: &DirectorySettings) -> Result<Self, DirectoryError> {
         Self::create_as(path, new, random_id(path)?)
     }
 
@@ -268,12 +268,16 @@ impl Directory {
     /// # Errors
     ///
     /// [`DirectoryError`].
-    pub fn create_as(path: &Path, new: &New, id: u128) -> Result<Self, DirectoryError> {
+    pub fn create_as(
+        path: &Path,
+        new: &DirectorySettings,
+        id: u128,
+    ) -> Result<Self, DirectoryError> {
         let lock = prepare(path)?;
         // Never overwrite an existing manifest, even a damaged one.
         match manifest_text(path)? {
             Some(_) => Err(DirectoryError::Present { path: path.to_owned() }),
-            None => Self::make(path, new, id, lock),
+            None => Self::initialize(path, new, id, lock),
         }
     }
 
@@ -355,12 +359,17 @@ impl Directory {
 
     /// Creates the directory's contents. The directory must be locked, and may contain only the
     /// leftovers of an interrupted creation.
-    fn make(path: &Path, new: &New, id: u128, lock: Lock) -> Result<Self, DirectoryError> {
+    fn initialize(
+        path: &Path,
+        new: &DirectorySettings,
+        id: u128,
+        lock: Lock,
+    ) -> Result<Self, DirectoryError> {
         assert!(new.shard_count > 0, "a directory needs at least one shard");
         if !is_segment_size(new.segment_bytes as usize) {
             return Err(DirectoryError::SegmentBytes { bytes: new.segment_bytes });
         }
-        remove_attempt(path)?;
+        remove_partial_creation(path)?;
         for index in 0..new.shard_count {
             let shard = shard(path, index);
             std::fs::create_dir(&shard).map_err(io("create", &shard))?;
@@ -436,7 +445,7 @@ fn refuse_foreign(path: &Path) -> Result<(), DirectoryError> {
         let is_known = match name.as_str() {
             LOCK | MANIFEST_TMP | LOST_AND_FOUND => true,
             name if name.starts_with(IDENTITY_PREFIX) => true,
-            name if is_part(name) => is_empty_directory(&path.join(name)),
+            name if is_layout_directory(name) => is_empty_directory(&path.join(name)),
             _ => false,
         };
         if !is_known {
@@ -448,12 +457,12 @@ fn refuse_foreign(path: &Path) -> Result<(), DirectoryError> {
 
 /// Removes the leftovers of an interrupted creation. This cannot lose data, because `rmdir` fails
 /// on a directory that is not empty.
-fn remove_attempt(path: &Path) -> Result<(), DirectoryError> {
+fn remove_partial_creation(path: &Path) -> Result<(), DirectoryError> {
     for name in names(path)? {
         let path = path.join(&name);
         if name == MANIFEST_TMP {
             std::fs::remove_file(&path).map_err(io("remove", &path))?;
-        } else if is_part(&name) {
+        } else if is_layout_directory(&name) {
             std::fs::remove_dir(&path).map_err(io("remove", &path))?;
         }
     }
@@ -461,7 +470,7 @@ fn remove_attempt(path: &Path) -> Result<(), DirectoryError> {
 }
 
 /// Returns true if `name` is a subdirectory of the data directory layout.
-fn is_part(name: &str) -> bool {
+fn is_layout_directory(name: &str) -> bool {
     let number = name.strip_prefix(SHARD_PREFIX).and_then(|digits| digits.parse().ok());
     name == SNAPSHOTS || number.is_some_and(|index| name == shard_name(index))
 }
@@ -483,7 +492,9 @@ fn names(path: &Path) -> Result<Vec<String>, DirectoryError> {
 /// Reads the manifest. Returns `None` if the file does not exist.
 fn read_manifest(directory: &Path) -> Result<Option<Manifest>, DirectoryError> {
     let Some(text) = manifest_text(directory)? else { return Ok(None) };
-    Manifest::parse(&text).map(Some).map_err(|flaw| flaw.of(directory, &directory.join(MANIFEST)))
+    Manifest::parse(&text)
+        .map(Some)
+        .map_err(|problem| problem.of(directory, &directory.join(MANIFEST)))
 }
 
 fn manifest_text(directory: &Path) -> Result<Option<Vec<u8>>, DirectoryError> {

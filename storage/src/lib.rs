@@ -37,6 +37,8 @@
 pub mod backend;
 pub mod changes;
 pub mod contract;
+#[expect(unsafe_code, reason = "intrinsics")]
+mod cpu;
 pub mod directory;
 pub mod disk;
 #[cfg(feature = "file")]
@@ -47,8 +49,6 @@ mod lfu;
 mod lsm;
 #[cfg(feature = "memory")]
 pub mod memory;
-#[expect(unsafe_code, reason = "intrinsics")]
-mod processor;
 pub mod read_index;
 pub mod registry;
 pub mod replicated;

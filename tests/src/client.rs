@@ -307,7 +307,7 @@ impl Client {
     ///
     /// Panics on a socket error.
     #[must_use]
-    pub fn hears_nothing(&mut self) -> bool {
+    pub fn has_no_input(&mut self) -> bool {
         self.stream.set_nonblocking(true).expect("the connection is there");
         let received = self.receive();
         self.stream.set_nonblocking(false).expect("the connection is there");

@@ -12,7 +12,7 @@ const GROUP_LEN: usize = 50;
 /// Pause between two groups.
 const PACE: Duration = Duration::from_millis(5);
 /// Maximum number of reconnects per group, which amounts to 600 per second and port.
-const ANEW_COUNT_MAX: usize = 3;
+const RECONNECT_COUNT_MAX: usize = 3;
 
 /// Timeout for establishing a connection.
 const CONNECT_MAX: Duration = Duration::from_millis(200);
@@ -27,7 +27,7 @@ pub struct Crowd {
     thread: Option<JoinHandle<()>>,
 }
 
-struct Stranger {
+struct FloodConnection {
     stream: TcpStream,
     /// Number of bytes of the request prefix sent so far.
     sent_len: usize,
@@ -41,7 +41,7 @@ impl Crowd {
         let (is_over, connected_count) = (Arc::default(), Arc::default());
         let (over, connected) = (Arc::clone(&is_over), Arc::clone(&connected_count));
         let beginning = beginning.to_vec();
-        let run = move || press(address, count, &beginning, &over, &connected);
+        let run = move || flood(address, count, &beginning, &over, &connected);
         Self { is_over, connected_count, thread: Some(std::thread::spawn(run)) }
     }
 
@@ -63,30 +63,30 @@ impl Drop for Crowd {
     }
 }
 
-fn press(
+fn flood(
     address: SocketAddr,
     count: usize,
     beginning: &[u8],
     is_over: &AtomicBool,
     connected_count: &AtomicUsize,
 ) {
-    let mut strangers: Vec<Option<Stranger>> =
+    let mut connections: Vec<Option<FloodConnection>> =
         std::iter::repeat_with(|| None).take(count).collect();
     for first in (0..count).step_by(GROUP_LEN).cycle() {
         if is_over.load(Ordering::Acquire) {
             return;
         }
-        let mut anew_count = 0;
-        let group = strangers.iter_mut().enumerate().skip(first).take(GROUP_LEN);
+        let mut reconnect_count = 0;
+        let group = connections.iter_mut().enumerate().skip(first).take(GROUP_LEN);
         for (number, place) in group {
             if place.as_mut().is_some_and(|it| it.act(number % 3, beginning)) {
                 continue;
             }
             *place = None;
-            if anew_count < ANEW_COUNT_MAX {
-                anew_count += 1;
+            if reconnect_count < RECONNECT_COUNT_MAX {
+                reconnect_count += 1;
                 // The node may be down or at its connection limit.
-                *place = Stranger::connect(address);
+                *place = FloodConnection::connect(address);
                 connected_count.fetch_add(usize::from(place.is_some()), Ordering::AcqRel);
             }
         }
@@ -94,7 +94,7 @@ fn press(
     }
 }
 
-impl Stranger {
+impl FloodConnection {
     fn connect(address: SocketAddr) -> Option<Self> {
         let stream = TcpStream::connect_timeout(&address, CONNECT_MAX).ok()?;
         stream.set_nonblocking(true).ok()?;

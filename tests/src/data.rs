@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use gridkv::Builder;
-use gridkv::storage::directory::{Directory, New};
+use gridkv::storage::directory::{Directory, DirectorySettings};
 use gridkv::storage::disk::SyncMethod;
 use gridkv::storage::file;
 
@@ -53,7 +53,7 @@ pub fn log_files(data: &Path) -> Vec<PathBuf> {
 /// Panics if the restore fails.
 pub fn restore(snapshot: &Path, data: &Path, shard_count: u16) -> u64 {
     let (from, note) = Directory::open_snapshot(snapshot).expect("it is a snapshot");
-    let new = New { shard_count, segment_bytes: 1 << 20, token_secret: [7; 16] };
+    let new = DirectorySettings { shard_count, segment_bytes: 1 << 20, token_secret: [7; 16] };
     let to = Directory::create(data, &new).expect("it is new");
     let window = file::Window::of([&note]).expect("there is a snapshot");
     let restored = file::restore(&[from], window, &to, SyncMethod::Fdatasync);

@@ -53,7 +53,7 @@ fn open(options: &Options, gate: &Gate) -> Result<Box<dyn Storage>, OpenError> {
         durability: disk.durability,
         segment_bytes: disk.segment_bytes,
         scrub_interval: disk.scrub_interval,
-        room: disk.room.clone(),
+        space: disk.space.clone(),
         directory: disk.directory.display().to_string(),
     };
     let opened = FileStorage::open(gated, setup, options, WallTime::EPOCH);

@@ -35,10 +35,10 @@ pub fn any_port() -> SocketAddr {
 /// printed.
 #[must_use]
 pub fn builder(shape: Shape) -> Builder {
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let cores = shape.cores.min(processors);
+    let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
+    let cores = shape.cores.min(cpu_count);
     if cores < shape.cores {
-        crate::process::say(&format!("only {processors} CPUs: {shape:?} gets {cores} cores"));
+        crate::process::say(&format!("only {cpu_count} CPUs: {shape:?} gets {cores} cores"));
     }
     Engine::builder().cores(cores).shards(shape.shards).storage("memory").listen(any_port())
 }

@@ -13,7 +13,7 @@ pub fn say(line: &str) {
 }
 
 /// Prints a line on standard output.
-pub fn tell(line: &str) {
+pub fn print_line(line: &str) {
     // There is nowhere to report a failure to write to standard output.
     let _ = writeln!(std::io::stdout(), "{line}");
 }

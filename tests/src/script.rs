@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn table_is_read_as_it_is_written() {
+    fn table_is_parsed() {
         let table =
             parse("# c\n=== one\n> SET \"a b\\x00\" x{ab*2}y\n< +OK|\n<! -ERR x|\n> QUIT\n<x\n");
         assert_eq!(table.len(), 1);
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn pattern_stands_for_what_varies() {
+    fn pattern_matches_wildcards() {
         assert!(is_like(":*|", ":12|"));
         assert!(is_like("$*|id=*|", "$9|id=4 x|"));
         assert!(!is_like(":*|", "+OK|"));

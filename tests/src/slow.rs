@@ -189,7 +189,7 @@ impl Control {
 }
 
 /// The condition that a ticket waits for.
-enum Waits {
+enum WaitReason {
     /// The values of these keys.
     Values(Vec<Vec<u8>>),
     Room,
@@ -201,10 +201,10 @@ struct Slow {
     range: ShardRange,
     memory: MemoryStorage,
     next_ticket: u64,
-    waiting: BTreeMap<Ticket, Waits>,
+    waiting: BTreeMap<Ticket, WaitReason>,
     ready: Vec<(Ticket, Result<(), ReadError>)>,
     /// The keys whose values were loaded, by the ticket that pins them in memory.
-    brought_in: BTreeMap<Ticket, Vec<Vec<u8>>>,
+    loaded: BTreeMap<Ticket, Vec<Vec<u8>>>,
     appended: u64,
     durable: u64,
     has_failed: bool,
@@ -222,7 +222,7 @@ impl Slow {
             next_ticket: 0,
             waiting: BTreeMap::new(),
             ready: Vec::new(),
-            brought_in: BTreeMap::new(),
+            loaded: BTreeMap::new(),
             appended: 0,
             durable: 0,
             has_failed: false,
@@ -231,7 +231,7 @@ impl Slow {
         }
     }
 
-    fn ticket(&mut self, waits: Waits) -> Ticket {
+    fn ticket(&mut self, waits: WaitReason) -> Ticket {
         self.next_ticket += 1;
         let ticket = Ticket(self.next_ticket);
         self.waiting.insert(ticket, waits);
@@ -239,7 +239,7 @@ impl Slow {
     }
 
     fn is_on_disk(&self, key: &[u8]) -> bool {
-        let is_kept = self.brought_in.values().flatten().any(|it| it == key);
+        let is_kept = self.loaded.values().flatten().any(|it| it == key);
         !is_kept && self.control.state().on_disk.contains(key)
     }
 
@@ -255,7 +255,7 @@ impl Slow {
         if state.is_full(self.range) {
             state.waiting_for_room += 1;
             drop(state);
-            return Err(Error::Busy(self.ticket(Waits::Room)));
+            return Err(Error::Busy(self.ticket(WaitReason::Room)));
         }
         Ok(())
     }
@@ -282,7 +282,7 @@ impl Slow {
             return None;
         }
         self.control.state().reads.extend(missing.iter().cloned());
-        Some(self.ticket(Waits::Values(missing)))
+        Some(self.ticket(WaitReason::Values(missing)))
     }
 }
 
@@ -339,13 +339,13 @@ impl Records for Slow {
     fn load_all(&mut self, keys: &[(Token, &[u8])]) -> Ticket {
         let keys: Vec<Vec<u8>> = keys.iter().map(|(_, key)| key.to_vec()).collect();
         self.control.state().reads.extend(keys.iter().cloned());
-        self.ticket(Waits::Values(keys))
+        self.ticket(WaitReason::Values(keys))
     }
 
     fn load_now(&mut self, token: Token, key: &[u8]) -> Result<Ticket, ReadError> {
         let ticket = self.load(token, key);
         self.waiting.remove(&ticket);
-        self.brought_in.insert(ticket, vec![key.to_vec()]);
+        self.loaded.insert(ticket, vec![key.to_vec()]);
         Ok(ticket)
     }
 
@@ -355,7 +355,7 @@ impl Records for Slow {
 
     fn release(&mut self, ticket: Ticket) {
         assert!(!self.waiting.contains_key(&ticket), "what waits is not released");
-        self.brought_in.remove(&ticket);
+        self.loaded.remove(&ticket);
         self.control.state().released_count += 1;
     }
 }
@@ -372,14 +372,14 @@ impl Log for Slow {
         let mut over = Vec::new();
         for (ticket, waits) in &self.waiting {
             let result = match waits {
-                Waits::Values(keys) => read_result(&state, keys),
-                Waits::Room => (!state.is_full(self.range)).then_some(Ok(())),
+                WaitReason::Values(keys) => read_result(&state, keys),
+                WaitReason::Room => (!state.is_full(self.range)).then_some(Ok(())),
             };
             over.extend(result.map(|result| (*ticket, result)));
         }
         for (ticket, result) in over {
-            if let Some(Waits::Values(keys)) = self.waiting.remove(&ticket) {
-                self.brought_in.insert(ticket, keys);
+            if let Some(WaitReason::Values(keys)) = self.waiting.remove(&ticket) {
+                self.loaded.insert(ticket, keys);
             }
             self.ready.insert(0, (ticket, result));
         }
@@ -539,7 +539,7 @@ impl Keyspace for Slow {
         if state.is_full(self.range) {
             state.waiting_for_room += 1;
             drop(state);
-            return Err(Error::Busy(self.ticket(Waits::Room)));
+            return Err(Error::Busy(self.ticket(WaitReason::Room)));
         }
         drop(state);
         self.memory.clear(version)?;

@@ -7,7 +7,7 @@ use gridkv_tests::process::{descriptor_count, resident_bytes, thread_count};
 use gridkv_tests::until;
 
 /// Opens a node, uses it from several clients, and stops it.
-fn live(round: usize) {
+fn open_use_and_stop(round: usize) {
     let node = Node::open(with(builder(SHAPES[round % 3]), "admin", "127.0.0.1:0"));
     let store = node.engine.handle().blocking();
     let mut clients: Vec<_> = (0..4).map(|_| node.connect()).collect();
@@ -26,10 +26,10 @@ fn live(round: usize) {
 #[test]
 fn reopening_leaks_no_descriptor_thread_or_memory() {
     // Warm up, which also creates everything that exists once per process.
-    (0..6).for_each(live);
+    (0..6).for_each(open_use_and_stop);
     let (descriptors, threads) = (descriptor_count(), thread_count());
     let before = resident_bytes(std::process::id());
-    (0..60).for_each(live);
+    (0..60).for_each(open_use_and_stop);
     until("the threads are gone", || thread_count() <= threads);
     until("the descriptors are closed", || descriptor_count() <= descriptors);
     let grown = resident_bytes(std::process::id()).saturating_sub(before);

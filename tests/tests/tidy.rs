@@ -40,7 +40,7 @@ const FILE_PLACES: [&str; 12] = [
     "engine/src/bin/gridkv/cli/",
     "engine/src/peers/identity_files.rs",
     "engine/src/peers/state_writer.rs",
-    "engine/src/peers/shut_out.rs",
+    "engine/src/peers/ban.rs",
     "engine/src/peers/start.rs",
     "engine/src/server/rewrite.rs",
     "engine/src/runtime/cpus.rs",
@@ -72,8 +72,8 @@ fn files(directory: &Path, extension: &str, found: &mut BTreeMap<String, String>
 fn sources() -> BTreeMap<String, String> {
     let mut found = BTreeMap::new();
     for package in PACKAGES {
-        for room in ["src", "tests", "examples", "benches"] {
-            let directory = root().join(package).join(room);
+        for folder in ["src", "tests", "examples", "benches"] {
+            let directory = root().join(package).join(folder);
             if directory.is_dir() {
                 files(&directory, "rs", &mut found);
             }
@@ -134,7 +134,7 @@ fn packages_depend_only_downwards() {
 }
 
 #[test]
-fn every_file_begins_with_what_it_is() {
+fn every_file_has_module_documentation() {
     let mut bare = Vec::new();
     for (name, text) in sources() {
         // The parent module describes its tests.
@@ -230,7 +230,7 @@ fn sources_are_plain_text() {
 }
 
 #[test]
-fn unsafe_code_needs_a_reason_per_room() {
+fn unsafe_code_needs_a_reason_per_module() {
     for (name, level) in [
         ("bench", "forbid"),
         ("cluster", "forbid"),
@@ -257,7 +257,7 @@ fn unsafe_code_needs_a_reason_per_room() {
 }
 
 #[test]
-fn only_the_cores_room_names_the_executor() {
+fn executor_is_used_in_one_module_only() {
     let mut found = Vec::new();
     for (name, text) in sources() {
         let is_allowed = name.starts_with("engine/src/runtime/executor/");
@@ -282,7 +282,7 @@ fn elsewhere(words: &[&str], places: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn sockets_and_files_are_where_the_readme_says() {
+fn socket_and_file_io_stay_in_place() {
     let sockets =
         elsewhere(&["TcpListener", "TcpStream", "UdpSocket", "UnixStream"], &SOCKET_PLACES);
     none("files that have sockets", &sockets);
@@ -291,7 +291,7 @@ fn sockets_and_files_are_where_the_readme_says() {
 }
 
 #[test]
-fn top_level_is_what_the_design_says() {
+fn top_level_has_only_expected_entries() {
     let listed = std::process::Command::new("git").args(["ls-files"]).current_dir(root()).output();
     let Some(listed) = listed.ok().filter(|it| it.status.success()) else {
         gridkv_tests::process::say("SKIPPED: not a git checkout");
@@ -328,7 +328,7 @@ fn translated_readme_has_the_same_commands() {
 
 /// The mutants are run by hand: see `tests/mutants.sh`.
 #[test]
-fn planted_bugs_fit_the_sources() {
+fn mutant_patches_still_apply() {
     let mut found = BTreeMap::new();
     files(&root().join("tests/mutants"), "patch", &mut found);
     let fits = |name: &String| {

@@ -39,7 +39,7 @@ fn forwarded_request_wakes_the_other_core() {
 }
 
 #[test]
-fn multi_step_command_continues_at_once() {
+fn multi_step_command_continues_immediately() {
     for shape in SHAPES {
         let node = Node::start(shape);
         let mut client = node.connect();
@@ -71,7 +71,7 @@ fn embedded_call_wakes_its_core() {
 }
 
 #[test]
-fn core_awaiting_a_task_hears_its_clients() {
+fn core_awaiting_a_task_serves_its_clients() {
     let node = Node::open(with(builder(SHAPES[0]), "debug_commands", "true"));
     let (mut sleeper, mut other) = (node.connect(), node.connect());
     sleeper.send(&["DEBUG", "SLEEP", "3600"]);

@@ -51,7 +51,7 @@ use std::process::ExitCode;
 use clap::{Parser, ValueEnum};
 use gridkv_bench::interrupt;
 use gridkv_bench::options::{EngineSetting, MeasureOptions, TargetName};
-use gridkv_bench::report::{Figures, Setting, print_failure, write_json};
+use gridkv_bench::report::{RunMetrics, Setting, print_failure, write_json};
 use gridkv_bench::target::{EmbeddedTarget, Failure, Target};
 use gridkv_bench::workload::Workload;
 use report::{Report, Run};
@@ -145,7 +145,7 @@ fn execute(cli: &Cli, command: String) -> Result<(), String> {
     refuse_tmpfs(cli)?;
     interrupt::listen().map_err(|it| it.to_string())?;
     let setting = Setting::observe(command, &workload, &cli.measure, &[&TargetName::Embedded]);
-    let (runs, partial) = take_turns(cli, &workload)?;
+    let (runs, partial) = run_rounds(cli, &workload)?;
     let report = Report::new(setting, cli, runs, partial.clone());
     report::print(&report).map_err(|it| format!("cannot write the report: {it}"))?;
     if let Some(path) = &cli.json {
@@ -168,14 +168,14 @@ fn refuse_tmpfs(cli: &Cli) -> Result<(), String> {
 }
 
 /// Runs all rounds. Returns the runs of each store and, if the benchmark stopped early, the reason.
-fn take_turns(cli: &Cli, workload: &Workload) -> Result<(Vec<Vec<Run>>, Option<String>), String> {
+fn run_rounds(cli: &Cli, workload: &Workload) -> Result<(Vec<Vec<Run>>, Option<String>), String> {
     let count = cli.stores.len();
     let mut runs = vec![Vec::new(); count];
-    for turn in 0..cli.pairs as usize * count {
-        let place = turn % count;
-        match take_turn(cli, workload, cli.stores[place]) {
+    for run_index in 0..cli.pairs as usize * count {
+        let place = run_index % count;
+        match run_store(cli, workload, cli.stores[place]) {
             Ok(run) => runs[place].push(run),
-            Err(failure) if turn < count => return Err(failure),
+            Err(failure) if run_index < count => return Err(failure),
             Err(failure) => return Ok((runs, Some(failure))),
         }
     }
@@ -183,7 +183,7 @@ fn take_turns(cli: &Cli, workload: &Workload) -> Result<(Vec<Vec<Run>>, Option<S
 }
 
 /// Opens, measures and closes one store.
-fn take_turn(cli: &Cli, workload: &Workload, kind: Kind) -> Result<Run, String> {
+fn run_store(cli: &Cli, workload: &Workload, kind: Kind) -> Result<Run, String> {
     let owner = if cli.keep { "kept".to_owned() } else { std::process::id().to_string() };
     let directory = cli.dir.join(format!("stores-{owner}-{}", kind.name()));
     fs::create_dir_all(&directory).map_err(|it| failed_in(&directory, &it))?;
@@ -238,11 +238,11 @@ fn with_engine(cli: &Cli, kind: Kind, directory: &Path) -> MeasureOptions {
     options
 }
 
-fn measure(target: &mut dyn Target) -> Result<Figures, Failure> {
+fn measure(target: &mut dyn Target) -> Result<RunMetrics, Failure> {
     target.prepare()?;
     let measurement = target.measure();
     target.rest();
-    Ok(Figures::new(&measurement?))
+    Ok(RunMetrics::new(&measurement?))
 }
 
 /// Returns the disk space allocated to the files under `directory`, in bytes.

@@ -2,7 +2,7 @@
 
 use std::io::{self, Write as _};
 
-use gridkv_bench::report::{Figures, Setting};
+use gridkv_bench::report::{RunMetrics, Setting};
 use gridkv_bench::statistics::Spread;
 use serde::Serialize;
 
@@ -18,7 +18,7 @@ const ABSENT: &str = "-";
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Run {
     #[serde(flatten)]
-    pub(crate) figures: Figures,
+    pub(crate) figures: RunMetrics,
     /// Disk usage of the store after it was closed, in bytes.
     pub(crate) disk_bytes: u64,
 }
@@ -60,10 +60,10 @@ struct Compared {
     disk_bytes: Option<Spread>,
 }
 
-type Figure = fn(&Run) -> Option<f64>;
+type Metric = fn(&Run) -> Option<f64>;
 
 impl Compared {
-    fn new(spread: impl Fn(Figure) -> Option<Spread>) -> Self {
+    fn new(spread: impl Fn(Metric) -> Option<Spread>) -> Self {
         Self {
             rate: spread(|it| it.figures.rate),
             p50_us: spread(|it| Some(it.figures.latency.as_ref()?.p50_us)),

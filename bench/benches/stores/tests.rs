@@ -11,7 +11,7 @@ use clap::Parser;
 use gridkv::Engine;
 use gridkv_bench::options::{Cli, Command, MeasureOptions};
 use gridkv_bench::target::{EmbeddedTarget, Target};
-use store::{Act, Durability, OpenFn, Session, StoreOptions, StoreTarget, open_fjall, open_redb};
+use store::{Durability, Op, OpenFn, Session, StoreOptions, StoreTarget, open_fjall, open_redb};
 
 const STORES: [(&str, OpenFn); 2] = [("redb", open_redb), ("fjall", open_fjall)];
 
@@ -26,80 +26,77 @@ fn measure_options(line: &str) -> MeasureOptions {
     options.measure
 }
 
-/// Runs `acts`. Returns a found flag per operation, and the values read, separated by spaces.
-fn run(session: &mut dyn Session, acts: &[Act<'_>]) -> (Vec<bool>, String) {
+/// Runs `ops`. Returns a found flag per operation, and the values read, separated by spaces.
+fn run(session: &mut dyn Session, ops: &[Op<'_>]) -> (Vec<bool>, String) {
     let mut seen = String::new();
-    let mut see = |value: &[u8]| {
+    let mut on_value = |value: &[u8]| {
         seen.push_str(std::str::from_utf8(value).unwrap());
         seen.push(' ');
     };
-    let found = session.run(acts, &mut see).unwrap();
+    let found = session.run(ops, &mut on_value).unwrap();
     (found, seen)
 }
 
-fn answers_as_it_should(session: &mut dyn Session) {
+fn check_operations(session: &mut dyn Session) {
     let (a, b, c) = (&b"a"[..], &b"b"[..], &b"c"[..]);
     let expect = |(found, seen): (Vec<bool>, String), all: &[bool], values: &str| {
         assert_eq!((found.as_slice(), seen.as_str()), (all, values));
     };
-    expect(run(session, &[Act::Get(a)]), &[false], "");
-    expect(run(session, &[Act::Scan(a, 5)]), &[false], "");
-    expect(run(session, &[Act::Set(a, b"1")]), &[true], "");
-    expect(run(session, &[Act::Get(a)]), &[true], "1 ");
-    expect(run(session, &[Act::Change(a, b"2")]), &[true], "1 ");
-    expect(run(session, &[Act::Change(c, b"3")]), &[false], "");
-    expect(run(session, &[Act::Set(b, b"4"), Act::Exists(a), Act::Delete(c)]), &[true; 3], "");
-    expect(run(session, &[Act::Get(a), Act::Get(b), Act::Get(c)]), &[true, true, false], "2 4 ");
-    expect(run(session, &[Act::Delete(c)]), &[false], "");
-    expect(run(session, &[Act::Set(c, b"5")]), &[true], "");
-    expect(run(session, &[Act::Scan(a, 2)]), &[true], "2 4 ");
-    expect(run(session, &[Act::Scan(b, 9)]), &[true], "4 5 ");
+    expect(run(session, &[Op::Get(a)]), &[false], "");
+    expect(run(session, &[Op::Scan(a, 5)]), &[false], "");
+    expect(run(session, &[Op::Set(a, b"1")]), &[true], "");
+    expect(run(session, &[Op::Get(a)]), &[true], "1 ");
+    expect(run(session, &[Op::ReadModifyWrite(a, b"2")]), &[true], "1 ");
+    expect(run(session, &[Op::ReadModifyWrite(c, b"3")]), &[false], "");
+    expect(run(session, &[Op::Set(b, b"4"), Op::Exists(a), Op::Delete(c)]), &[true; 3], "");
+    expect(run(session, &[Op::Get(a), Op::Get(b), Op::Get(c)]), &[true, true, false], "2 4 ");
+    expect(run(session, &[Op::Delete(c)]), &[false], "");
+    expect(run(session, &[Op::Set(c, b"5")]), &[true], "");
+    expect(run(session, &[Op::Scan(a, 2)]), &[true], "2 4 ");
+    expect(run(session, &[Op::Scan(b, 9)]), &[true], "4 5 ");
 }
 
 #[test]
-fn each_store_answers_as_it_should() {
+fn stores_return_correct_results() {
     for (name, open) in STORES {
         for durability in [Durability::Commit, Durability::None] {
             let directory = tempfile::tempdir().unwrap();
             let store = open(&options(directory.path(), durability)).unwrap();
             println!("{name}, {durability:?}");
-            answers_as_it_should(&mut *store.session());
+            check_operations(&mut *store.session());
         }
     }
 }
 
 #[test]
-fn thread_sees_what_another_was_answered() {
+fn session_sees_acknowledged_writes_of_other_sessions() {
     for (_, open) in STORES {
         let directory = tempfile::tempdir().unwrap();
         let store = open(&options(directory.path(), Durability::Commit)).unwrap();
         let (mut one, mut other) = (store.session(), store.session());
         for value in ["1", "2", "3"] {
-            run(&mut *one, &[Act::Set(b"key", value.as_bytes())]);
-            assert_eq!(run(&mut *other, &[Act::Get(b"key")]), (vec![true], format!("{value} ")));
+            run(&mut *one, &[Op::Set(b"key", value.as_bytes())]);
+            assert_eq!(run(&mut *other, &[Op::Get(b"key")]), (vec![true], format!("{value} ")));
         }
     }
 }
 
 #[test]
-fn reopened_store_has_all_answered_writes() {
+fn reopened_store_keeps_acknowledged_writes() {
     for (name, open) in STORES {
         let directory = tempfile::tempdir().unwrap();
         let store = open(&options(directory.path(), Durability::Commit)).unwrap();
-        run(&mut *store.session(), &[Act::Set(b"a", b"1")]);
-        run(
-            &mut *store.session(),
-            &[Act::Set(b"b", b"2"), Act::Set(b"c", b"3"), Act::Delete(b"a")],
-        );
+        run(&mut *store.session(), &[Op::Set(b"a", b"1")]);
+        run(&mut *store.session(), &[Op::Set(b"b", b"2"), Op::Set(b"c", b"3"), Op::Delete(b"a")]);
         drop(store);
         let store = open(&options(directory.path(), Durability::Commit)).unwrap();
-        let got = run(&mut *store.session(), &[Act::Scan(b"a", 9)]);
+        let got = run(&mut *store.session(), &[Op::Scan(b"a", 9)]);
         assert_eq!(got, (vec![true], "2 3 ".to_owned()), "{name}");
     }
 }
 
 #[test]
-fn gridkv_opened_again_has_what_was_answered() {
+fn reopened_gridkv_keeps_acknowledged_writes() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("data");
     let options = measure_options(&format!(

@@ -36,7 +36,7 @@ const KEYS_PER_LOADER: u32 = 500;
 const TASK_COUNTS: [usize; 2] = [1, 50];
 const ROUND_COUNT: usize = 3;
 const DURATION: Duration = Duration::from_secs(1);
-const TURN_DURATION_MAX: Duration = Duration::from_secs(60);
+const RUN_DURATION_MAX: Duration = Duration::from_secs(60);
 /// Prefix that distinguishes a child's result lines from anything that the store prints.
 const MARK: &str = "figures: ";
 
@@ -51,8 +51,8 @@ fn main() -> Result<()> {
         [dir] => compare(Path::new(dir)),
         [dir, name] => {
             let runtime = tokio::runtime::Runtime::new()?;
-            let turn = async { tokio::time::timeout(TURN_DURATION_MAX, turn(name, dir)).await? };
-            let result = runtime.block_on(turn).inspect_err(|it| eprintln!("{name}: {it:#}"));
+            let run_store = async { tokio::time::timeout(RUN_DURATION_MAX, run_store(name, dir)).await? };
+            let result = runtime.block_on(run_store).inspect_err(|it| eprintln!("{name}: {it:#}"));
             // Exit without waiting for the nodes to stop.
             std::process::exit(result.is_err().into())
         }
@@ -71,11 +71,11 @@ fn compare(dir: &Path) -> Result<()> {
         ensure!(output.status.success(), "the run of {name} failed: {}", output.status);
         for line in String::from_utf8(output.stdout)?.lines() {
             let Some(line) = line.strip_prefix(MARK) else { continue };
-            let (label, figures) = line.rsplit_once(" | ").context("a result line has no values")?;
-            let figures = figures.split(' ').map(str::parse).collect::<Result<_, _>>()?;
+            let (label, values) = line.rsplit_once(" | ").context("a result line has no values")?;
+            let values = values.split(' ').map(str::parse).collect::<Result<_, _>>()?;
             match rows.iter_mut().find(|(known, _)| known == label) {
-                Some((_, rounds)) => rounds.push(figures),
-                None => rows.push((label.to_owned(), vec![figures])),
+                Some((_, rounds)) => rounds.push(values),
+                None => rows.push((label.to_owned(), vec![values])),
             }
         }
     }
@@ -84,7 +84,7 @@ fn compare(dir: &Path) -> Result<()> {
     );
     println!("|---|---|---:|---:|---:|---:|---:|---:|");
     for (label, rounds) in rows {
-        let column = |at: usize| rounds.iter().map(move |figures| figures[at]);
+        let column = |at: usize| rounds.iter().map(move |values| values[at]);
         let [rate, p50, p99, cpu] = [0, 1, 2, 3].map(|at| median(column(at).collect()));
         let errors: f64 = column(4).sum();
         println!("| {label} | {rate:.0} | {p50:.0} | {p99:.0} | {cpu:.1} | {errors} |");
@@ -93,13 +93,13 @@ fn compare(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn median(mut figures: Vec<f64>) -> f64 {
-    figures.sort_by(f64::total_cmp);
-    figures[figures.len() / 2]
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
 }
 
 /// Opens a store, loads all keys, and prints a line for each measurement.
-async fn turn(name: &str, dir: &str) -> Result<()> {
+async fn run_store(name: &str, dir: &str) -> Result<()> {
     let store = Store::open(name, Path::new(dir)).await.context("opening")?;
     let firsts = (0..store.key_count()).step_by(KEYS_PER_LOADER as usize);
     let loads: JoinSet<_> = firsts.map(|it| store.clone().load(it..it + KEYS_PER_LOADER)).collect();
@@ -114,8 +114,8 @@ async fn turn(name: &str, dir: &str) -> Result<()> {
     operations.push(("read, linearizable", Call::Read, store));
     for (operation, call, store) in operations {
         for task_count in TASK_COUNTS {
-            let figures = measure(&store, call, task_count).await?.map(|it| it.to_string());
-            println!("{MARK}{name} | {operation} | {task_count} | {}", figures.join(" "));
+            let values = measure(&store, call, task_count).await?.map(|it| it.to_string());
+            println!("{MARK}{name} | {operation} | {task_count} | {}", values.join(" "));
         }
     }
     Ok(())

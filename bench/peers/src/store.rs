@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 pub const NAMES: [&str; 3] = ["GridKV", "d-engine", "hiqlite"];
 const VALUE: [u8; 64] = [b'v'; 64];
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 const CREATE: &str = "CREATE TABLE kv (key BLOB PRIMARY KEY, value BLOB) WITHOUT ROWID";
 const INSERT: &str = "INSERT OR REPLACE INTO kv VALUES ($1, $2)";
 const SELECT: &str = "SELECT value FROM kv WHERE key = $1";
@@ -149,7 +149,7 @@ async fn open_d_engine(dir: &Path) -> Result<Store> {
             raft.snapshot.snapshots_dir = {dir:?}
             raft.snapshot.enable = false
             raft.general_raft_timeout_duration_in_ms = {}",
-            PATIENCE.as_millis()
+            TIMEOUT.as_millis()
         );
         let config = dir.join("node.toml");
         std::fs::write(&config, text)?;
@@ -157,7 +157,7 @@ async fn open_d_engine(dir: &Path) -> Result<Store> {
     }
     let mut leader_id = 0;
     for engine in &engines {
-        leader_id = engine.wait_ready(PATIENCE).await?.leader_id;
+        leader_id = engine.wait_ready(TIMEOUT).await?.leader_id;
     }
     Ok(Store::DEngine(engines.leak()[leader_id as usize - 1].client()))
 }

@@ -6,10 +6,10 @@ use super::InjectedFault;
 use crate::timeline::TimelinePoint;
 
 /// The baseline throughput is the mean over this many seconds before a fault.
-const BEFORE_SECONDS: f64 = 2.0;
+const BASELINE_SECONDS: f64 = 2.0;
 
 /// Throughput counts as recovered when it reaches this fraction of the baseline.
-const BACK_SHARE: f64 = 0.9;
+const RECOVERY_FRACTION: f64 = 0.9;
 
 /// The effect of one fault, up to the next fault or the end of the run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -45,20 +45,21 @@ fn effect(event: &InjectedFault, end: f64, points: &[TimelinePoint]) -> Effect {
     let end_of = |it: &TimelinePoint| it.start_seconds + it.seconds;
     let before = points
         .iter()
-        .filter(|it| end_of(it) <= at && it.start_seconds >= at - BEFORE_SECONDS - it.seconds);
+        .filter(|it| end_of(it) <= at && it.start_seconds >= at - BASELINE_SECONDS - it.seconds);
     let rate_before = mean(before.map(|it| it.rate));
     // The point that contains the fault counts as after it.
     let after: Vec<&TimelinePoint> =
         points.iter().filter(|it| end_of(it) > at && it.start_seconds < end).collect();
-    let is_back = |it: &TimelinePoint| rate_before.is_some_and(|rate| it.rate >= rate * BACK_SHARE);
+    let is_recovered =
+        |it: &TimelinePoint| rate_before.is_some_and(|rate| it.rate >= rate * RECOVERY_FRACTION);
     let lowest = after.iter().map(|it| it.rate).min_by(f64::total_cmp);
     // Recovery follows the first drop. A fault that causes no drop has a recovery time of zero.
-    let first_low = after.iter().position(|it| !is_back(it));
+    let first_low = after.iter().position(|it| !is_recovered(it));
     let seconds_until_back = match first_low {
         None => rate_before.map(|_| 0.0),
         Some(low) => after[low..]
             .windows(2)
-            .find(|pair| pair.iter().all(|it| is_back(it)))
+            .find(|pair| pair.iter().all(|it| is_recovered(it)))
             .map(|pair| (pair[0].start_seconds - at).max(0.0)),
     };
     Effect {

@@ -113,7 +113,7 @@ pub struct Faults {
 enum State {
     Running,
     Paused,
-    Gone,
+    Stopped,
 }
 
 impl Faults {
@@ -144,8 +144,10 @@ impl Faults {
                 ));
             }
             *state = match (event.action, *state) {
-                (Action::Kill | Action::Stop, State::Running | State::Paused) => State::Gone,
-                (Action::Restart | Action::Upgrade, State::Running | State::Gone) => State::Running,
+                (Action::Kill | Action::Stop, State::Running | State::Paused) => State::Stopped,
+                (Action::Restart | Action::Upgrade, State::Running | State::Stopped) => {
+                    State::Running
+                }
                 (Action::Drain, State::Running) => State::Running,
                 (Action::Pause, State::Running) => State::Paused,
                 (Action::Resume, State::Paused) => State::Running,
@@ -156,7 +158,7 @@ impl Faults {
                         match state {
                             State::Running => "running",
                             State::Paused => "paused",
-                            State::Gone => "stopped",
+                            State::Stopped => "stopped",
                         }
                     ));
                 }
@@ -205,7 +207,7 @@ mod tests {
 
     /// An upgrade drains the node before stopping it.
     #[test]
-    fn upgraded_node_loses_its_clients_first() {
+    fn upgrade_drains_the_node_first() {
         let mut faults = faults("2s:upgrade:1").unwrap();
         assert!(faults.drain_nodes());
         let events = std::iter::from_fn(|| faults.next_due(Duration::from_secs(9)));

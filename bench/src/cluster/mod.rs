@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`faults`] | the fault schedule |
 //! | [`nodes`] | the node processes |
-//! | `following` | readiness polling, as a load balancer does it |
+//! | `health_check` | readiness polling, as a load balancer does it |
 //! | [`effects`] | the effect of each fault on throughput and latency |
 //!
 //! The nodes and the load generator share this machine's CPUs and disk, and communicate over
@@ -12,7 +12,7 @@
 
 pub mod effects;
 pub mod faults;
-mod following;
+mod health_check;
 pub mod nodes;
 
 use std::cell::RefCell;
@@ -26,7 +26,7 @@ use crate::target::{Failure, Measurement, Preparation, RemoteTarget, Target};
 use crate::workload::Workload;
 use effects::Effect;
 use faults::{Event, Faults};
-use following::Following;
+use health_check::HealthChecker;
 use nodes::Nodes;
 
 /// The default request timeout. A connection whose oldest request exceeds it is closed, so that
@@ -78,7 +78,7 @@ struct Chaos {
 }
 
 impl Chaos {
-    fn go_on(&mut self, elapsed: Duration) {
+    fn inject_due(&mut self, elapsed: Duration) {
         while let Some(event) = self.faults.next_due(elapsed) {
             self.done
                 .push(InjectedFault { at_seconds: elapsed.as_secs_f64(), what: event.to_string() });
@@ -102,15 +102,16 @@ impl Chaos {
 pub fn run(options: &ClusterOptions, workload: &Workload) -> Result<Outcome, Error> {
     let nodes = Nodes::start(options)?;
     let url = nodes.url(options.consistency.as_deref());
-    let measure = patient(&options.measure);
+    let measure = with_fault_tolerance(&options.measure);
     let mut target = RemoteTarget::open(&url, workload.clone(), measure)?;
     let preparation = target.prepare()?;
     let faults = options.faults()?;
     let follows = faults.drain_nodes();
-    let _following = follows.then(|| Following::start(nodes.admin_addresses(), target.readiness()));
+    let _health_checker =
+        follows.then(|| HealthChecker::start(nodes.admin_addresses(), target.readiness()));
     let chaos = Rc::new(RefCell::new(Chaos { nodes, faults, done: Vec::new(), failure: None }));
     let shared = Rc::clone(&chaos);
-    target.on_tick(Box::new(move |elapsed| shared.borrow_mut().go_on(elapsed)));
+    target.on_tick(Box::new(move |elapsed| shared.borrow_mut().inject_due(elapsed)));
     let measurement = target.measure()?;
     drop(target);
     let mut chaos = chaos.borrow_mut();
@@ -124,7 +125,7 @@ pub fn run(options: &ClusterOptions, workload: &Workload) -> Result<Outcome, Err
 }
 
 /// Returns `options` adjusted so that an unreachable node does not end the run.
-fn patient(options: &MeasureOptions) -> MeasureOptions {
+fn with_fault_tolerance(options: &MeasureOptions) -> MeasureOptions {
     let mut options = options.clone();
     options.request_timeout.get_or_insert(REQUEST_TIMEOUT);
     if options.reconnect_for.is_zero() {

@@ -24,7 +24,7 @@ const CLUSTER_PORT: u16 = 7380;
 const ADMIN_PORT: u16 = 7381;
 
 /// Interval between readiness checks.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Number of subnets of 127.0.0.0/8 to try.
 const NETWORKS: u8 = 200;
@@ -114,7 +114,7 @@ impl Nodes {
             _directory: directory,
         };
         for index in 0..nodes.nodes.len() {
-            nodes.begin(index)?;
+            nodes.start_node(index)?;
         }
         nodes.await_service()?;
         Ok(nodes)
@@ -148,15 +148,15 @@ impl Nodes {
                 process.send(Signal::KILL);
                 node.process = None;
             }
-            (Action::Stop, Some(process)) => process.ask_to_stop(),
+            (Action::Stop, Some(process)) => process.request_stop(),
             (Action::Pause, Some(process)) => process.send(Signal::STOP),
             (Action::Resume, Some(process)) => process.send(Signal::CONT),
             (Action::Drain, Some(_)) => drain(&self.program, node.address).map_err(Error::Drain)?,
             (Action::Upgrade, _) => {
                 node.argv[0] = self.next_program.display().to_string();
-                self.begin(index)?;
+                self.start_node(index)?;
             }
-            (Action::Restart, _) => self.begin(index)?,
+            (Action::Restart, _) => self.start_node(index)?,
             (_, None) => {}
         }
         Ok(())
@@ -166,13 +166,13 @@ impl Nodes {
     pub fn stop(&mut self) {
         for process in self.nodes.iter_mut().filter_map(|it| it.process.as_mut()) {
             process.send(Signal::CONT);
-            process.ask_to_stop();
+            process.request_stop();
         }
         self.nodes.iter_mut().for_each(|it| it.process = None);
     }
 
     /// Starts a node, first stopping its previous process if that is still running.
-    fn begin(&mut self, index: usize) -> Result<(), Error> {
+    fn start_node(&mut self, index: usize) -> Result<(), Error> {
         let node = &mut self.nodes[index];
         node.process = None;
         node.process = Some(Process::start(&node.argv, node.output.clone(), &self.cpus)?);
@@ -184,12 +184,13 @@ impl Nodes {
         loop {
             for process in self.nodes.iter_mut().filter_map(|it| it.process.as_mut()) {
                 if let Some(status) = process.status() {
-                    let (command, output) = (process.command().to_owned(), process.last_words());
+                    let (command, output) = (process.command().to_owned(), process.output_tail());
                     return Err(server::Error::Exited { command, status, output }.into());
                 }
             }
             let count = self.nodes.len();
-            let unready = self.nodes.iter().find_map(|it| lacks(&self.program, it, count).err());
+            let unready =
+                self.nodes.iter().find_map(|it| check_ready(&self.program, it, count).err());
             let Some(last) = unready else { return Ok(()) };
             if interrupt::is_set() {
                 return Err(server::Error::Interrupted.into());
@@ -197,7 +198,7 @@ impl Nodes {
             if Instant::now() >= deadline {
                 return Err(Error::NotServing { after: self.start_timeout, last });
             }
-            thread::sleep(LOOK_INTERVAL);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 }
@@ -248,7 +249,7 @@ fn drain(program: &Path, address: Ipv4Addr) -> Result<(), String> {
 
 /// Checks that a node is serving, sees `count` live members and has no slot migration in progress.
 /// Otherwise returns a description of its state.
-fn lacks(program: &Path, node: &Node, count: usize) -> Result<(), String> {
+fn check_ready(program: &Path, node: &Node, count: usize) -> Result<(), String> {
     let admin = format!("{}:{ADMIN_PORT}", node.address);
     let output = Command::new(program)
         .args(["status", "--json", "--admin", &admin])
@@ -278,8 +279,8 @@ pub(crate) fn program(given: Option<&Path>) -> Result<PathBuf, Error> {
         return Ok(program.to_owned());
     }
     let own = std::env::current_exe().map_err(Error::Prepare)?;
-    let beside = own.with_file_name("gridkv");
-    if beside.is_file() { Ok(beside) } else { Err(Error::NoProgram(beside)) }
+    let sibling = own.with_file_name("gridkv");
+    if sibling.is_file() { Ok(sibling) } else { Err(Error::NoProgram(sibling)) }
 }
 
 fn address_of(network: u8, number: usize) -> Ipv4Addr {

@@ -33,7 +33,7 @@ pub struct ClusterOptions {
     pub upgrade_to: Option<PathBuf>,
     /// Options for all nodes, such as `--node '--durability none --cores 1'`. May be repeated.
     #[arg(long, value_name = "OPTIONS", value_parser = argv, allow_hyphen_values = true)]
-    pub node: Vec<Words>,
+    pub node: Vec<Arguments>,
     /// Server startup options.
     #[command(flatten)]
     pub server: ServerOptions,
@@ -47,7 +47,7 @@ pub struct ClusterOptions {
 
 /// A list of command-line arguments.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Words(pub Vec<String>);
+pub struct Arguments(pub Vec<String>);
 
 impl ClusterOptions {
     /// Returns the replication factor.
@@ -67,6 +67,6 @@ impl ClusterOptions {
     }
 }
 
-fn argv(text: &str) -> Result<Words, String> {
-    shlex::split(text).map(Words).ok_or_else(|| "unterminated quote".to_owned())
+fn argv(text: &str) -> Result<Arguments, String> {
+    shlex::split(text).map(Arguments).ok_or_else(|| "unterminated quote".to_owned())
 }

@@ -18,7 +18,7 @@ use clap::parser::ValueSource;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 
 pub use capacity::{CapacityOptions, TuneOptions, Tuned};
-pub use cluster::{ClusterOptions, Words};
+pub use cluster::{Arguments, ClusterOptions};
 pub use measure::{CallStyle, CpuList, EngineOptions, EngineSetting, MeasureOptions};
 pub use output::OutputOptions;
 pub use respond::{AgentOptions, RespondOptions};
@@ -31,7 +31,7 @@ pub use workload::{DistributionName, TimeRange, WorkloadOptions};
 
 use crate::proc::parse_cpu_list;
 use crate::server::{CommandTemplate, TargetTemplate};
-use crate::target::Likeness;
+use crate::target::WorkloadProfile;
 
 /// A load generator and benchmark harness for key-value stores.
 #[derive(Clone, Debug, Parser)]
@@ -90,29 +90,30 @@ impl Command {
     /// # Errors
     ///
     /// Returns a message if the server cannot be sampled.
-    pub fn with_likeness(mut self, argv: &[String]) -> Result<Self, String> {
+    pub fn with_sampled_profile(mut self, argv: &[String]) -> Result<Self, String> {
         let Some(like) = self.options().and_then(|it| it.0.workload.like.clone()) else {
             return Ok(self);
         };
         let TargetName::Remote(url) = &like else {
             return Err(format!("--like {like}: expected the address of a server"));
         };
-        let likeness = Likeness::sample(url).map_err(|failure| format!("--like: {failure}"))?;
+        let profile =
+            WorkloadProfile::sample(url).map_err(|failure| format!("--like: {failure}"))?;
         let matches =
             Cli::command().try_get_matches_from(argv).map_err(|error| usage_error_line(&error))?;
         let (_, matches) = matches.subcommand().expect("the command line was already parsed once");
         let is_given = |name: &&str| matches.value_source(name) == Some(ValueSource::CommandLine);
-        let lacking = likeness
+        let sampled = profile
             .arguments()
             .into_iter()
             .filter(|it| !it.0.iter().any(is_given))
             .flat_map(|it| it.1);
-        let argv = argv.iter().cloned().chain(lacking);
+        let argv = argv.iter().cloned().chain(sampled);
         let mut command = Cli::try_parse_from(argv)
             .map_err(|error| format!("--like: {}", usage_error_line(&error)))?
             .command;
         let (measure, _) = command.options().expect("the subcommand is unchanged");
-        measure.workload.likeness = Some(format!("like {like}: {}", likeness.describe()));
+        measure.workload.profile = Some(format!("like {like}: {}", profile.describe()));
         Ok(command)
     }
 }
@@ -314,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn options_go_before_what_workload_by_name_says() {
+    fn explicit_options_override_the_preset() {
         let workload = |line| parse(line).unwrap().measure.workload.workload().unwrap();
         let named = workload("--workload ycsb-d");
         let preset = Preset::named("ycsb-d").unwrap();
@@ -368,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn targets_have_options_that_make_sense_for_them() {
+    fn targets_reject_unsupported_options() {
         let (in_core, embedded) = (TargetName::InCore, TargetName::Embedded);
         let resp = TargetName::Remote("resp://host:1".to_owned());
         for (line, target, expected) in [
@@ -387,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_and_nonsense_are_refused() {
+    fn invalid_and_conflicting_options_are_rejected() {
         for line in [
             "--reads 0.5 --mix get=1",
             "--reads 1.5",

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 
 use crate::rounds::knee::Bound;
-use crate::rounds::{Search, Turn};
+use crate::rounds::{Procedure, Search};
 
 /// A latency bound and the parameters of the search for the highest rate that meets it.
 #[derive(Clone, Debug, Args)]
@@ -35,13 +35,13 @@ impl SearchOptions {
     /// # Errors
     ///
     /// Returns a message if no latency bound was given.
-    pub fn turn(&self) -> Result<Turn, String> {
-        self.turn_within(self.bound())
+    pub fn procedure(&self) -> Result<Procedure, String> {
+        self.search_within(self.bound())
     }
 
-    fn turn_within(&self, bound: Option<Bound>) -> Result<Turn, String> {
+    fn search_within(&self, bound: Option<Bound>) -> Result<Procedure, String> {
         let bound = bound.ok_or("a latency bound is required, such as --p99 2ms")?;
-        Ok(Turn {
+        Ok(Procedure {
             bound: Some(bound),
             search: Some(Search { start: self.knee_start, precision: self.knee_precision }),
         })
@@ -63,15 +63,15 @@ impl KneeOption {
     /// # Errors
     ///
     /// Returns a message if a search has no latency bound or more than one.
-    pub fn turn(&self, search: &SearchOptions, is_implied: bool) -> Result<Turn, String> {
+    pub fn procedure(&self, search: &SearchOptions, is_implied: bool) -> Result<Procedure, String> {
         match (self.knee, search.bound()) {
             (Some(Some(_)), Some(_)) => {
                 Err("--knee TIME sets a bound on p99.9: omit either TIME or the other bound"
                     .to_owned())
             }
-            (Some(Some(time)), None) => search.turn_within(Some(Bound::new(99.9, time))),
-            (None, bound) if !is_implied => Ok(Turn { bound, search: None }),
-            _ => search.turn(),
+            (Some(Some(time)), None) => search.search_within(Some(Bound::new(99.9, time))),
+            (None, bound) if !is_implied => Ok(Procedure { bound, search: None }),
+            _ => search.procedure(),
         }
     }
 }

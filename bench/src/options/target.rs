@@ -34,7 +34,7 @@ impl FromStr for TargetName {
                 "a password that contains `?` must be given in GRIDKV_BENCH_PASSWORD".to_owned()
             );
         }
-        if let Some(url) = of_redis(text) {
+        if let Some(url) = from_redis_address(text) {
             return Ok(Self::Remote(url?));
         }
         let rest = SCHEMES.iter().find_map(|scheme| text.strip_prefix(scheme));
@@ -53,7 +53,7 @@ impl FromStr for TargetName {
 
 /// Converts the address forms of Redis clients to a `resp://` or `resps://` URL: `HOST:PORT`, and
 /// `redis://USER:PASSWORD@HOST/0` with an optional port.
-fn of_redis(text: &str) -> Option<Result<String, String>> {
+fn from_redis_address(text: &str) -> Option<Result<String, String>> {
     let has_port = |it: &str| it.rsplit_once(':').is_some_and(|it| it.1.parse::<u16>().is_ok());
     let (scheme, rest) = match text.split_once("://") {
         Some(("redis" | "valkey", rest)) => ("resp", rest),

@@ -81,7 +81,7 @@ pub struct WorkloadOptions {
     pub like: Option<super::TargetName>,
     /// A description of the workload that --like sampled.
     #[arg(skip)]
-    pub likeness: Option<String>,
+    pub profile: Option<String>,
     /// Replay the requests in this file: MONITOR output, an append-only file, or a CSV with the
     /// columns key, op and size, or with keys only. An RDB dump supplies keys and sizes. May be
     /// repeated.
@@ -159,7 +159,7 @@ impl WorkloadOptions {
             seed: self.seed,
             run_number: self.run_number,
             trace: None,
-            origin: self.likeness.clone(),
+            origin: self.profile.clone(),
         };
         if self.replay.is_empty() { Ok(workload) } else { self.replayed(workload) }
     }
@@ -184,12 +184,12 @@ impl WorkloadOptions {
     /// Returns the arguments that reproduce this workload.
     pub(super) fn arguments(&self) -> Vec<String> {
         let TimeRange(min, max) = self.ttl.unwrap_or(TimeRange(Duration::ZERO, Duration::ZERO));
-        let is_made_up = self.replay.is_empty();
+        let is_synthetic = self.replay.is_empty();
         let distribution = self.distribution.and_then(|it| it.to_possible_value());
         let options = [
             ("workload", self.workload.as_ref().map(|it| it.name.to_owned())),
-            ("keys", is_made_up.then(|| self.keys.to_string())),
-            ("key-size", is_made_up.then(|| self.key_size.to_string())),
+            ("keys", is_synthetic.then(|| self.keys.to_string())),
+            ("key-size", is_synthetic.then(|| self.key_size.to_string())),
             ("value-size", self.value_size.as_ref().map(Sizes::to_string)),
             ("reads", self.reads.map(|it| it.to_string())),
             ("mix", self.mix.clone()),

@@ -3,8 +3,8 @@
 use std::io;
 use std::path::Path;
 
-use super::Figures;
-use crate::summary::Figure;
+use super::RunMetrics;
+use crate::summary::Metric;
 
 const HEADER: [&str; 11] = [
     "target",
@@ -21,7 +21,7 @@ const HEADER: [&str; 11] = [
 ];
 
 /// Writes the runs of each target. Values that were not measured are left empty.
-pub(super) fn write(path: &Path, targets: &[(&str, &[Figures])]) -> io::Result<()> {
+pub(super) fn write(path: &Path, targets: &[(&str, &[RunMetrics])]) -> io::Result<()> {
     let mut file = csv::Writer::from_path(path)?;
     file.write_record(HEADER)?;
     for (name, runs) in targets {
@@ -32,7 +32,7 @@ pub(super) fn write(path: &Path, targets: &[(&str, &[Figures])]) -> io::Result<(
                 number,
                 run.offered_rate,
                 counts,
-                Figure::ALL.map(|it| it.of(run)),
+                Metric::ALL.map(|it| it.of(run)),
             ))?;
         }
     }

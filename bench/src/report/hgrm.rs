@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn layout_is_that_of_the_java_library() {
+    fn layout_matches_the_java_library() {
         let text = text(&histogram(&[1_000, 2_000, 2_000, 4_000]), MICROSECONDS);
         let expected = "       Value     Percentile TotalCount 1/(1-Percentile)
 
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_those_of_the_raw_values() {
+    fn percentiles_match_the_raw_values() {
         let values = values();
         for unit in [MICROSECONDS, MILLISECONDS] {
             let text = text(&histogram(&values), unit);

@@ -3,17 +3,17 @@
 use serde::Serialize;
 
 use super::html::Page;
-use super::{Figures, Report, Setting, pages};
+use super::{Report, RunMetrics, Setting, pages};
 use crate::cluster::InjectedFault;
 use crate::cluster::effects::Effect;
 use crate::rounds::knee::Bound;
 use crate::rounds::{Row, rate_ratio};
 use crate::server::Values;
 use crate::statistics::{Estimate, Ratio};
-use crate::summary::{Figure, Summary};
+use crate::summary::{Metric, Summary};
 use crate::sweep::Knob;
 use crate::target::Preparation;
-use crate::tune::{Look, Loss, Trial};
+use crate::tune::{IdleMachine, Loss, Trial};
 
 /// The report of `run`.
 #[derive(Clone, Debug, Serialize)]
@@ -27,7 +27,7 @@ pub struct RunReport {
     #[serde(flatten)]
     pub row: Row,
     /// The run with the median throughput, or the last run if that is partial.
-    pub figures: Figures,
+    pub figures: RunMetrics,
 }
 
 impl RunReport {
@@ -42,8 +42,8 @@ impl RunReport {
 
 /// Returns the run with the median throughput. For an even count, returns the lower of the middle
 /// two.
-pub(super) fn median_run(runs: &[Figures]) -> Option<&Figures> {
-    let mut sorted: Vec<&Figures> = runs.iter().collect();
+pub(super) fn median_run(runs: &[RunMetrics]) -> Option<&RunMetrics> {
+    let mut sorted: Vec<&RunMetrics> = runs.iter().collect();
     sorted.sort_by(|a, b| a.rate.unwrap_or(0.0).total_cmp(&b.rate.unwrap_or(0.0)));
     sorted.get(runs.len().checked_sub(1)? / 2).copied()
 }
@@ -74,7 +74,7 @@ pub struct Comparison {
 
 impl Comparison {
     pub(crate) fn new(a: Row, b: Row, partial: Option<String>) -> Self {
-        Self { partial, ratios: Summary::ratios(&a.rounds, &b.rounds, Figure::ALL.len()), a, b }
+        Self { partial, ratios: Summary::ratios(&a.rounds, &b.rounds, Metric::ALL.len()), a, b }
     }
 }
 
@@ -155,7 +155,7 @@ pub struct TuneReport {
     /// The required throughput in requests per second.
     pub need: Option<f64>,
     /// Measurements of the idle machine.
-    pub look: Look,
+    pub look: IdleMachine,
     /// The load generator's throughput against a no-op server.
     pub generator_rate: Option<f64>,
     /// The number of CPUs available to the server's cores.
@@ -189,14 +189,14 @@ pub struct ClusterReport {
     /// The results of loading the keys.
     pub preparation: Preparation,
     /// The measurement.
-    pub figures: Figures,
+    pub figures: RunMetrics,
     /// The injected faults.
     pub events: Vec<InjectedFault>,
     /// The effects of the faults on the load.
     pub effects: Vec<Effect>,
 }
 
-fn runs_of<'a>(rows: impl IntoIterator<Item = &'a Row>) -> Vec<(&'a str, &'a [Figures])> {
+fn runs_of<'a>(rows: impl IntoIterator<Item = &'a Row>) -> Vec<(&'a str, &'a [RunMetrics])> {
     rows.into_iter().map(|it| (it.name.as_str(), &it.runs[..])).collect()
 }
 
@@ -218,7 +218,7 @@ impl Report for RunReport {
         pages::run::page(self)
     }
 
-    fn runs(&self) -> Vec<(&str, &[Figures])> {
+    fn runs(&self) -> Vec<(&str, &[RunMetrics])> {
         runs_of([&self.row])
     }
 
@@ -226,7 +226,7 @@ impl Report for RunReport {
         self.partial.clone().or_else(|| too_many_errors(&self.setting, [&self.row]))
     }
 
-    fn judged(&self, _: bool) -> Summary<Estimate> {
+    fn threshold_metrics(&self, _: bool) -> Summary<Estimate> {
         self.row.means
     }
 }
@@ -236,7 +236,7 @@ impl Report for CompareReport {
         pages::compare::page(self)
     }
 
-    fn runs(&self) -> Vec<(&str, &[Figures])> {
+    fn runs(&self) -> Vec<(&str, &[RunMetrics])> {
         runs_of([&self.comparison.a, &self.comparison.b])
     }
 
@@ -245,7 +245,7 @@ impl Report for CompareReport {
         partial.clone().or_else(|| too_many_errors(&self.setting, [a, b]))
     }
 
-    fn judged(&self, _: bool) -> Summary<Estimate> {
+    fn threshold_metrics(&self, _: bool) -> Summary<Estimate> {
         estimates(&self.comparison.ratios)
     }
 }
@@ -255,7 +255,7 @@ impl Report for BaselineReport {
         pages::compare::of_files(self)
     }
 
-    fn runs(&self) -> Vec<(&str, &[Figures])> {
+    fn runs(&self) -> Vec<(&str, &[RunMetrics])> {
         Vec::new()
     }
 
@@ -263,7 +263,7 @@ impl Report for BaselineReport {
         None
     }
 
-    fn judged(&self, _: bool) -> Summary<Estimate> {
+    fn threshold_metrics(&self, _: bool) -> Summary<Estimate> {
         estimates(&self.ratios)
     }
 }
@@ -273,7 +273,7 @@ impl Report for SweepReport {
         pages::sweep::page(self)
     }
 
-    fn runs(&self) -> Vec<(&str, &[Figures])> {
+    fn runs(&self) -> Vec<(&str, &[RunMetrics])> {
         runs_of(&self.rows)
     }
 
@@ -284,7 +284,7 @@ impl Report for SweepReport {
         let errors =
             || too_many_errors(&self.setting, &self.rows).filter(|_| self.knee_bound().is_none());
         let has_none = self.best.is_empty()
-            || (self.knobs.is_empty() && self.rows.iter().any(|it| !it.is_fit(self.bound)));
+            || (self.knobs.is_empty() && self.rows.iter().any(|it| !it.is_eligible(self.bound)));
         let late = self
             .bound
             .filter(|_| has_none)
@@ -292,16 +292,18 @@ impl Report for SweepReport {
         self.partial.clone().or(refused).or_else(errors).or(late)
     }
 
-    fn judged(&self, is_ratio: bool) -> Summary<Estimate> {
+    fn threshold_metrics(&self, is_ratio: bool) -> Summary<Estimate> {
         if is_ratio {
             // Compare only throughput: the other metrics were measured at different rates.
-            let are_exact =
-                self.rows.iter().all(|it| it.whole_means().rate.is_some() && !it.is_lower_bound());
+            let are_exact = self
+                .rows
+                .iter()
+                .all(|it| it.means_if_complete().rate.is_some() && !it.is_lower_bound());
             let rate = rate_ratio(&self.rows, 0, 1).filter(|_| are_exact).map(|it| it.estimate);
             return Summary { rate, ..Summary::default() };
         }
         let index = if self.knobs.is_empty() { Some(&0) } else { self.best.first() };
-        index.map(|it| self.rows[*it].whole_means()).unwrap_or_default()
+        index.map(|it| self.rows[*it].means_if_complete()).unwrap_or_default()
     }
 }
 
@@ -310,7 +312,7 @@ impl Report for TuneReport {
         pages::tune::page(self)
     }
 
-    fn runs(&self) -> Vec<(&str, &[Figures])> {
+    fn runs(&self) -> Vec<(&str, &[RunMetrics])> {
         runs_of(self.trials.iter().map(|it| &it.row).chain(&self.finals.rows))
     }
 
@@ -322,8 +324,12 @@ impl Report for TuneReport {
             .or_else(|| late.map(|bound| format!("no rate could be sustained within a {bound}")))
     }
 
-    fn judged(&self, _: bool) -> Summary<Estimate> {
-        self.finals.best.first().map(|it| self.finals.rows[*it].whole_means()).unwrap_or_default()
+    fn threshold_metrics(&self, _: bool) -> Summary<Estimate> {
+        self.finals
+            .best
+            .first()
+            .map(|it| self.finals.rows[*it].means_if_complete())
+            .unwrap_or_default()
     }
 }
 
@@ -332,7 +338,7 @@ impl Report for ClusterReport {
         pages::cluster::page(self)
     }
 
-    fn runs(&self) -> Vec<(&str, &[Figures])> {
+    fn runs(&self) -> Vec<(&str, &[RunMetrics])> {
         vec![(&self.target, std::slice::from_ref(&self.figures))]
     }
 
@@ -343,7 +349,7 @@ impl Report for ClusterReport {
             .or_else(|| self.figures.too_many_errors(self.setting.load.errors_max))
     }
 
-    fn judged(&self, _: bool) -> Summary<Estimate> {
+    fn threshold_metrics(&self, _: bool) -> Summary<Estimate> {
         Summary::new(|figure| figure.of(&self.figures).map(Estimate::single))
     }
 }

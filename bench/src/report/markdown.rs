@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_from_outside_stays_in_its_cell() {
+    fn untrusted_text_stays_in_its_cell() {
         assert_eq!(plain("a|b\n<c> [d](e)"), "a\\|b \\<c\\> \\[d\\](e)");
     }
 }

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::html::{Note, NoteKind};
 use super::units::{digits, percent, time};
-use super::{Figures, Setting};
+use super::{RunMetrics, Setting};
 use crate::rounds::Row;
 use crate::statistics::Spread;
 
@@ -142,7 +142,7 @@ pub(super) fn of(setting: &Setting, partial: Option<&String>, rows: &[&Row]) -> 
 /// Reports interference from other processes, based on the median run queue wait of the load and
 /// server threads.
 fn machine(rows: &[&Row]) -> Option<Note> {
-    let waited = |run: &Figures| {
+    let waited = |run: &RunMetrics| {
         let of_server = run
             .server
             .as_ref()
@@ -196,7 +196,7 @@ fn findings(setting: &Setting, row: &Row) -> Vec<Finding> {
     found
 }
 
-fn errors(setting: &Setting, run: &Figures) -> impl Iterator<Item = Finding> {
+fn errors(setting: &Setting, run: &RunMetrics) -> impl Iterator<Item = Finding> {
     let failed = run.too_many_errors(setting.load.errors_max).map(|detail| {
         let text = "The error rate exceeded the limit, so the results are unreliable.";
         finding(Code::TooManyErrors, text, Some(detail))
@@ -209,7 +209,7 @@ fn errors(setting: &Setting, run: &Figures) -> impl Iterator<Item = Finding> {
 }
 
 /// Detects that the load generator, rather than the target, was the bottleneck.
-fn generator(run: &Figures) -> Option<Finding> {
+fn generator(run: &RunMetrics) -> Option<Finding> {
     // Threads that call an in-process engine also do the engine's work, so they are expected to be
     // busy.
     let generator = run
@@ -232,7 +232,7 @@ fn generator(run: &Figures) -> Option<Finding> {
 }
 
 /// Reports other work that shared the machine or its CPUs with the target.
-fn neighbours(setting: &Setting, run: &Figures) -> Vec<Finding> {
+fn neighbours(setting: &Setting, run: &RunMetrics) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(rival) = &run.rival {
         let text = format!(
@@ -274,7 +274,7 @@ fn neighbours(setting: &Setting, run: &Figures) -> Vec<Finding> {
     found
 }
 
-fn missing(setting: &Setting, row: &Row, run: &Figures) -> Option<Finding> {
+fn missing(setting: &Setting, row: &Row, run: &RunMetrics) -> Option<Finding> {
     let workload = &setting.workload;
     // Custom commands on other data types miss until one of them has written the key.
     let is_unsure = |it: &super::OperationShare| it.operation == "del" || it.command.is_some();
@@ -303,7 +303,7 @@ fn missing(setting: &Setting, row: &Row, run: &Figures) -> Option<Finding> {
 }
 
 /// Reports limits on the precision of the results.
-fn precision(run: &Figures) -> impl Iterator<Item = Finding> {
+fn precision(run: &RunMetrics) -> impl Iterator<Item = Finding> {
     let sampled = (run.latency_stride > 1).then(|| {
         finding(Code::Sampled, &format!("One request in {} was timed.", run.latency_stride), None)
     });

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use serde::Serialize;
 
 use super::html::{self, Note, Page};
-use super::{Figures, csv, hgrm, markdown, sum, text};
+use super::{RunMetrics, csv, hgrm, markdown, sum, text};
 use crate::options::OutputOptions;
 use crate::statistics::Estimate;
 use crate::summary::Summary;
@@ -19,26 +19,26 @@ pub trait Report: Serialize {
     fn page(&self) -> Page;
 
     /// Returns all measurements, grouped by target name.
-    fn runs(&self) -> Vec<(&str, &[Figures])>;
+    fn runs(&self) -> Vec<(&str, &[RunMetrics])>;
 
     /// Returns the reason why the measurements are incomplete or unreliable, if they are.
     fn failure(&self) -> Option<String>;
 
     /// Returns the metrics against which `--fail-if` is evaluated. For a comparison, these are
     /// ratios.
-    fn judged(&self, is_ratio: bool) -> Summary<Estimate>;
+    fn threshold_metrics(&self, is_ratio: bool) -> Summary<Estimate>;
 }
 
 /// The JSON form of a report, including its summary sentences and notes.
 #[derive(Serialize)]
-pub(super) struct Noted<'a, R> {
+pub(super) struct JsonReport<'a, R> {
     answer: &'a [String],
     notes: &'a [Note],
     #[serde(flatten)]
     report: &'a R,
 }
 
-impl<'a, R: Report> Noted<'a, R> {
+impl<'a, R: Report> JsonReport<'a, R> {
     pub(super) fn new(report: &'a R, page: &'a Page) -> Self {
         Self { answer: &page.answer, notes: &page.notes, report }
     }
@@ -57,7 +57,7 @@ pub fn publish(output: &OutputOptions, report: &impl Report) -> io::Result<()> {
         print(&text::render(&page))?;
     }
     if let Some(path) = &output.json {
-        write_json(path, &Noted::new(report, &page))?;
+        write_json(path, &JsonReport::new(report, &page))?;
     }
     if let Some(path) = &output.html {
         write(Path::new(path), &html::render(&page))?;
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sides_have_files_of_their_own() {
+    fn each_side_gets_a_separate_file() {
         let path = |side| with_side(Path::new("d.x/out.hgrm"), side).display().to_string();
         assert_eq!(path(""), "d.x/out.hgrm");
         assert_eq!(path("a"), "d.x/out.a.hgrm");

@@ -2,10 +2,10 @@
 
 use super::html::Table;
 use super::units::{count, digits, or_absent, time};
-use super::{Figures, words};
+use super::{RunMetrics, words};
 use crate::record::LatencySummary;
 use crate::rounds::Row;
-use crate::summary::Figure;
+use crate::summary::Metric;
 
 pub(super) fn table(
     caption: &str,
@@ -22,11 +22,11 @@ pub(super) fn table(
 }
 
 /// Returns the formatter for a metric.
-pub(super) fn format_of(figure: Figure) -> fn(f64) -> String {
-    if figure == Figure::Rate { digits } else { time }
+pub(super) fn format_of(figure: Metric) -> fn(f64) -> String {
+    if figure == Metric::Rate { digits } else { time }
 }
 
-pub(super) fn latencies(run: &Figures) -> Table {
+pub(super) fn latencies(run: &RunMetrics) -> Table {
     let all = if run.latency_service.is_some() { "response" } else { "all" };
     let operations = run.operations.iter().map(|it| (it.operation.as_str(), Some(&it.latency)));
     let summaries =
@@ -48,13 +48,13 @@ pub(super) fn latencies(run: &Figures) -> Table {
 
 /// Builds a table with one line per run of each row.
 pub(super) fn runs(rows: &[&Row]) -> Table {
-    let cells = |name: String, run: &Figures| {
-        let figures = Figure::ALL.map(|it| or_absent(it.of(run), format_of(it)));
+    let cells = |name: String, run: &RunMetrics| {
+        let metrics = Metric::ALL.map(|it| or_absent(it.of(run), format_of(it)));
         let busy =
             or_absent(run.generator.as_ref(), |it| format!("{:.0} %", it.busy_share * 100.0));
         [name, or_absent(run.offered_rate, digits)]
             .into_iter()
-            .chain(figures)
+            .chain(metrics)
             .chain([busy, words::errors([run])])
             .collect()
     };

@@ -8,7 +8,7 @@ use crate::cluster::{InjectedFault, effects};
 use crate::keys::Distribution;
 use crate::proc::CpuTime;
 use crate::record::Sample;
-use crate::record::{Answer, Recorder};
+use crate::record::{Recorder, RequestOutcome};
 use crate::rounds::Row;
 use crate::rounds::knee::{Bound, Outcome, Point, Reason};
 use crate::summary::Summary;
@@ -68,15 +68,15 @@ fn setting() -> Setting {
 
 pub(crate) fn measurement() -> Measurement {
     let timeline = Timeline::new(Instant::now());
-    let mut recorder = Recorder::feeding(timeline.feed());
+    let mut recorder = Recorder::with_timeline(timeline.writer());
     for micros in 1..=80 {
         let response = Duration::from_micros(micros);
         let sample = Sample { ended_at: timeline.origin(), response, service: None };
-        recorder.record_sample(Operation::Get, sample, Answer::Done);
+        recorder.record_sample(Operation::Get, sample, RequestOutcome::Done);
     }
     recorder.flush();
     for _ in 0..20 {
-        recorder.record(Operation::Set, Duration::from_micros(100), Answer::Refused);
+        recorder.record(Operation::Set, Duration::from_micros(100), RequestOutcome::Refused);
     }
     recorder.errors.first_error_reply = Some("OOM".to_owned());
     let [user, system, total] = [150, 50, 200].map(Duration::from_micros);
@@ -129,9 +129,9 @@ fn preparation() -> Preparation {
 
 /// Builds a row with one round per entry of `rates`, each with 20 errors.
 fn row(name: &str, rates: &[f64]) -> Row {
-    let run = Figures::new(&measurement());
-    let runs: Vec<Figures> =
-        rates.iter().map(|it| Figures { rate: Some(*it), ..run.clone() }).collect();
+    let run = RunMetrics::new(&measurement());
+    let runs: Vec<RunMetrics> =
+        rates.iter().map(|it| RunMetrics { rate: Some(*it), ..run.clone() }).collect();
     let rounds: Vec<Summary> = runs.iter().map(Summary::of).collect();
     let (name, target, means) =
         (name.to_owned(), "resp://host:1".to_owned(), Summary::means(&rounds));
@@ -165,8 +165,8 @@ fn paths(value: &Value, prefix: &str, found: &mut BTreeSet<String>) {
 
 /// CPU cost is per reply, including errors, whereas throughput counts only successes.
 #[test]
-fn figures_count_only_answered_requests() {
-    let figures = Figures::new(&measurement());
+fn throughput_excludes_errors_but_cost_includes_them() {
+    let figures = RunMetrics::new(&measurement());
     assert_eq!(figures.rate, Some(40.0));
     assert_eq!(figures.requests, 80);
     let server = figures.server.unwrap();
@@ -176,14 +176,14 @@ fn figures_count_only_answered_requests() {
 }
 
 #[test]
-fn unmeasured_figures_are_absent() {
+fn unmeasured_metrics_are_null() {
     let nothing = Measurement {
         recorder: Recorder::default(),
         window: Duration::ZERO,
         server: None,
         ..measurement()
     };
-    let figures = serde_json::to_value(Figures::new(&nothing)).unwrap();
+    let figures = serde_json::to_value(RunMetrics::new(&nothing)).unwrap();
     for field in ["rate", "latency", "latency_service", "send_delay", "server"] {
         assert_eq!(figures[field], Value::Null, "{field}");
     }
@@ -208,7 +208,7 @@ fn fields(report: &impl Serialize) -> Vec<String> {
 }
 
 #[test]
-fn form_of_the_json_is_stable() {
+fn json_schema_is_stable() {
     assert_fields(&run_report(), "run_fields.txt");
     assert_fields(&compare_report(&[1.0]), "compare_fields.txt");
     assert_fields(&capacity_report(), "sweep_fields.txt");
@@ -218,7 +218,7 @@ fn form_of_the_json_is_stable() {
 /// instead.
 fn assert_fields(report: &impl Report, file: &str) {
     let path = format!("{}/src/report/{file}", env!("CARGO_MANIFEST_DIR"));
-    let found = fields(&publish::Noted::new(report, &report.page())).join("\n") + "\n";
+    let found = fields(&publish::JsonReport::new(report, &report.page())).join("\n") + "\n";
     if std::env::var_os("UPDATE_EXPECT").is_some() {
         std::fs::write(&path, &found).unwrap();
     }
@@ -226,7 +226,7 @@ fn assert_fields(report: &impl Report, file: &str) {
 }
 
 #[test]
-fn every_code_of_notes_is_documented() {
+fn every_note_code_is_documented() {
     for code in <Code as clap::ValueEnum>::value_variants() {
         let name = serde_json::to_value(code).unwrap();
         assert!(
@@ -244,7 +244,7 @@ fn compare_report(rates: &[f64]) -> CompareReport {
 }
 
 #[test]
-fn comparison_begins_with_what_it_can_tell() {
+fn comparison_starts_with_its_verdict() {
     let first_line =
         |rates: &[f64]| terminal(&compare_report(rates)).lines().next().unwrap().to_owned();
     let higher = first_line(&[1.14, 1.16, 1.15, 1.15, 1.15]);
@@ -276,7 +276,7 @@ fn run_begins_with_rate_and_errors() {
 }
 
 #[test]
-fn response_and_service_time_stand_side_by_side() {
+fn response_and_service_times_are_both_shown() {
     let mut report = run_report();
     assert!(!terminal(&report).contains("response"));
     let latency = report.figures.latency.clone().unwrap();
@@ -289,7 +289,7 @@ fn response_and_service_time_stand_side_by_side() {
 }
 
 #[test]
-fn partial_result_is_marked_in_harmless_letters() {
+fn partial_result_is_marked_and_sanitized() {
     let mut report = run_report();
     assert!(!terminal(&report).contains("PARTIAL"));
     report.partial = Some("host\u{7} died".to_owned());
@@ -333,7 +333,11 @@ fn capacity_begins_with_the_number() {
     assert!(report.page().answer[0].starts_with("Valkey sustains at least 61,000"));
     report.rows[0].rounds.push(Summary::default());
     assert!(report.page().answer[0].ends_with("and no rate passed in 1 of 4 rounds."));
-    assert_eq!(report.judged(false), Summary::default(), "no condition passes on the lucky rounds");
+    assert_eq!(
+        report.threshold_metrics(false),
+        Summary::default(),
+        "no condition passes on the lucky rounds"
+    );
     (report.rows[0].means, report.best) = (Summary::default(), Vec::new());
     assert!(report.page().answer[0].ends_with(
         "no rate within a p99 of 2.00 ms: even at 1,050 requests per second the latency is 9.00 ms."
@@ -352,7 +356,7 @@ fn knee_on_a_flat_curve_has_a_warning() {
 }
 
 #[test]
-fn legend_names_percentiles_beside_a_fixed_knob() {
+fn legend_names_percentiles_with_a_fixed_knob() {
     let knob = |name: &str, values: &[&str]| KnobReport {
         name: name.to_owned(),
         values: values.iter().map(|it| (*it).to_owned()).collect(),
@@ -376,8 +380,8 @@ fn legend_names_percentiles_beside_a_fixed_knob() {
 }
 
 #[test]
-fn form_of_json_of_cluster_is_stable() {
-    let figures = Figures::new(&measurement());
+fn cluster_json_schema_is_stable() {
+    let figures = RunMetrics::new(&measurement());
     let events = vec![InjectedFault { at_seconds: 1.0, what: "kill node 2".to_owned() }];
     let report = ClusterReport {
         setting: setting(),
@@ -408,7 +412,7 @@ fn warnings(report: &impl Report) -> Vec<Code> {
 }
 
 #[test]
-fn notes_come_in_order_of_their_weight() {
+fn notes_are_ordered_by_severity() {
     let mut report = run_report();
     report.partial = Some("host died".to_owned());
     report.row.runs[0].latency_stride = 64;
@@ -428,7 +432,7 @@ fn notes_come_in_order_of_their_weight() {
 
 #[test]
 fn each_distortion_has_one_note() {
-    type Distort = fn(&mut Figures);
+    type Distort = fn(&mut RunMetrics);
     let distorted: [(Code, Distort); 7] = [
         (Code::GeneratorLimit, |it| it.generator.as_mut().unwrap().busy_share = 0.99),
         (Code::MachineDisturbed, |it| {

@@ -9,7 +9,7 @@ const NAME_LEN: usize = 13;
 const LINE_LEN: usize = 108;
 
 pub(super) fn render(page: &Page) -> String {
-    let mut lines: Vec<String> = page.answer.iter().flat_map(|it| broken(it, LINE_LEN)).collect();
+    let mut lines: Vec<String> = page.answer.iter().flat_map(|it| wrap(it, LINE_LEN)).collect();
     lines.push(String::new());
     let (remarks, warnings): (Vec<_>, Vec<_>) =
         page.notes.iter().partition(|it| it.kind == NoteKind::Information);
@@ -26,7 +26,7 @@ pub(super) fn render(page: &Page) -> String {
             Section::Table(table) => lines.extend(
                 [String::new(), format!("{}:", table.caption)].into_iter().chain(grid(table)),
             ),
-            Section::Text(text) => lines.extend(broken(text, LINE_LEN)),
+            Section::Text(text) => lines.extend(wrap(text, LINE_LEN)),
             Section::Heading(_) | Section::Details(_) | Section::Plot(_) | Section::Forest(_) => {}
         }
     }
@@ -46,7 +46,7 @@ pub(super) fn render(page: &Page) -> String {
 fn named(name: &str, text: &str) -> impl Iterator<Item = String> {
     let names = std::iter::once(name).chain(std::iter::repeat(""));
     names
-        .zip(broken(text, LINE_LEN - NAME_LEN - 1))
+        .zip(wrap(text, LINE_LEN - NAME_LEN - 1))
         .map(|(name, line)| format!("{name:NAME_LEN$} {line}"))
 }
 
@@ -60,7 +60,7 @@ fn grid(table: &Table) -> impl Iterator<Item = String> {
     let widths: Vec<usize> = (0..table.header.len()).map(width).collect();
     rows().map(move |row| {
         let cell = |((column, cell), width): ((usize, &String), &usize)| {
-            if column == 0 || table.header[column] == Table::WORDS {
+            if column == 0 || table.header[column] == Table::VERDICT_COLUMN {
                 format!("  {cell:<width$}")
             } else {
                 format!("  {cell:>width$}")
@@ -71,7 +71,7 @@ fn grid(table: &Table) -> impl Iterator<Item = String> {
 }
 
 /// Wraps text to lines of at most `len` bytes. Longer words are not split.
-fn broken(text: &str, len: usize) -> Vec<String> {
+fn wrap(text: &str, len: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
         match lines.last_mut() {

@@ -7,9 +7,9 @@ pub(crate) const ABSENT: &str = "-";
 
 /// Formats a value with three significant digits, since more would be noise: `0.123`, `12.3`,
 /// `479,000`.
-pub(crate) fn digits(figure: f64) -> String {
+pub(crate) fn digits(value: f64) -> String {
     // Round first, because rounding may carry into another digit.
-    let rounded: f64 = format!("{figure:.2e}").parse().unwrap_or(figure);
+    let rounded: f64 = format!("{value:.2e}").parse().unwrap_or(value);
     match rounded.abs() {
         0.0 => "0".to_owned(),
         ..1.0 => format!("{rounded:.3}"),
@@ -77,8 +77,8 @@ pub(crate) fn bracket(estimate: Estimate, format: fn(f64) -> String) -> String {
     interval(estimate, format).map(|it| format!(" ({it})")).unwrap_or_default()
 }
 
-pub(crate) fn or_absent<T>(figure: Option<T>, format: impl FnOnce(T) -> String) -> String {
-    figure.map_or_else(|| ABSENT.to_owned(), format)
+pub(crate) fn or_absent<T>(value: Option<T>, format: impl FnOnce(T) -> String) -> String {
+    value.map_or_else(|| ABSENT.to_owned(), format)
 }
 
 #[cfg(test)]
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_have_three_digits_and_a_unit() {
+    fn values_have_three_digits_and_a_unit() {
         let texts = [0.1234, 9.996, 12.34, 999.6, 479_744.0, -1234.0, -0.0].map(digits);
         assert_eq!(texts, ["0.123", "10.0", "12.3", "1,000", "480,000", "-1,230", "0"]);
         assert_eq!(

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::units::{bytes, count, digits, or_absent, percent, time};
-use super::{Figures, KnobReport, OperationShare, Setting, WorkloadReport};
+use super::{KnobReport, OperationShare, RunMetrics, Setting, WorkloadReport};
 use crate::record::Errors;
 use crate::server::Values;
 use crate::target::Preparation;
@@ -45,14 +45,14 @@ pub(super) fn setting(setting: &Setting, knobs: &[KnobReport]) -> Vec<Fact> {
     ];
     let load = parts.into_iter().flatten().collect::<Vec<_>>().join(", ");
     let origin = workload.origin.iter().map(|it| fact("derived from", it));
-    [fact("workload", workload_words(workload, knobs))]
+    [fact("workload", describe_workload(workload, knobs))]
         .into_iter()
         .chain(origin)
         .chain([fact("load", load), fact("host", host)])
         .collect()
 }
 
-fn workload_words(workload: &WorkloadReport, knobs: &[KnobReport]) -> String {
+fn describe_workload(workload: &WorkloadReport, knobs: &[KnobReport]) -> String {
     let share = |it: &OperationShare| {
         let command = it.command.as_ref().map(|text| format!(" ({text})")).unwrap_or_default();
         format!("{} {}{command}", percent(it.share), it.operation)
@@ -79,7 +79,7 @@ pub(super) fn target(
     name: &str,
     address: &str,
     preparation: &Preparation,
-    run: Option<&Figures>,
+    run: Option<&RunMetrics>,
 ) -> Fact {
     let parts = [
         Some(if name == address { name.to_owned() } else { format!("{name} at {address}") }),
@@ -135,7 +135,7 @@ pub(super) fn memory(preparation: &Preparation) -> Vec<Fact> {
 }
 
 /// Describes the request count of a run and the CPU usage of the server and the generator.
-pub(super) fn costs(run: &Figures) -> Vec<Fact> {
+pub(super) fn costs(run: &RunMetrics) -> Vec<Fact> {
     let mut facts =
         vec![fact("requests", format!("{} in {}", count(run.requests), time(run.seconds * 1e6)))];
     if let Some(rate) = run.rate_per_core {
@@ -163,7 +163,7 @@ pub(super) fn costs(run: &Figures) -> Vec<Fact> {
 }
 
 /// Summarizes the errors of `runs` by kind, or returns `none`.
-pub(super) fn errors<'a>(runs: impl IntoIterator<Item = &'a Figures>) -> String {
+pub(super) fn errors<'a>(runs: impl IntoIterator<Item = &'a RunMetrics>) -> String {
     let mut sum = Errors::default();
     runs.into_iter().for_each(|it| sum.add(&it.errors));
     let kinds = [

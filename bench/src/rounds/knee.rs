@@ -142,21 +142,21 @@ pub struct Knee {
 }
 
 impl Knee {
-    /// Starts a search at the rate `start`. `doubt` is the expected relative distance from `start`
+    /// Starts a search at the rate `start`. `uncertainty` is the expected relative distance from `start`
     /// to the saturation point, and `precision` is the relative precision of the result.
     ///
     /// # Panics
     ///
-    /// Panics if `start`, `doubt` or `precision` is not positive.
+    /// Panics if `start`, `uncertainty` or `precision` is not positive.
     #[must_use]
-    pub fn new(bound: Bound, start: f64, doubt: f64, precision: f64) -> Self {
-        assert!(start > 0.0 && doubt > 0.0 && precision > 0.0);
+    pub fn new(bound: Bound, start: f64, uncertainty: f64, precision: f64) -> Self {
+        assert!(start > 0.0 && uncertainty > 0.0 && precision > 0.0);
         Self {
             bound,
             // Add a little slack, so that rounding cannot reject a bracket of exactly the
             // precision.
             width: 1.0 + precision * 1.001,
-            step: 1.0 + doubt,
+            step: 1.0 + uncertainty,
             rate_min: start * START_SHARE_MIN,
             rate: Some(start.min(RATE_MAX)),
             is_second_try: false,

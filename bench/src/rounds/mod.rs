@@ -13,19 +13,19 @@ use serde::Serialize;
 use self::knee::{Bound, Knee, Outcome, Point};
 use crate::arena::Arena;
 use crate::interrupt;
-use crate::report::Figures;
+use crate::report::RunMetrics;
 use crate::server::Values;
 use crate::statistics::{Estimate, Ratio, Verdict};
-use crate::summary::{Figure, Summary};
+use crate::summary::{Metric, Summary};
 use crate::target::Preparation;
 
 /// The first search starts at this fraction of the closed-loop throughput, with the following
 /// relative uncertainty.
 const START_SHARE: f64 = 0.75;
-const START_DOUBT: f64 = 0.25;
+const START_UNCERTAINTY: f64 = 0.25;
 
 /// A contender is no longer searched after this many searches in which no rate passed.
-const FRUITLESS_COUNT_MAX: usize = 2;
+const FAILED_SEARCHES_MAX: usize = 2;
 
 /// Fractions of the saturation point at which the latency curve gets additional points.
 const CURVE_SHARES: [f64; 5] = [0.1, 0.25, 0.5, 0.75, 1.5];
@@ -41,18 +41,18 @@ pub trait Measure {
     /// # Errors
     ///
     /// Returns a message if the contender cannot be measured.
-    fn measure(&mut self, contender: usize, rate: Option<f64>) -> Result<Figures, String>;
+    fn measure(&mut self, contender: usize, rate: Option<f64>) -> Result<RunMetrics, String>;
 }
 
 impl Measure for Arena {
-    fn measure(&mut self, contender: usize, rate: Option<f64>) -> Result<Figures, String> {
+    fn measure(&mut self, contender: usize, rate: Option<f64>) -> Result<RunMetrics, String> {
         Self::measure(self, contender, rate)
     }
 }
 
 /// The measurement procedure that is applied to a contender in each round.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Turn {
+pub struct Procedure {
     /// The latency bound that a contender must meet.
     pub bound: Option<Bound>,
     /// If set, search for the highest rate that meets the bound instead of doing a single run.
@@ -93,7 +93,7 @@ pub struct Row {
     /// The searches, one per round.
     pub searches: Vec<Outcome>,
     /// All measurements, in order.
-    pub runs: Vec<Figures>,
+    pub runs: Vec<RunMetrics>,
 }
 
 impl Row {
@@ -121,28 +121,32 @@ impl Row {
     /// Returns the means, or an empty summary if any round has no throughput result, because the
     /// remaining rounds would bias them upwards.
     #[must_use]
-    pub fn whole_means(&self) -> Summary<Estimate> {
+    pub fn means_if_complete(&self) -> Summary<Estimate> {
         if self.rounds.iter().all(|it| it.rate.is_some()) { self.means } else { Summary::default() }
     }
 
     /// Returns true if the row has a throughput result in most rounds, had no errors and meets the
     /// bound. A search has already enforced the last two conditions.
     #[must_use]
-    pub fn is_fit(&self, bound: Option<Bound>) -> bool {
+    pub fn is_eligible(&self, bound: Option<Bound>) -> bool {
         let has_failed =
-            |it: &Figures| it.errors.failed_requests() + it.errors.lost_connections > 0;
+            |it: &RunMetrics| it.errors.failed_requests() + it.errors.lost_connections > 0;
         let latency = Estimate::of(self.runs.iter().filter_map(|it| it.bounded_us));
-        let is_in_time =
+        let meets_bound =
             bound.is_none_or(|bound| latency.is_some_and(|it| it.mean <= bound.latency_us));
-        let is_sound = is_in_time && !self.runs.iter().any(has_failed);
+        let is_valid = meets_bound && !self.runs.iter().any(has_failed);
         self.means.rate.is_some_and(|it| it.count * 2 > self.rounds.len())
-            && (is_sound || !self.searches.is_empty())
+            && (is_valid || !self.searches.is_empty())
     }
 
-    fn take_turn(&mut self, measure: &mut impl Measure, turn: Turn) -> Result<(), String> {
-        let summary = match turn.bound.zip(turn.search) {
+    fn measure_round(
+        &mut self,
+        measure: &mut impl Measure,
+        procedure: Procedure,
+    ) -> Result<(), String> {
+        let summary = match procedure.bound.zip(procedure.search) {
             Some((bound, search)) => self.search(measure, bound, search)?,
-            None => Summary::of(self.run(measure, None, turn.bound)?),
+            None => Summary::of(self.run(measure, None, procedure.bound)?),
         };
         self.rounds.push(summary);
         self.means = Summary::means(&self.rounds);
@@ -162,17 +166,17 @@ impl Row {
         measure: &mut impl Measure,
         rate: Option<f64>,
         bound: Option<Bound>,
-    ) -> Result<&Figures, String> {
-        let mut figures = measure.measure(self.contender, rate)?;
-        figures.bounded_us =
-            bound.and_then(|it| figures.latencies.as_ref()?.percentile_us(it.percentile));
+    ) -> Result<&RunMetrics, String> {
+        let mut metrics = measure.measure(self.contender, rate)?;
+        metrics.bounded_us =
+            bound.and_then(|it| metrics.latencies.as_ref()?.percentile_us(it.percentile));
         // Drop the histogram: a search makes hundreds of runs, and each histogram takes about 250
         // KB.
         if rate.is_some() {
-            figures.latencies = None;
+            metrics.latencies = None;
         }
-        let partial = figures.partial.clone();
-        self.runs.push(figures);
+        let partial = metrics.partial.clone();
+        self.runs.push(metrics);
         partial.map_or_else(|| Ok(self.runs.last().expect("a run was just pushed")), Err)
     }
 
@@ -182,31 +186,36 @@ impl Row {
         bound: Bound,
         search: Search,
     ) -> Result<Summary, String> {
-        let (start, doubt) = match (self.means.rate, search.start) {
+        let (start, uncertainty) = match (self.means.rate, search.start) {
             (Some(known), _) => {
                 // Vary the initial rate between rounds. Otherwise every round would find the same
                 // rate, and the confidence interval would be misleadingly narrow.
                 let shift = (self.rounds.len() as f64 * 0.618).fract() - 0.5;
                 (known.mean * (1.0 + search.precision).powf(shift), search.precision)
             }
-            (None, _) if self.rounds.len() >= FRUITLESS_COUNT_MAX => return Ok(Summary::default()),
+            (None, _) if self.rounds.len() >= FAILED_SEARCHES_MAX => return Ok(Summary::default()),
             (None, Some(start)) => (start, 1.0),
             (None, None) => {
                 let closed = self.run(measure, None, None)?;
                 let refusal = || {
                     closed.too_many_errors(0.0).unwrap_or_else(|| "no request completed".to_owned())
                 };
-                (closed.rate.filter(|it| *it > 0.0).ok_or_else(refusal)? * START_SHARE, START_DOUBT)
+                (
+                    closed.rate.filter(|it| *it > 0.0).ok_or_else(refusal)? * START_SHARE,
+                    START_UNCERTAINTY,
+                )
             }
         };
-        let (mut knee, first) = (Knee::new(bound, start, doubt, search.precision), self.runs.len());
+        let (mut knee, first) =
+            (Knee::new(bound, start, uncertainty, search.precision), self.runs.len());
         while let Some(rate) = knee.next() {
             knee.on_point(point(rate, self.run(measure, Some(rate), Some(bound))?, bound));
         }
         let outcome = knee.into_outcome();
         let rate = outcome.knee.as_ref().map(|it| it.offered);
-        let there = self.runs[first..].iter().rfind(|it| rate.is_some() && it.offered_rate == rate);
-        let summary = there.map(|it| Summary { rate, ..Summary::of(it) }).unwrap_or_default();
+        let knee_run =
+            self.runs[first..].iter().rfind(|it| rate.is_some() && it.offered_rate == rate);
+        let summary = knee_run.map(|it| Summary { rate, ..Summary::of(it) }).unwrap_or_default();
         self.searches.push(outcome);
         Ok(summary)
     }
@@ -219,18 +228,18 @@ impl Row {
 ///
 /// Returns a message if a row fails after an earlier run, all rows are refused, or the benchmark is
 /// interrupted. The rows keep their results so far.
-pub fn take_round(
+pub fn run_round(
     measure: &mut impl Measure,
     rows: &mut [&mut Row],
     first: usize,
-    turn: Turn,
+    procedure: Procedure,
 ) -> Result<(), String> {
     for index in (0..rows.len()).map(|it| (first + it) % rows.len()).collect::<Vec<_>>() {
         let row = &mut *rows[index];
         if row.refusal.is_some() {
             continue;
         }
-        match row.take_turn(measure, turn) {
+        match row.measure_round(measure, procedure) {
             Err(why) if row.runs.is_empty() && !interrupt::is_set() => row.refusal = Some(why),
             ended => ended?,
         }
@@ -245,7 +254,7 @@ pub fn take_round(
 ///
 /// # Errors
 ///
-/// Fails like [`take_round`].
+/// Fails like [`run_round`].
 pub fn complete_curves(
     measure: &mut impl Measure,
     rows: &mut [Row],
@@ -267,14 +276,14 @@ pub fn complete_curves(
 pub fn best(rows: &[Row], bound: Option<Bound>) -> Vec<usize> {
     let mean =
         |index: usize, figure| rows[index].means.get(figure).map_or(f64::INFINITY, |it| it.mean);
-    let mut fit: Vec<usize> = (0..rows.len()).filter(|it| rows[*it].is_fit(bound)).collect();
+    let mut fit: Vec<usize> = (0..rows.len()).filter(|it| rows[*it].is_eligible(bound)).collect();
     let Some(&leader) =
-        fit.iter().max_by(|a, b| mean(**a, Figure::Rate).total_cmp(&mean(**b, Figure::Rate)))
+        fit.iter().max_by(|a, b| mean(**a, Metric::Rate).total_cmp(&mean(**b, Metric::Rate)))
     else {
         return fit;
     };
     fit.retain(|it| rate_ratio(rows, *it, leader).is_none_or(|it| it.verdict != Verdict::Lower));
-    fit.sort_by(|a, b| mean(*a, Figure::Cpu).total_cmp(&mean(*b, Figure::Cpu)));
+    fit.sort_by(|a, b| mean(*a, Metric::Cpu).total_cmp(&mean(*b, Metric::Cpu)));
     fit
 }
 
@@ -286,22 +295,22 @@ pub fn rate_ratio(rows: &[Row], index: usize, other: usize) -> Option<Ratio> {
     Summary::ratios(&rows[index].rounds, &rows[other].rounds, family).rate
 }
 
-fn point(offered: f64, figures: &Figures, bound: Bound) -> Point {
-    let errors = &figures.errors;
+fn point(offered: f64, metrics: &RunMetrics, bound: Bound) -> Point {
+    let errors = &metrics.errors;
     // A load thread that is never idle and whose p90 send delay exceeds half the bound is either
     // too slow or starved of CPU.
-    let is_awake = figures
+    let is_awake = metrics
         .generator
         .as_ref()
         .is_some_and(|it| it.busy_share + it.starved_share > AWAKE_SHARE_MAX);
-    let is_late = figures.send_delay.as_ref().is_some_and(|it| it.p90_us > bound.latency_us / 2.0);
+    let is_late = metrics.send_delay.as_ref().is_some_and(|it| it.p90_us > bound.latency_us / 2.0);
     // Threads that call an in-process engine busy-wait for it, so they always look busy.
-    let is_separate = figures.server.as_ref().is_none_or(|it| !it.includes_callers);
+    let is_separate = metrics.server.as_ref().is_none_or(|it| !it.includes_callers);
     Point {
         offered,
-        achieved: figures.rate.unwrap_or(0.0),
-        seconds: figures.seconds.max(1e-9),
-        latency_us: figures.bounded_us,
+        achieved: metrics.rate.unwrap_or(0.0),
+        seconds: metrics.seconds.max(1e-9),
+        latency_us: metrics.bounded_us,
         failed: errors.error_replies + errors.unanswered.max(errors.lost_connections),
         unsent: errors.unsent,
         is_generator_late: is_awake && is_late && is_separate,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use fastrand::Rng;
 
 use super::*;
-use crate::record::{Answer, Recorder};
+use crate::record::{Recorder, RequestOutcome};
 use crate::report::tests::measurement;
 use crate::target::Measurement;
 use crate::workload::Operation;
@@ -29,68 +29,72 @@ struct Model {
     rng: Rng,
     order: Vec<usize>,
     /// Precomputed results per server, below and above its capacity. Building them is slow.
-    figures: Vec<[Figures; 2]>,
+    metrics: Vec<[RunMetrics; 2]>,
 }
 
 impl Model {
     fn new(servers: &[Server], noise: f64) -> Self {
-        let figures = |micros| {
+        let metrics = |micros| {
             let mut recorder = Recorder::default();
-            recorder.record(Operation::Get, Duration::from_micros(micros), Answer::Done);
-            Figures::new(&Measurement { recorder, window: Duration::from_secs(1), ..measurement() })
+            recorder.record(Operation::Get, Duration::from_micros(micros), RequestOutcome::Done);
+            RunMetrics::new(&Measurement {
+                recorder,
+                window: Duration::from_secs(1),
+                ..measurement()
+            })
         };
-        let figures = servers.iter().map(|it| [it.latency_us, 1_000_000].map(figures)).collect();
+        let metrics = servers.iter().map(|it| [it.latency_us, 1_000_000].map(metrics)).collect();
         Self {
             servers: servers.to_vec(),
             noise,
             rng: Rng::with_seed(1),
             order: Vec::new(),
-            figures,
+            metrics,
         }
     }
 
-    fn rows(&mut self, round_count: usize, turn: Turn) -> Vec<Row> {
+    fn rows(&mut self, round_count: usize, procedure: Procedure) -> Vec<Row> {
         let mut rows: Vec<Row> = (0..self.servers.len()).map(Row::new).collect();
         for round in 0..round_count {
-            take_round(self, &mut rows.iter_mut().collect::<Vec<_>>(), round, turn).unwrap();
+            run_round(self, &mut rows.iter_mut().collect::<Vec<_>>(), round, procedure).unwrap();
         }
         rows
     }
 }
 
 impl Measure for Model {
-    fn measure(&mut self, contender: usize, rate: Option<f64>) -> Result<Figures, String> {
+    fn measure(&mut self, contender: usize, rate: Option<f64>) -> Result<RunMetrics, String> {
         self.order.push(contender);
         let server = self.servers[contender];
         let capacity = server.capacity * (1.0 - self.noise * self.rng.f64());
-        let mut figures =
-            self.figures[contender][usize::from(rate.is_some_and(|it| it > capacity))].clone();
-        (figures.offered_rate, figures.rate) =
+        let mut metrics =
+            self.metrics[contender][usize::from(rate.is_some_and(|it| it > capacity))].clone();
+        (metrics.offered_rate, metrics.rate) =
             (rate, Some(rate.map_or(capacity, |it| it.min(capacity))));
-        figures.server.as_mut().unwrap().cpu_us_per_request = Some(server.cpu_us);
-        if capacity > 0.0 { Ok(figures) } else { Err("refused".to_owned()) }
+        metrics.server.as_mut().unwrap().cpu_us_per_request = Some(server.cpu_us);
+        if capacity > 0.0 { Ok(metrics) } else { Err("refused".to_owned()) }
     }
 }
 
 #[test]
 fn order_changes_and_refusal_marks_one_row() {
     let mut model = Model::new(&[USUAL, Server { capacity: 0.0, ..USUAL }, USUAL], 0.0);
-    let rows = model.rows(3, Turn::default());
+    let rows = model.rows(3, Procedure::default());
     assert_eq!(model.order, [0, 1, 2, 2, 0, 2, 0]);
     assert_eq!(rows[1].refusal.as_deref(), Some("refused"));
     assert_eq!(best(&rows, None), [0, 2]);
 }
 
 #[test]
-fn equal_servers_seldom_have_a_winner() {
+fn equal_servers_rarely_have_a_winner() {
     let mut model = Model::new(&[USUAL; 4], 0.6);
     let winner_count =
-        (0..100).filter(|_| best(&model.rows(5, Turn::default()), None).len() == 1).count();
+        (0..100).filter(|_| best(&model.rows(5, Procedure::default()), None).len() == 1).count();
     assert!(winner_count <= 1, "{winner_count}");
 }
 
 #[test]
-fn best_keeps_the_bound_and_is_cheapest() {
+fn best_meets_the_bound_and_is_cheapest() {
     let late = Server { capacity: 500_000.0, latency_us: 19_000, ..USUAL };
     let servers = [
         USUAL,
@@ -98,29 +102,32 @@ fn best_keeps_the_bound_and_is_cheapest() {
         Server { cpu_us: 4.0, ..USUAL },
         Server { capacity: 20_000.0, cpu_us: 1.0, ..USUAL },
     ];
-    let mut rows = Model::new(&servers, 0.1).rows(5, Turn { bound: Some(BOUND), search: None });
+    let mut rows =
+        Model::new(&servers, 0.1).rows(5, Procedure { bound: Some(BOUND), search: None });
     assert_eq!((best(&rows, None), best(&rows, Some(BOUND))), (vec![1], vec![2, 0]));
     rows[2].runs[3].errors.error_replies = 1;
     assert_eq!(best(&rows, Some(BOUND)), [0]);
 }
 
 #[test]
-fn interval_of_a_knee_holds_the_truth() {
-    let turn = Turn { bound: Some(BOUND), search: Some(Search { start: None, precision: 0.05 }) };
+fn knee_interval_contains_the_true_capacity() {
+    let procedure =
+        Procedure { bound: Some(BOUND), search: Some(Search { start: None, precision: 0.05 }) };
     let mut model = Model::new(&[USUAL, Server { latency_us: 3_000, ..USUAL }], 0.0);
-    let rows = model.rows(5, turn);
+    let rows = model.rows(5, procedure);
     let (low, high) = rows[0].means.rate.unwrap().interval().unwrap();
     assert!(low < USUAL.capacity && USUAL.capacity < high && high / low < 1.15, "{low} to {high}");
     assert!(rows[0].runs.len() < 30, "later searches begin near the knee: {}", rows[0].runs.len());
-    assert_eq!((rows[1].means.rate, rows[1].searches.len()), (None, FRUITLESS_COUNT_MAX));
+    assert_eq!((rows[1].means.rate, rows[1].searches.len()), (None, FAILED_SEARCHES_MAX));
 }
 
 #[test]
 fn knee_repeats_on_a_noisy_machine() {
-    let turn = Turn { bound: Some(BOUND), search: Some(Search { start: None, precision: 0.05 }) };
+    let procedure =
+        Procedure { bound: Some(BOUND), search: Some(Search { start: None, precision: 0.05 }) };
     let mut model = Model::new(&[USUAL], 0.2);
     for _ in 0..20 {
-        let knee = model.rows(5, turn)[0].means.rate.unwrap().mean;
+        let knee = model.rows(5, procedure)[0].means.rate.unwrap().mean;
         assert!((42_000.0..48_500.0).contains(&knee), "{knee}");
     }
 }

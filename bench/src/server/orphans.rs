@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, WaitOptions, kill_process, set_child_subreape
 /// How long to wait for killed processes to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 static IS_ADOPTING: AtomicBool = AtomicBool::new(false);
 
@@ -57,7 +57,7 @@ pub(super) fn release(process: Pid) {
         if orphans.is_empty() || Instant::now() > deadline {
             return;
         }
-        thread::sleep(LOOK_INTERVAL);
+        thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parent_stands_behind_any_name() {
+    fn parent_parsing_handles_any_process_name() {
         assert_eq!(parent("9 (a) b) S 12 7 7 0"), Some(12));
         assert_eq!(parent("9 (a"), None);
     }

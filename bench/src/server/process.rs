@@ -25,7 +25,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for killed processes to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Number of output lines that an error message quotes.
 const QUOTED_LINES: usize = 3;
@@ -41,7 +41,7 @@ pub struct Process {
     status: Option<ExitStatus>,
     /// True once `SIGTERM` has been sent. Some servers skip their graceful shutdown on a second
     /// one.
-    is_asked: bool,
+    is_stopping: bool,
 }
 
 impl Process {
@@ -70,7 +70,7 @@ impl Process {
         let child = spawned.map_err(|source| Error::Spawn { command: command.clone(), source })?;
         let group = Pid::from_child(&child);
         orphans::keep(group);
-        Ok(Self { command, child, group, output, status: None, is_asked: false })
+        Ok(Self { command, child, group, output, status: None, is_stopping: false })
     }
 
     /// Returns the command line, with passwords masked.
@@ -89,7 +89,7 @@ impl Process {
 
     /// Returns the last lines of the process's output, joined into one line.
     #[must_use]
-    pub fn last_words(&self) -> String {
+    pub fn output_tail(&self) -> String {
         match tail(&self.output) {
             Ok(text) if !text.is_empty() => format!("last output: {text}"),
             _ => "no output".to_owned(),
@@ -102,9 +102,9 @@ impl Process {
     }
 
     /// Sends `SIGTERM` to the process group once, without waiting.
-    pub fn ask_to_stop(&mut self) {
-        if !self.is_asked {
-            self.is_asked = true;
+    pub fn request_stop(&mut self) {
+        if !self.is_stopping {
+            self.is_stopping = true;
             self.signal(Signal::TERM);
             // The process may be suspended.
             self.signal(Signal::CONT);
@@ -117,36 +117,36 @@ impl Process {
     }
 
     fn stop_within(&mut self, timeout: Duration) {
-        self.ask_to_stop();
-        if !self.await_end(timeout) {
+        self.request_stop();
+        if !self.await_exit(timeout) {
             self.signal(Signal::KILL);
             // A process that survives `SIGKILL` is stuck in the kernel, so waiting longer would not
             // help.
-            self.await_end(KILL_TIMEOUT);
+            self.await_exit(KILL_TIMEOUT);
         }
     }
 
     fn signal(&mut self, signal: Signal) {
-        if !self.has_ended() {
+        if !self.has_exited() {
             // This fails harmlessly if the last process has just exited.
             let _ = kill_process_group(self.group, signal);
         }
     }
 
-    fn await_end(&mut self, timeout: Duration) -> bool {
+    fn await_exit(&mut self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
-        while !self.has_ended() {
+        while !self.has_exited() {
             if Instant::now() > deadline {
                 return false;
             }
-            thread::sleep(LOOK_INTERVAL);
+            thread::sleep(POLL_INTERVAL);
         }
         true
     }
 
     /// Returns true if every process of the group has exited. Until then, the kernel does not reuse
     /// the group ID.
-    fn has_ended(&mut self) -> bool {
+    fn has_exited(&mut self) -> bool {
         self.status().is_some() && !has_member(self.group)
     }
 }
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn member_of_group_lives_until_it_is_zombie() {
+    fn zombie_is_not_a_live_group_member() {
         let group = Pid::from_raw(7).unwrap();
         assert_eq!(is_live_member("9 (a) b) S 1 7 7 0", group), Some(true));
         assert_eq!(is_live_member("9 (a) b) Z 1 7 7 0", group), Some(false));
@@ -218,9 +218,9 @@ mod tests {
         let argv = ["sh", "-c", script, "sh", pids.to_str().unwrap()].map(str::to_owned);
         let mut process = Process::start(&argv, output, &BTreeSet::new()).unwrap();
         let deadline = Instant::now() + Duration::from_secs(20);
-        while process.last_words() == "no output" {
+        while process.output_tail() == "no output" {
             assert!(Instant::now() < deadline);
-            thread::sleep(LOOK_INTERVAL);
+            thread::sleep(POLL_INTERVAL);
         }
         process.stop_within(Duration::from_millis(100));
         assert!(process.status().is_some());
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn process_that_ignores_the_request_is_killed() {
+    fn process_that_ignores_sigterm_is_killed() {
         let pids =
             run_and_stop("trap '' TERM; echo $$ > $1; echo ready; while :; do sleep 1; done");
         assert_eq!(pids.len(), 1);
@@ -260,8 +260,8 @@ mod tests {
         let output = directory.path().join("output");
         let argv = ["grep", "Cpus_allowed_list", "/proc/self/status"].map(str::to_owned);
         let mut process = Process::start(&argv, output.clone(), &[0].into()).unwrap();
-        assert!(process.await_end(Duration::from_secs(20)));
-        assert_eq!(process.last_words(), "last output: Cpus_allowed_list:?0");
+        assert!(process.await_exit(Duration::from_secs(20)));
+        assert_eq!(process.output_tail(), "last output: Cpus_allowed_list:?0");
         let nowhere = Process::start(&argv, output, &[1000].into());
         let error = nowhere.unwrap_err().to_string();
         assert!(error.starts_with("cannot start `grep "), "{error}");
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn error_quotes_the_last_lines_on_one() {
+    fn tail_joins_the_last_lines() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(file.path(), format!("{}\none\n\n two\x1b \nthree\n", "x".repeat(5000))).unwrap();
         assert_eq!(tail(file.path()).unwrap(), "one | two? | three");

@@ -24,16 +24,16 @@ use super::{CommandTemplate, Error, Process, TargetTemplate, Values};
 use crate::interrupt;
 use crate::options::{ServerOptions, TargetName};
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Timeout of one readiness probe, for connecting and for the reply.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Time for the processes of a multi-process server to reestablish contact after being suspended.
-const REUNION: Duration = Duration::from_millis(500);
+const RESUME_DELAY: Duration = Duration::from_millis(500);
 
 /// Maximum time between a server's last byte and its exit.
-const DYING_MAX: Duration = Duration::from_secs(2);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A target and the commands that start its servers. Without commands, the target must already be
 /// running.
@@ -225,30 +225,30 @@ impl Running {
         if std::mem::take(&mut self.is_paused) {
             self.processes.iter_mut().for_each(|it| it.send(Signal::CONT));
             if self.processes.len() > 1 {
-                thread::sleep(REUNION);
+                thread::sleep(RESUME_DELAY);
             }
         }
     }
 
     /// Describes the exit status and last output of a process that has exited, if any has.
-    pub fn obituary(&mut self) -> Option<String> {
+    pub fn exit_report(&mut self) -> Option<String> {
         self.processes.iter_mut().find_map(|process| {
             let status = process.status()?;
-            Some(format!("`{}` exited ({status}); {}", process.command(), process.last_words()))
+            Some(format!("`{}` exited ({status}); {}", process.command(), process.output_tail()))
         })
     }
 
-    /// Like `obituary`, but waits briefly. Use it after a failure, because a process closes its
+    /// Like `exit_report`, but waits briefly. Use it after a failure, because a process closes its
     /// sockets before its exit becomes visible.
-    pub fn await_obituary(&mut self) -> Option<String> {
-        let deadline = Instant::now() + DYING_MAX;
+    pub fn await_exit_report(&mut self) -> Option<String> {
+        let deadline = Instant::now() + EXIT_TIMEOUT;
         loop {
-            let obituary = self.obituary();
-            let is_in_vain = self.processes.is_empty() || interrupt::is_set();
-            if obituary.is_some() || is_in_vain || Instant::now() >= deadline {
-                return obituary;
+            let exit_report = self.exit_report();
+            let is_pointless = self.processes.is_empty() || interrupt::is_set();
+            if exit_report.is_some() || is_pointless || Instant::now() >= deadline {
+                return exit_report;
             }
-            thread::sleep(DYING_MAX / 200);
+            thread::sleep(EXIT_TIMEOUT / 200);
         }
     }
 
@@ -273,10 +273,10 @@ impl Running {
                         command: process.command().to_owned(),
                         seconds: timeout.as_secs_f64(),
                         why,
-                        output: process.last_words(),
+                        output: process.output_tail(),
                     });
                 }
-                thread::sleep(LOOK_INTERVAL);
+                thread::sleep(POLL_INTERVAL);
             }
         }
         // Another process may be serving the port if this one failed to bind it.
@@ -289,7 +289,7 @@ impl Running {
                 return Err(Error::Exited {
                     command: process.command().to_owned(),
                     status,
-                    output: process.last_words(),
+                    output: process.output_tail(),
                 });
             }
         }
@@ -301,7 +301,7 @@ impl Drop for Running {
     fn drop(&mut self) {
         // Signal all processes first, so that they shut down in parallel. Each drop then waits for
         // one.
-        self.processes.iter_mut().for_each(Process::ask_to_stop);
+        self.processes.iter_mut().for_each(Process::request_stop);
         self.processes.clear();
     }
 }
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_that_the_target_names_itself_stay() {
+    fn explicit_peers_are_preserved() {
         let name = |text: &str| TargetName::Remote(format!("resp://{text}"));
         assert_eq!(with_peers(name("h:1?peers=h:3"), [2].into_iter()), name("h:1?peers=h:3"));
         let expected = name("h:1?wait=1&peers=127.0.0.1:2");
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn directory_goes_with_the_side() {
+    fn directory_is_removed_with_the_side() {
         let layout = layout("auto", &["x {dir}"]);
         let path = layout.directory.as_ref().unwrap().path().to_owned();
         assert!(path.join("dir").is_dir());

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_cut_before_placeholders_are_filled_in() {
+    fn arguments_are_split_before_substitution() {
         let command: CommandTemplate =
             "server --port {port} --save \"\" 'a b'{dir}/x --t={io-threads}".parse().unwrap();
         let expected = ["server", "--port", "7000", "--save", "", "a b/a b/x", "--t=4"];
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn braces_round_anything_but_name_stand_for_themselves() {
+    fn braces_without_a_name_are_literal() {
         for text in ["{}", "{a b}", "{\"a\": {port2", "}{", "{1}", "{{"] {
             let command: CommandTemplate = format!("x '{text}'").parse().unwrap();
             assert_eq!(command.fill(&values()).unwrap(), ["x", text]);
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_placeholder_is_named_with_the_known_ones() {
+    fn unknown_placeholder_error_lists_known_ones() {
         let command: CommandTemplate = "x --p={prot}".parse().unwrap();
         assert_eq!(
             command.fill(&values()).unwrap_err().to_string(),
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn command_line_is_whole_and_names_a_program() {
+    fn malformed_command_lines_are_rejected() {
         for text in ["", "  ", "x 'y", "'' x", "# nothing"] {
             assert!(text.parse::<CommandTemplate>().is_err(), "{text}");
         }

@@ -27,7 +27,7 @@ pub(super) fn check(
     let batches = is_resp || (!is_in_core && measure.engine.calls != CallStyle::Blocking);
     let keeps_files =
         measure.engine.settings.iter().any(|it| it.name == "storage" && it.value != "memory");
-    let lacks = match name {
+    let requirement = match name {
         _ if placeholders.contains(name) => return Ok(()),
         "pipeline" if !batches => "needs --calls async or batch, or a server",
         "connections" if !is_resp => "needs a server",
@@ -52,7 +52,7 @@ pub(super) fn check(
             ));
         }
     };
-    Err(format!("--knob {name} has no effect on {target}: it {lacks}"))
+    Err(format!("--knob {name} has no effect on {target}: it {requirement}"))
 }
 
 /// Returns true if the engine has an option called `name`.

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_and_ranges_are_written_out() {
+    fn lists_and_ranges_are_expanded() {
         for (list, expected) in [
             ("1,2,8", "1 2 8"),
             ("none,sync", "none sync"),

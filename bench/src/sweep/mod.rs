@@ -17,7 +17,7 @@ use crate::arena::{Arena, Contender};
 use crate::compare::{self, arena_of};
 use crate::options::{CapacityOptions, CompareOptions, MeasureOptions, SweepOptions, TargetName};
 use crate::report::{KnobReport, Setting, SweepReport};
-use crate::rounds::{Row, Turn, best, complete_curves, take_round};
+use crate::rounds::{Procedure, Row, best, complete_curves, run_round};
 use crate::server::{Side, TargetTemplate, Values};
 use crate::text;
 
@@ -28,7 +28,7 @@ pub struct Plan {
     targets: Vec<TargetName>,
     measure: MeasureOptions,
     knobs: Vec<Knob>,
-    turn: Turn,
+    procedure: Procedure,
     round_count: u32,
 }
 
@@ -46,7 +46,7 @@ impl Plan {
         let mut placeholders = side.command_placeholders();
         placeholders.extend(side.target_placeholders());
         for Knob { name, .. } in &options.knobs {
-            if is_taken(name) {
+            if is_reserved(name) {
                 return Err(format!("--knob {name}: {{{name}}} is a reserved placeholder"));
             }
             knob::check(name, &target, &options.measure, &placeholders)?;
@@ -60,10 +60,10 @@ impl Plan {
                 arena.add(Contender { name, side: side.clone(), group: 0, knobs, measure })?.1,
             );
         }
-        let turn = options.knee.turn(&options.search, false)?;
+        let procedure = options.knee.procedure(&options.search, false)?;
         Ok(Self {
             knobs: options.knobs.clone(),
-            ..Self::new((arena, targets), &options.measure, turn, options.rounds)?
+            ..Self::new((arena, targets), &options.measure, procedure, options.rounds)?
         })
     }
 
@@ -83,7 +83,7 @@ impl Plan {
         let names = options.names.iter().cloned().map(Some).chain(std::iter::repeat(None));
         let measure = MeasureOptions { load: !options.no_load, ..options.measure.clone() };
         let arena = arena_of(sides.into_iter().zip(names).collect(), &options.server, &measure)?;
-        Self::new(arena, &measure, options.search.turn()?, options.rounds)
+        Self::new(arena, &measure, options.search.procedure()?, options.rounds)
     }
 
     /// Builds the plan for `compare --knee`.
@@ -93,19 +93,31 @@ impl Plan {
     /// Fails like [`Plan::of_sweep`].
     pub fn of_knees(options: &CompareOptions) -> Result<Self, String> {
         let arena = arena_of(compare::sides(options)?, &options.server, &options.measure)?;
-        Self::new(arena, &options.measure, options.knee.turn(&options.search, true)?, options.pairs)
+        Self::new(
+            arena,
+            &options.measure,
+            options.knee.procedure(&options.search, true)?,
+            options.pairs,
+        )
     }
 
     fn new(
         (arena, targets): (Arena, Vec<TargetName>),
         measure: &MeasureOptions,
-        turn: Turn,
+        procedure: Procedure,
         round_count: u32,
     ) -> Result<Self, String> {
-        if turn.search.is_some() {
+        if procedure.search.is_some() {
             targets.iter().try_for_each(|it| measure.check_search(it))?;
         }
-        Ok(Self { arena, targets, measure: measure.clone(), knobs: Vec::new(), turn, round_count })
+        Ok(Self {
+            arena,
+            targets,
+            measure: measure.clone(),
+            knobs: Vec::new(),
+            procedure,
+            round_count,
+        })
     }
 
     /// Measures all contenders. Stops early if one fails during the sweep or the benchmark is
@@ -120,9 +132,14 @@ impl Plan {
         let mut rows: Vec<Row> = (0..self.targets.len()).map(Row::new).collect();
         let mut ended = (0..self.round_count as usize).try_for_each(|round| {
             let first = round * rows.len().div_ceil(self.round_count as usize);
-            take_round(&mut self.arena, &mut rows.iter_mut().collect::<Vec<_>>(), first, self.turn)
+            run_round(
+                &mut self.arena,
+                &mut rows.iter_mut().collect::<Vec<_>>(),
+                first,
+                self.procedure,
+            )
         });
-        if let Some((bound, _)) = self.turn.bound.zip(self.turn.search) {
+        if let Some((bound, _)) = self.procedure.bound.zip(self.procedure.search) {
             setting.load.search();
             ended = ended.and_then(|()| complete_curves(&mut self.arena, &mut rows, bound));
         }
@@ -132,9 +149,9 @@ impl Plan {
             ended => Ok(SweepReport {
                 setting,
                 knobs: self.knobs.iter().map(KnobReport::new).collect(),
-                bound: self.turn.bound,
+                bound: self.procedure.bound,
                 partial: ended.err(),
-                best: best(&rows, self.turn.bound),
+                best: best(&rows, self.procedure.bound),
                 rows,
             }),
         }
@@ -159,7 +176,7 @@ fn combine(knobs: &[Knob]) -> Vec<Values> {
 }
 
 /// Returns true if `name` is reserved for a port or directory placeholder.
-fn is_taken(name: &str) -> bool {
+fn is_reserved(name: &str) -> bool {
     ["port", "dir"].iter().any(|kind| {
         name.strip_prefix(kind).is_some_and(|it| it.chars().all(|it| it.is_ascii_digit()))
     })

@@ -9,8 +9,8 @@ use crate::options::MeasureOptions;
 use crate::pace::{Schedule, ThreadShare};
 use crate::proc::{CpuTime, ServerProcess, thread_cpu_wait};
 use crate::progress::{Goal, Progress};
-use crate::record::{Answer, Recorder, Sample};
-use crate::timeline::{Feed, Timeline};
+use crate::record::{Recorder, RequestOutcome, Sample};
+use crate::timeline::{Timeline, TimelineWriter};
 use crate::workload::{Generator, Operation, Part, Workload};
 
 /// Interval at which the main thread checks whether the callers have finished.
@@ -36,7 +36,7 @@ pub struct OwnedRequest {
 pub trait Calls: Send {
     /// Executes `requests`, and may move their keys and values out. Returns the outcome or the
     /// store's error message for each, in order.
-    fn make(&mut self, requests: &mut [OwnedRequest]) -> Vec<Result<Answer, String>>;
+    fn make(&mut self, requests: &mut [OwnedRequest]) -> Vec<Result<RequestOutcome, String>>;
 }
 
 /// Applies the configured load to a store, with one thread per element of `calls`.
@@ -60,7 +60,7 @@ pub fn call(
         .enumerate()
         .map(|(thread, calls)| {
             let part = ThreadShare { thread, thread_count };
-            Caller::new(calls, workload, options, part, start, timeline.feed())
+            Caller::new(calls, workload, options, part, start, timeline.writer())
         })
         .collect();
     let duration = options.requests.is_none().then_some(options.duration);
@@ -173,7 +173,7 @@ impl Caller {
         options: &MeasureOptions,
         ThreadShare { thread, thread_count }: ThreadShare,
         start: Instant,
-        feed: Feed,
+        writer: TimelineWriter,
     ) -> Self {
         let (stream, count) = (thread as u64, thread_count as u64);
         let measure_at = start + options.warmup;
@@ -193,7 +193,7 @@ impl Caller {
             left: options
                 .requests
                 .map_or(u64::MAX, |it| it / count + u64::from(stream < it % count)),
-            recorder: Recorder::within(feed, measure_at, end_at),
+            recorder: Recorder::within(writer, measure_at, end_at),
             batch: Vec::with_capacity(options.pipeline),
         }
     }
@@ -216,10 +216,14 @@ impl Caller {
                 };
                 match answer {
                     _ if request.started_at < self.measure_at => {
-                        self.recorder.record_ends(sample, answer.unwrap_or(Answer::Refused), 1);
+                        self.recorder.record_completions(
+                            sample,
+                            answer.unwrap_or(RequestOutcome::Refused),
+                            1,
+                        );
                     }
                     Ok(answer) => self.recorder.record_sample(request.operation, sample, answer),
-                    Err(error) => self.recorder.refuse(request.operation, sample, &error),
+                    Err(error) => self.recorder.record_error(request.operation, sample, &error),
                 }
             }
         }

@@ -11,7 +11,7 @@ use super::engine::EngineSlot;
 use super::{Failure, Measurement, Preparation, Target};
 use crate::options::{CallStyle, MeasureOptions};
 use crate::proc::online_cpus;
-use crate::record::Answer;
+use crate::record::RequestOutcome;
 use crate::workload::{Operation, Workload};
 
 /// The `embedded` target.
@@ -30,14 +30,14 @@ impl EmbeddedTarget {
 impl Target for EmbeddedTarget {
     fn prepare(&mut self) -> Result<Preparation, Failure> {
         let (workload, style) = (&self.slot.workload, self.slot.options.engine.calls);
-        let refused = workload.mix.parts().iter().find(|it| !is_offered(it.0, style));
+        let refused = workload.mix.parts().iter().find(|it| !is_supported(it.0, style));
         if let Some((operation, _)) = refused {
             let what = if style == CallStyle::Batch {
                 "the batch API has"
             } else {
                 "the embedded API has"
             };
-            return Err(Failure::Unfit {
+            return Err(Failure::Unsupported {
                 target: "embedded".to_owned(),
                 why: format!("{what} no {}", workload.name_of(*operation)),
             });
@@ -72,7 +72,7 @@ impl Target for EmbeddedTarget {
 }
 
 /// Returns true if the engine's API supports `operation` in this call style.
-fn is_offered(operation: Operation, style: CallStyle) -> bool {
+fn is_supported(operation: Operation, style: CallStyle) -> bool {
     match operation {
         Operation::Get
         | Operation::Set
@@ -92,14 +92,14 @@ struct EngineCalls {
 }
 
 impl Calls for EngineCalls {
-    fn make(&mut self, requests: &mut [OwnedRequest]) -> Vec<Result<Answer, String>> {
+    fn make(&mut self, requests: &mut [OwnedRequest]) -> Vec<Result<RequestOutcome, String>> {
         match self.style {
             CallStyle::Blocking => requests
                 .iter_mut()
-                .map(|it| block_on(one(&self.handle, it)).map_err(|error| error.to_string()))
+                .map(|it| block_on(execute(&self.handle, it)).map_err(|error| error.to_string()))
                 .collect(),
             CallStyle::Async => {
-                let answers = join_all(requests.iter_mut().map(|it| one(&self.handle, it)));
+                let answers = join_all(requests.iter_mut().map(|it| execute(&self.handle, it)));
                 let answers = block_on(answers).into_iter();
                 answers.map(|it| it.map_err(|error| error.to_string())).collect()
             }
@@ -109,15 +109,15 @@ impl Calls for EngineCalls {
 }
 
 impl EngineCalls {
-    fn batch(&self, requests: &mut [OwnedRequest]) -> Vec<Result<Answer, String>> {
+    fn batch(&self, requests: &mut [OwnedRequest]) -> Vec<Result<RequestOutcome, String>> {
         let lengths: Vec<usize> = requests.iter().map(|it| it.rows.len().max(1)).collect();
         let batch = requests.iter_mut().fold(self.handle.batch(), add);
         let mut results = batch.run_blocking().into_iter();
         let answer = |length| {
             // The result of a scan is its first error, or else the result of its first row.
-            let mut first = Ok(Answer::Done);
+            let mut first = Ok(RequestOutcome::Done);
             for (index, result) in results.by_ref().take(length).enumerate() {
-                let result = result.map(answer_of).map_err(|error| error.to_string());
+                let result = result.map(outcome_of).map_err(|error| error.to_string());
                 if index == 0 || (result.is_err() && first.is_ok()) {
                     first = result;
                 }
@@ -147,18 +147,20 @@ fn add(batch: Batch, request: &mut OwnedRequest) -> Batch {
     }
 }
 
-fn answer_of(result: BatchResult) -> Answer {
+fn outcome_of(result: BatchResult) -> RequestOutcome {
     match result {
-        BatchResult::Value(None) | BatchResult::Deleted(false) => Answer::Missing,
-        _ => Answer::Done,
+        BatchResult::Value(None) | BatchResult::Deleted(false) => RequestOutcome::Missing,
+        _ => RequestOutcome::Done,
     }
 }
 
-async fn one(handle: &Handle, request: &mut OwnedRequest) -> Result<Answer, Error> {
+async fn execute(handle: &Handle, request: &mut OwnedRequest) -> Result<RequestOutcome, Error> {
     let key = &request.key;
     let write = async |value| match request.time_to_live {
-        None => handle.set(key, value).await.map(|()| Answer::Done),
-        Some(time) => handle.set_with(key, value, expiring(time)).await.map(|_| Answer::Done),
+        None => handle.set(key, value).await.map(|()| RequestOutcome::Done),
+        Some(time) => {
+            handle.set_with(key, value, expiring(time)).await.map(|_| RequestOutcome::Done)
+        }
     };
     let value = std::mem::take(&mut request.value);
     match request.operation {
@@ -170,11 +172,11 @@ async fn one(handle: &Handle, request: &mut OwnedRequest) -> Result<Answer, Erro
         }
         Operation::Scan => {
             let rows = join_all(request.rows.iter().map(|row| handle.get(row))).await;
-            rows.into_iter().collect::<Result<Vec<_>, Error>>().map(|_| Answer::Done)
+            rows.into_iter().collect::<Result<Vec<_>, Error>>().map(|_| RequestOutcome::Done)
         }
         Operation::Delete => Ok(found(handle.delete(key).await?)),
         Operation::Exists => Ok(found(handle.exists(key).await?)),
-        Operation::Increment => handle.increment(key, 1).await.map(|_| Answer::Done),
+        Operation::Increment => handle.increment(key, 1).await.map(|_| RequestOutcome::Done),
         Operation::Append | Operation::Command(_) => {
             unreachable!("rejected when the target was prepared")
         }
@@ -185,8 +187,8 @@ fn expiring(time: std::time::Duration) -> SetOptions {
     SetOptions::default().with_expiry(Expiry::After(time))
 }
 
-fn found(is_found: bool) -> Answer {
-    if is_found { Answer::Done } else { Answer::Missing }
+fn found(is_found: bool) -> RequestOutcome {
+    if is_found { RequestOutcome::Done } else { RequestOutcome::Missing }
 }
 
 #[cfg(test)]
@@ -204,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn each_call_style_answers_every_request() {
+    fn each_call_style_completes_every_request() {
         for line in [
             "-n 501 --threads 2",
             "-n 2003 --calls async -P 16",

@@ -23,7 +23,7 @@ const LOADING_STRIDE: u64 = 256;
 
 /// Indicates whether a closure needs another time slice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Turn {
+pub(super) enum SliceResult {
     Again,
     Done,
 }
@@ -133,7 +133,7 @@ impl OpenEngine {
     pub(super) fn on_each_shard<S: Send + 'static>(
         &self,
         states: Vec<S>,
-        work: fn(&mut S, &mut Shard) -> Turn,
+        work: fn(&mut S, &mut Shard) -> SliceResult,
         watch: &mut dyn FnMut(),
     ) -> Result<Vec<S>, Failure> {
         assert_eq!(states.len(), self.shard_count());
@@ -141,14 +141,14 @@ impl OpenEngine {
             let blocking = self.handle.blocking();
             loop {
                 let slice = move |shard: &mut Shard| {
-                    let turn = work(&mut state, shard);
-                    (state, turn)
+                    let slice_result = work(&mut state, shard);
+                    (state, slice_result)
                 };
-                let turn;
-                (state, turn) = blocking
+                let slice_result;
+                (state, slice_result) = blocking
                     .run_on(key, slice)
                     .map_err(|error| Failure::Engine(with_causes(&error)))?;
-                if turn == Turn::Done {
+                if slice_result == SliceResult::Done {
                     return Ok(state);
                 }
             }
@@ -224,7 +224,7 @@ struct Written {
     latencies: Option<Latencies>,
     errors: Errors,
     /// A write that was rejected by backpressure and must be retried.
-    put_off: Option<(Vec<u8>, Vec<u8>)>,
+    deferred: Option<(Vec<u8>, Vec<u8>)>,
 }
 
 impl LoadingShard {
@@ -235,32 +235,32 @@ impl LoadingShard {
             written: Written {
                 latencies: is_timed.then(Latencies::new),
                 errors: Errors::default(),
-                put_off: None,
+                deferred: None,
             },
         }
     }
 
-    fn work(&mut self, shard: &mut Shard) -> Turn {
+    fn work(&mut self, shard: &mut Shard) -> SliceResult {
         let end = Instant::now() + SLICE;
-        if let Some((key, value)) = self.written.put_off.take() {
+        if let Some((key, value)) = self.written.deferred.take() {
             self.written.write(shard, &key, &value);
         }
-        while self.left > 0 && self.written.put_off.is_none() {
+        while self.left > 0 && self.written.deferred.is_none() {
             for _ in 0..self.left.min(LOADING_STRIDE) {
                 self.left -= 1;
                 let request = self.requests.draw();
                 if shard.owns(request.key) {
                     self.written.write(shard, request.key, request.value);
                 }
-                if self.written.put_off.is_some() {
+                if self.written.deferred.is_some() {
                     break;
                 }
             }
             if Instant::now() >= end {
-                return Turn::Again;
+                return SliceResult::Again;
             }
         }
-        if self.written.put_off.is_none() { Turn::Done } else { Turn::Again }
+        if self.written.deferred.is_none() { SliceResult::Done } else { SliceResult::Again }
     }
 }
 
@@ -274,8 +274,8 @@ impl Written {
         match result {
             Ok(()) => {}
             // The core frees space after this closure returns.
-            Err(Error::Busy) => self.put_off = Some((key.to_vec(), value.to_vec())),
-            Err(error) => self.errors.refuse(&error.to_string()),
+            Err(Error::Busy) => self.deferred = Some((key.to_vec(), value.to_vec())),
+            Err(error) => self.errors.record_error(&error.to_string()),
         }
     }
 }

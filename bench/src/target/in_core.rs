@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use gridkv::{Error, Expiry, Handle, SetOptions, Shard};
 
-use super::engine::{EngineSlot, SLICE, Turn};
+use super::engine::{EngineSlot, SLICE, SliceResult};
 use super::{Failure, GeneratorCost, Measurement, Preparation, Target, thread_cpu_time};
 use crate::options::MeasureOptions;
 use crate::proc::thread_cpu_wait;
@@ -55,10 +55,10 @@ impl InCoreTarget {
 impl Target for InCoreTarget {
     fn prepare(&mut self) -> Result<Preparation, Failure> {
         let workload = &self.slot.workload;
-        let refused = workload.mix.parts().iter().find(|it| !is_offered(it.0));
+        let refused = workload.mix.parts().iter().find(|it| !is_supported(it.0));
         if let Some((operation, _)) = refused {
             let why = format!("the shard API has no {}", workload.name_of(*operation));
-            return Err(Failure::Unfit { target: "in-core".to_owned(), why });
+            return Err(Failure::Unsupported { target: "in-core".to_owned(), why });
         }
         self.slot.prepare()
     }
@@ -89,7 +89,7 @@ impl Target for InCoreTarget {
         let timeline = Timeline::new(measure_at);
         for state in &mut states {
             state.measure_at = measure_at;
-            state.recorder = Recorder::feeding(timeline.feed());
+            state.recorder = Recorder::with_timeline(timeline.writer());
         }
         let goal = options.requests.map_or(Goal::Duration(options.duration), Goal::Requests);
         crate::live::watch(&timeline);
@@ -135,7 +135,7 @@ impl Target for InCoreTarget {
 }
 
 /// Returns true if the shard API supports `operation` on the shard's own keys.
-fn is_offered(operation: Operation) -> bool {
+fn is_supported(operation: Operation) -> bool {
     match operation {
         Operation::Get
         | Operation::Set
@@ -250,7 +250,7 @@ struct Tally {
 impl Tally {
     /// Reads part of the value, so that the memory access is included in the measurement.
     #[inline]
-    fn see(&mut self, value: Option<&[u8]>) {
+    fn touch(&mut self, value: Option<&[u8]>) {
         match value {
             Some([first, .., last]) => self.bytes_seen += u64::from(first ^ last),
             Some(_) => {}
@@ -261,10 +261,10 @@ impl Tally {
     #[inline]
     fn make(&mut self, shard: &mut Shard, request: &PreparedRequest, key: &[u8], value: &[u8]) {
         let result = match request.operation {
-            Operation::Get => shard.get(key).map(|it| self.see(it)),
+            Operation::Get => shard.get(key).map(|it| self.touch(it)),
             Operation::ReadModifyWrite => shard
                 .get(key)
-                .map(|it| self.see(it))
+                .map(|it| self.touch(it))
                 .and_then(|()| write(shard, request, key, value)),
             Operation::Delete => shard.delete(key).map(|it| self.missing += u64::from(!it)),
             Operation::Exists => shard.exists(key).map(|it| self.missing += u64::from(!it)),
@@ -276,12 +276,12 @@ impl Tally {
             | Operation::Command(_) => write(shard, request, key, value),
         };
         if let Err(error) = result {
-            self.refuse(error);
+            self.record_error(error);
         }
     }
 
     #[cold]
-    fn refuse(&mut self, error: Error) {
+    fn record_error(&mut self, error: Error) {
         self.refused += 1;
         self.error.get_or_insert(error);
     }
@@ -304,19 +304,19 @@ fn write(
 }
 
 impl ShardLoad {
-    fn work(&mut self, shard: &mut Shard) -> Turn {
+    fn work(&mut self, shard: &mut Shard) -> SliceResult {
         let (cpu, cpu_wait) = (thread_cpu_time(), thread_cpu_wait());
-        let turn = self.slice(shard);
+        let slice_result = self.slice(shard);
         if self.measured.is_some() {
             self.cpu += thread_cpu_time().saturating_sub(cpu);
             self.cpu_wait += thread_cpu_wait().saturating_sub(cpu_wait);
         }
-        turn
+        slice_result
     }
 
-    fn slice(&mut self, shard: &mut Shard) -> Turn {
+    fn slice(&mut self, shard: &mut Shard) -> SliceResult {
         if self.prepared.requests.is_empty() || crate::interrupt::is_set() {
-            return Turn::Done;
+            return SliceResult::Done;
         }
         let start = Instant::now();
         let slice_end = start + SLICE;
@@ -336,11 +336,11 @@ impl ShardLoad {
                     None => now >= *from + self.duration,
                 };
                 if is_done {
-                    return Turn::Done;
+                    return SliceResult::Done;
                 }
             }
             if now >= groups_end {
-                return Turn::Again;
+                return SliceResult::Again;
             }
         }
     }
@@ -378,8 +378,8 @@ impl ShardLoad {
             }
             if !keys.is_empty() {
                 last_operation = Operation::Get;
-                if let Err(error) = shard.get_many(&keys, |_, value| tally.see(value)) {
-                    tally.refuse(error);
+                if let Err(error) = shard.get_many(&keys, |_, value| tally.touch(value)) {
+                    tally.record_error(error);
                 }
                 keys.clear();
             }
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn engine_that_rested_is_loaded_again() {
+    fn closed_engine_is_reloaded() {
         let mut target = target("-n 1000 --keys 100 --load --reads 1 --warmup 0s");
         target.prepare().unwrap();
         for _ in 0..2 {
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn options_that_the_engine_refuses_are_told() {
+    fn invalid_engine_option_is_reported() {
         let failure = target("--engine colour=blue").prepare().unwrap_err().to_string();
         assert!(failure.starts_with("the engine failed: unknown option `colour`"), "{failure}");
     }

@@ -22,7 +22,7 @@ use crate::workload::Workload;
 
 pub use embedded::EmbeddedTarget;
 pub use in_core::InCoreTarget;
-pub use remote::{Likeness, OnTick, PASSWORD_VARIABLE, Readiness, RemoteTarget, agent};
+pub use remote::{OnTick, PASSWORD_VARIABLE, Readiness, RemoteTarget, WorkloadProfile, agent};
 
 /// A store that can be benchmarked.
 pub trait Target {
@@ -89,7 +89,7 @@ pub enum Failure {
     #[error(
         "{target} failed during the run: connection lost ({cause}), and reconnecting failed: {again}"
     )]
-    Died {
+    ConnectionLost {
         /// The address.
         target: String,
         /// The error of the first connection.
@@ -99,7 +99,7 @@ pub enum Failure {
     },
     /// The target stopped replying.
     #[error("{target} sent no reply for {seconds} s with {requests} requests in flight")]
-    Silent {
+    Unresponsive {
         /// The address.
         target: String,
         /// The time without a reply, in seconds.
@@ -117,7 +117,7 @@ pub enum Failure {
     },
     /// The target does not support the workload.
     #[error("{target} cannot run this workload: {why}")]
-    Unfit {
+    Unsupported {
         /// The address.
         target: String,
         /// The unsupported part.

@@ -25,7 +25,7 @@ use crate::report;
 const LATENCY_MAX: u64 = 60_000_000_000;
 
 /// The results for one transport and message size.
-struct Figures {
+struct RunMetrics {
     messages: u64,
     elapsed: Duration,
     cpu: Duration,
@@ -33,7 +33,7 @@ struct Figures {
     latencies: Histogram<u64>,
 }
 
-impl Figures {
+impl RunMetrics {
     fn new() -> Self {
         let latencies =
             Histogram::new_with_max(LATENCY_MAX, 3).expect("the histogram bounds are valid");
@@ -61,10 +61,10 @@ pub fn run(options: &TransportOptions) -> Result<(), String> {
         "", "bytes", "messages/s", "MB/s", "CPU us/msg", "p50 us", "p99 us", "p99.9 us"
     ))?;
     for size in &options.sizes {
-        let mut all: Vec<Figures> = pairs.iter().map(|_| Figures::new()).collect();
+        let mut all: Vec<RunMetrics> = pairs.iter().map(|_| RunMetrics::new()).collect();
         for _ in 0..options.rounds {
-            for ((pair, figures), target) in pairs.iter().zip(&mut all).zip(&options.targets) {
-                let measured = pair.measure(*size, options.duration, figures);
+            for ((pair, metrics), target) in pairs.iter().zip(&mut all).zip(&options.targets) {
+                let measured = pair.measure(*size, options.duration, metrics);
                 measured.map_err(|error| failed(target, &error))?;
                 if let Some(reason) = interrupt::reason() {
                     return Err(reason);
@@ -72,8 +72,8 @@ pub fn run(options: &TransportOptions) -> Result<(), String> {
             }
         }
         let mut text = String::new();
-        for (target, figures) in options.targets.iter().zip(&all) {
-            write_row(&mut text, &target.name, *size, figures);
+        for (target, metrics) in options.targets.iter().zip(&all) {
+            write_row(&mut text, &target.name, *size, metrics);
         }
         print(&text)?;
     }
@@ -89,10 +89,10 @@ fn print(text: &str) -> Result<(), String> {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "the printed results need few digits")]
-fn write_row(text: &mut String, name: &str, size: usize, figures: &Figures) {
-    let rate = figures.messages as f64 / figures.elapsed.as_secs_f64();
-    let cpu = figures.cpu.as_secs_f64() * 1e6 / figures.messages.max(1) as f64;
-    let latency = |share| figures.latencies.value_at_quantile(share) as f64 / 1e3;
+fn write_row(text: &mut String, name: &str, size: usize, metrics: &RunMetrics) {
+    let rate = metrics.messages as f64 / metrics.elapsed.as_secs_f64();
+    let cpu = metrics.cpu.as_secs_f64() * 1e6 / metrics.messages.max(1) as f64;
+    let latency = |share| metrics.latencies.value_at_quantile(share) as f64 / 1e3;
     let _ = writeln!(
         text,
         "{name:<8}{size:>10}{rate:>14.0}{:>10.1}{cpu:>14.2}{:>12.1}{:>12.1}{:>12.1}",
@@ -134,16 +134,16 @@ impl Pair {
         Stream::connect(dialling, own, accepting, options, encryption)
     }
 
-    fn measure(&self, size: usize, duration: Duration, figures: &mut Figures) -> io::Result<()> {
-        self.measure_rate(size, duration, figures)?;
-        self.measure_latency(size, duration, figures)
+    fn measure(&self, size: usize, duration: Duration, metrics: &mut RunMetrics) -> io::Result<()> {
+        self.measure_rate(size, duration, metrics)?;
+        self.measure_latency(size, duration, metrics)
     }
 
     fn measure_rate(
         &self,
         size: usize,
         duration: Duration,
-        figures: &mut Figures,
+        metrics: &mut RunMetrics,
     ) -> io::Result<()> {
         let [mut writer, mut reader] = self.connect()?;
         let reading = thread::spawn(move || reader.read_to_end());
@@ -156,9 +156,9 @@ impl Pair {
         writer.finish()?;
         let bytes =
             reading.join().map_err(|_| io::Error::other("the reader thread panicked"))??;
-        figures.elapsed += began_at.elapsed();
-        figures.cpu += cpu_time().saturating_sub(cpu);
-        figures.messages += bytes / size as u64;
+        metrics.elapsed += began_at.elapsed();
+        metrics.cpu += cpu_time().saturating_sub(cpu);
+        metrics.messages += bytes / size as u64;
         Ok(())
     }
 
@@ -166,26 +166,26 @@ impl Pair {
         &self,
         size: usize,
         duration: Duration,
-        figures: &mut Figures,
+        metrics: &mut RunMetrics,
     ) -> io::Result<()> {
-        let [mut asking, mut answering] = self.connect()?;
+        let [mut client, mut echo_server] = self.connect()?;
         let echo = thread::spawn(move || {
             let mut message = vec![0; size];
-            while answering.read(&mut message)? {
-                answering.write(&message)?;
+            while echo_server.read(&mut message)? {
+                echo_server.write(&message)?;
             }
-            answering.finish()
+            echo_server.finish()
         });
         let mut message = vec![7; size];
         let began_at = Instant::now();
-        while figures.latencies.is_empty() || began_at.elapsed() < duration {
-            let asked_at = Instant::now();
-            asking.write(&message)?;
-            asking.read(&mut message)?;
-            let nanos = u64::try_from(asked_at.elapsed().as_nanos()).unwrap_or(u64::MAX);
-            figures.latencies.saturating_record(nanos);
+        while metrics.latencies.is_empty() || began_at.elapsed() < duration {
+            let sent_at = Instant::now();
+            client.write(&message)?;
+            client.read(&mut message)?;
+            let nanos = u64::try_from(sent_at.elapsed().as_nanos()).unwrap_or(u64::MAX);
+            metrics.latencies.saturating_record(nanos);
         }
-        asking.finish()?;
+        client.finish()?;
         echo.join().map_err(|_| io::Error::other("the echo thread panicked"))?
     }
 }
@@ -207,9 +207,9 @@ mod tests {
             let target = TransportTarget { name: name.to_owned(), address };
             let registry = Registry::new();
             let pair = Pair::open(registry.get(name).unwrap(), &target).unwrap();
-            let mut figures = Figures::new();
-            pair.measure(1_000, Duration::from_millis(5), &mut figures).unwrap();
-            assert!(figures.messages > 0 && figures.latencies.max() > 0, "{name}");
+            let mut metrics = RunMetrics::new();
+            pair.measure(1_000, Duration::from_millis(5), &mut metrics).unwrap();
+            assert!(metrics.messages > 0 && metrics.latencies.max() > 0, "{name}");
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::{interrupt, report};
 const PREFIX: &str = "gridkv_cluster_peer_";
 
 /// Timeout for fetching the metrics.
-const PATIENCE: Duration = Duration::from_secs(5);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The metrics of each peer, by name.
 type Peers = BTreeMap<String, BTreeMap<String, f64>>;
@@ -37,8 +37,8 @@ pub(super) fn run(admin: SocketAddr, interval: Duration) -> Result<(), String> {
 }
 
 fn fetch(admin: SocketAddr) -> std::io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&admin, PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    let mut stream = TcpStream::connect_timeout(&admin, FETCH_TIMEOUT)?;
+    stream.set_read_timeout(Some(FETCH_TIMEOUT))?;
     let login = std::env::var(PASSWORD_VARIABLE).map_or_else(
         |_| String::new(),
         |password| {
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_differences_of_what_peer_has_counted() {
+    fn rates_are_computed_from_counter_deltas() {
         let page = |count: u32| {
             parse(&format!(
                 "# TYPE gridkv_cluster_peer_links gauge\ngridkv_cluster_peer_links{{peer=\"b\"}} 2\n\

@@ -59,7 +59,7 @@ impl Stream {
     }
 
     fn shake_hands(&mut self) -> io::Result<()> {
-        while self.secure.as_ref().is_some_and(Secure::is_beginning) {
+        while self.secure.as_ref().is_some_and(Secure::is_handshaking) {
             self.receive()?;
         }
         Ok(())

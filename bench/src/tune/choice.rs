@@ -6,7 +6,7 @@ use serde::Serialize;
 use crate::rounds::Row;
 use crate::server::Values;
 use crate::statistics::{Ratio, Verdict};
-use crate::summary::{Figure, Summary};
+use crate::summary::{Metric, Summary};
 
 /// The acceptable loss of acknowledged writes on power failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize)]
@@ -50,13 +50,13 @@ pub struct Trial {
 }
 
 impl Trial {
-    fn verdict(&self, figure: Figure) -> Option<Verdict> {
+    fn verdict(&self, figure: Metric) -> Option<Verdict> {
         Some(self.ratios.get(figure)?.verdict)
     }
 
     /// Returns true if further rounds could change the trial's outcome.
     pub(super) fn is_open(&self) -> bool {
-        match self.verdict(Figure::Rate) {
+        match self.verdict(Metric::Rate) {
             Some(Verdict::Lower) => false,
             Some(Verdict::Higher) => self.role == Role::Candidate,
             _ => self.row.refusal.is_none(),
@@ -65,13 +65,13 @@ impl Trial {
 
     /// Returns true if the trial is a candidate and either has higher throughput, or has no worse
     /// throughput and a lower `figure`.
-    fn is_better(&self, figure: Figure) -> bool {
-        let is_better = match self.verdict(Figure::Rate) {
+    fn is_better(&self, figure: Metric) -> bool {
+        let is_better = match self.verdict(Metric::Rate) {
             Some(Verdict::Higher) => true,
             Some(Verdict::NoDifference) => self.verdict(figure) == Some(Verdict::Lower),
             _ => false,
         };
-        is_better && self.role == Role::Candidate && self.row.is_fit(None)
+        is_better && self.role == Role::Candidate && self.row.is_eligible(None)
     }
 }
 
@@ -148,9 +148,9 @@ pub(super) fn trials(
 pub(super) fn finalists(defaults: &Values, trials: &[Trial]) -> Vec<Values> {
     let rate = |it: &Trial| it.ratios.rate.map_or(0.0, |it| it.estimate.mean);
     let mut finalists = vec![defaults.clone()];
-    for figures in [&[Figure::Cpu][..], &[Figure::Cpu, Figure::P99]] {
+    for metrics in [&[Metric::Cpu][..], &[Metric::Cpu, Metric::P99]] {
         let mut better: Vec<&Trial> =
-            trials.iter().filter(|it| figures.iter().any(|figure| it.is_better(*figure))).collect();
+            trials.iter().filter(|it| metrics.iter().any(|figure| it.is_better(*figure))).collect();
         better.sort_by(|a, b| rate(a).total_cmp(&rate(b)));
         let mut options = defaults.clone();
         options.extend(better.iter().map(|it| (it.option.to_owned(), it.value.clone())));
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn speed_never_decides_what_may_be_lost() {
+    fn speed_never_overrides_the_loss_setting() {
         let fast = [
             ("durability=interval:1s", 3.0, 0.1),
             ("durability=none", 4.0, 0.1),
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn only_shown_gains_reach_the_final() {
+    fn only_significant_gains_reach_the_final() {
         let ratios = [
             ("cores=2", 1.3, 1.0),
             ("cores=1", 1.2, 1.0),

@@ -19,7 +19,7 @@ const IN_MEMORY: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// Measurements of the machine while the benchmark is idle.
 #[derive(Clone, Debug, Serialize)]
-pub struct Look {
+pub struct IdleMachine {
     /// The fraction of CPU time used by other processes.
     pub others_share: Option<f64>,
     /// The fraction of CPU time stolen by the hypervisor.
@@ -32,7 +32,7 @@ pub struct Look {
     pub is_in_memory: bool,
 }
 
-impl Look {
+impl IdleMachine {
     /// Takes the measurements, which needs about a second.
     pub(super) fn take(directory: &Path) -> io::Result<Self> {
         let before = cpu_ticks();

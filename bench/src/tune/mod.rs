@@ -18,13 +18,13 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 pub use self::choice::{Loss, Role, Trial};
-pub use self::look::Look;
+pub use self::look::IdleMachine;
 use crate::arena::{Arena, Contender};
 use crate::options::{
     CpuList, EngineSetting, MeasureOptions, ServerOptions, TargetName, TuneOptions, Tuned,
 };
 use crate::report::{Setting, SweepReport, TuneReport, words};
-use crate::rounds::{Row, Turn, best, complete_curves, take_round};
+use crate::rounds::{Procedure, Row, best, complete_curves, run_round};
 use crate::server::{CommandTemplate, Side, TargetTemplate, Values};
 use crate::summary::Summary;
 use crate::sweep::knob;
@@ -41,11 +41,11 @@ const SEARCHES_SHARE: f64 = 0.95;
 /// Executes the `tune` command.
 pub(crate) fn run(options: &TuneOptions, command: String) -> Result<TuneReport, String> {
     let begun_at = Instant::now();
-    let turn = options.search.turn()?;
-    let bound = turn.bound.expect("a search has a bound");
+    let procedure = options.search.procedure()?;
+    let bound = procedure.bound.expect("a search has a bound");
     let tuner = Tuner::new(options)?;
     let directory = options.server.dir.clone().unwrap_or_else(std::env::temp_dir);
-    let look = Look::take(&directory)
+    let look = IdleMachine::take(&directory)
         .map_err(|error| format!("cannot write to {}: {error}", directory.display()))?;
     let mut setting = Setting::of(command, &tuner.measure, &[tuner.target()])?;
     setting.load.search();
@@ -68,7 +68,8 @@ pub(crate) fn run(options: &TuneOptions, command: String) -> Result<TuneReport, 
     let mut rows: Vec<Row> =
         contenders.map(|it| Ok(Row::new(arena.add(it)?.0))).collect::<Result<_, String>>()?;
     let searched = in_rounds(begun_at + options.budget.mul_f64(SEARCHES_SHARE), |round| {
-        take_round(&mut arena, &mut rows.iter_mut().collect::<Vec<_>>(), round, turn).map(|()| true)
+        run_round(&mut arena, &mut rows.iter_mut().collect::<Vec<_>>(), round, procedure)
+            .map(|()| true)
     });
     let partial = searched.and_then(|()| complete_curves(&mut arena, &mut rows, bound)).err();
     rows.iter_mut().for_each(|it| it.describe(&arena));
@@ -208,7 +209,7 @@ impl<'a> Tuner<'a> {
     /// Builds the contenders for `--beside`. A bare executable name is assumed to be Redis or
     /// Valkey, and is configured for the same durability.
     fn rivals(&self, first_group: usize) -> Result<Vec<Contender>, String> {
-        let safety = match self.options.loss {
+        let durability_args = match self.options.loss {
             Loss::None => "--appendonly yes --appendfsync always",
             Loss::Second => "--appendonly yes --appendfsync everysec",
             Loss::Any => "--appendonly no",
@@ -218,7 +219,7 @@ impl<'a> Tuner<'a> {
             if argv.len() == 1 {
                 let fixed =
                     ["--port", "{port}", "--bind", "127.0.0.1", "--dir", "{dir}", "--save", ""];
-                argv.extend(fixed.into_iter().chain(safety.split(' ')).map(str::to_owned));
+                argv.extend(fixed.into_iter().chain(durability_args.split(' ')).map(str::to_owned));
             }
             self.started(None, argv, group)
         };
@@ -267,7 +268,7 @@ impl<'a> Tuner<'a> {
             if round % 2 == 1 {
                 rows.reverse();
             }
-            take_round(&mut arena, &mut rows, 0, Turn::default())?;
+            run_round(&mut arena, &mut rows, 0, Procedure::default())?;
             trials
                 .iter_mut()
                 .for_each(|it| it.ratios = Summary::ratios(&it.row.rounds, &baseline.rounds, 1));

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_and_values_take_their_places() {
+    fn placeholders_are_substituted() {
         let command = CommandTemplate::parse("h=HSET user:{key}:h  field {value}").unwrap();
         let arguments = command.arguments(b"k1", b"v v");
         assert_eq!(arguments, [&b"HSET"[..], b"user:k1:h", b"field", b"v v"]);
@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn invalid_syntax_is_rejected() {
         for text in ["PING", "x=", "x=GET {kex}", "x=GET {key"] {
             assert!(CommandTemplate::parse(text).is_err(), "{text}");
         }

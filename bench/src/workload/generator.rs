@@ -248,7 +248,7 @@ impl Generator {
                 self.inserted.count += 1;
                 self.inserted.key(self.inserted.count - 1)
             }
-            Keys::Chosen(chooser) if chooser.goes_by_age() => {
+            Keys::Chosen(chooser) if chooser.draws_age() => {
                 self.inserted.aged(chooser.draw(&mut self.rng))
             }
             Keys::Chosen(chooser) => chooser.draw(&mut self.rng),

@@ -145,7 +145,7 @@ mod tests {
 
     /// Every operation has a unique index and name.
     #[test]
-    fn operations_have_distinct_places_and_names() {
+    fn operations_have_distinct_indexes_and_names() {
         for (place, (operation, _)) in Operation::NAMED.iter().enumerate() {
             assert_eq!(operation.index(), place);
         }
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn operations_come_as_often_as_their_shares_say() {
+    fn operation_frequencies_match_their_weights() {
         let weights =
             [(Operation::Get, 70.0), (Operation::Increment, 25.0), (Operation::Delete, 5.0)];
         let mix = Mix::new(&weights).unwrap();
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_are_a_whole() {
+    fn weights_are_validated_and_normalized() {
         for weights in [[-0.5, 1.5], [f64::NAN, 1.0], [0.0, 0.0]] {
             let parts = [(Operation::Get, weights[0]), (Operation::Set, weights[1])];
             assert!(Mix::new(&parts).is_err(), "{weights:?}");

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_have_mean_and_bounds_that_they_tell() {
+    fn drawn_sizes_match_reported_mean_and_bounds() {
         for text in ["64", "16-1024", "64:90,4096:10", "lognormal:200:1:100000"] {
             let (sizes, drawn) = drawn(text);
             assert_eq!(sizes.to_string(), text);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn median_of_log_normal_is_one_asked_for() {
+    fn log_normal_has_the_requested_median() {
         let (_, drawn) = drawn("lognormal:200:0.5:100000");
         assert!(drawn[DRAWS / 2].abs_diff(200) <= 2, "{}", drawn[DRAWS / 2]);
         // One sigma above the median is the 84.13th percentile.
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn invalid_syntax_is_rejected() {
         for text in
             ["", "x", "9-5", "-5", "64:0", "64:x", "64:1,5", "lognormal:5", "1e3", "999999999999"]
         {

@@ -49,7 +49,7 @@ fn seed_and_a_stream_determine_every_request() {
 }
 
 #[test]
-fn reads_and_value_sizes_are_as_asked() {
+fn read_fraction_and_value_sizes_match_options() {
     let requests = draw(&mut workload().requests(part(0)), 100_000);
     let reads = requests.iter().filter(|it| it.0 == Operation::Get).count();
     assert!(reads.abs_diff(25_000) < 1000, "{reads}");
@@ -147,7 +147,7 @@ fn newest_keys_are_read_most() {
 }
 
 #[test]
-fn scans_read_neighbours_that_are_there() {
+fn scans_read_consecutive_existing_keys() {
     let mix = Mix::new(&[(Operation::Scan, 1.0)]).unwrap();
     let mut generator = Workload { mix, ..workload() }.requests(part(0));
     let mut lengths = BTreeSet::new();

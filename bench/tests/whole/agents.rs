@@ -48,7 +48,7 @@ fn node() -> (Engine, String) {
 }
 
 #[test]
-fn agents_share_a_load_and_obey_no_stranger() {
+fn agents_share_load_and_reject_wrong_token() {
     let ((engine, address), agents) = (node(), [Agent::start(), Agent::start()]);
     std::net::TcpStream::connect(&agents[0].address)
         .unwrap()
@@ -74,7 +74,7 @@ fn agents_share_a_load_and_obey_no_stranger() {
 }
 
 #[test]
-fn workload_is_like_that_of_a_running_node() {
+fn like_derives_workload_from_a_running_node() {
     let (_engine, address) = node();
     json(&program("", &format!("run {address} --load --keys 300 --key-size 20 --value-size 500 --reads 1 -n 900 --warmup 0s --json -")).output().unwrap());
     let like = |options: &str| {

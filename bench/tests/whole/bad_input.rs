@@ -12,7 +12,7 @@ fn run(line: &str) -> Run {
 }
 
 #[test]
-fn options_that_make_no_sense_are_one_line() {
+fn invalid_options_print_one_error_line() {
     for (line, expected) in [
         ("run in-core --workload ycsb-g", "unknown workload: expected one of ycsb-a, ycsb-b"),
         ("run in-core --rate 0", "expected requests per second, from 0.001 to 1e9"),
@@ -53,14 +53,14 @@ fn options_that_make_no_sense_are_one_line() {
 }
 
 #[test]
-fn servers_that_cannot_be_reached_are_told() {
+fn unreachable_servers_are_reported() {
     run("run resp://127.0.0.1:1").fails_with("cannot connect to 127.0.0.1:1: Connection refused");
     run("run resp://no-such-host.invalid:1").fails_with("cannot resolve no-such-host.invalid:1");
     run("run resp://me:secret@127.0.0.1:1?x=1").fails_with("cannot resolve resp://me:***@127");
 }
 
 #[test]
-fn server_of_another_protocol_is_told() {
+fn protocol_mismatch_is_reported() {
     // The responder speaks RESP, not the memcached protocol.
     let server = command("other", "");
     let arguments = ["run", "memcached://127.0.0.1:{port}", "--cmd", &server];
@@ -68,7 +68,7 @@ fn server_of_another_protocol_is_told() {
 }
 
 #[test]
-fn excess_errors_fail_the_run_with_figures() {
+fn excess_errors_fail_but_still_report_results() {
     // The reply to `WAIT` is not a number, so every write counts as an error.
     let server = command("errors", "");
     let arguments = ["run", "resp://127.0.0.1:{port}?wait=1", "--cmd", &server];
@@ -82,7 +82,7 @@ fn excess_errors_fail_the_run_with_figures() {
 }
 
 #[test]
-fn server_that_dies_under_way_leaves_partial_result() {
+fn server_crash_leaves_a_partial_result() {
     let server = command("dying", "die-after=3000");
     let arguments = ["run", "--cmd", &server];
     let line = format!("{SMALL} --json -").replace("50ms", "20s");
@@ -95,7 +95,7 @@ fn server_that_dies_under_way_leaves_partial_result() {
 }
 
 #[test]
-fn signal_ends_a_measurement_with_what_there_is() {
+fn signal_leaves_a_partial_measurement() {
     let server = command("long", "");
     let line = format!("{SMALL} --json -").replace("50ms", "600s");
     let failed = started("long", &["run", "--cmd", &server], &line, |program| {

@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use clap::Parser as _;
 use gridkv_bench::cluster::{InjectedFault, effects};
 use gridkv_bench::options::{Cli, Command};
-use gridkv_bench::record::{Answer, Recorder, Sample};
+use gridkv_bench::record::{Recorder, RequestOutcome, Sample};
 use gridkv_bench::report::html::{
     Axis, Mark, Page, Plot, Scale, Section, Series, SeriesStyle, Table, render,
 };
-use gridkv_bench::report::{ClusterReport, Code, Figures, Report as _, Setting};
+use gridkv_bench::report::{ClusterReport, Code, Report as _, RunMetrics, Setting};
 use gridkv_bench::target::{Measurement, Preparation};
 use gridkv_bench::timeline::Timeline;
 use gridkv_bench::workload::Operation;
@@ -103,18 +103,18 @@ fn wait(child: &mut Child) {
 }
 
 /// Lists the missing parts of the page and the browser's console errors.
-fn faults(seen: &Seen, plot_count: usize) -> Vec<String> {
-    let mut faults = seen.console.clone();
+fn problems(seen: &Seen, plot_count: usize) -> Vec<String> {
+    let mut problems = seen.console.clone();
     // Match entire tags, because the style sheet and script contain the same words.
     if !seen.dom.contains("<html lang=\"en\" data-ready=\"\">") {
-        faults.push("the script did not run to its end".to_owned());
+        problems.push("the script did not run to its end".to_owned());
     }
     // Each plot is drawn twice, for wide and for narrow pages.
     let drawn = seen.dom.matches(" role=\"img\"").count() / 2;
     if drawn != plot_count {
-        faults.push(format!("{drawn} plots of {plot_count}"));
+        problems.push(format!("{drawn} plots of {plot_count}"));
     }
-    faults
+    problems
 }
 
 /// Adds a script to the page, with the nonce that the policy requires.
@@ -273,13 +273,13 @@ fn everything() -> Page {
 const DRAWN_COUNT: usize = 4;
 
 #[test]
-fn page_with_everything_loads_without_a_complaint() {
+fn page_with_all_content_loads_without_errors() {
     let html = render(&everything());
     if let Some(path) = std::env::var_os("KEEP_PAGE") {
         std::fs::write(Path::new(&path), &html).unwrap();
     }
     let Some(seen) = seen(&html) else { return };
-    assert_eq!(faults(&seen, DRAWN_COUNT), Vec::<String>::new());
+    assert_eq!(problems(&seen, DRAWN_COUNT), Vec::<String>::new());
     assert!(seen.dom.contains("no data"));
 }
 
@@ -288,9 +288,9 @@ fn script_that_throws_is_noticed() {
     let html = render(&everything());
     let thrown = with_script(&html, "throw new Error('on purpose')");
     let Some(seen) = seen(&thrown) else { return };
-    let faults = faults(&seen, DRAWN_COUNT);
-    assert_eq!(faults.len(), 1, "{faults:?}");
-    assert!(faults[0].contains("on purpose"));
+    let problems = problems(&seen, DRAWN_COUNT);
+    assert_eq!(problems.len(), 1, "{problems:?}");
+    assert!(problems[0].contains("on purpose"));
 }
 
 #[test]
@@ -298,8 +298,8 @@ fn script_that_ends_early_is_noticed() {
     let html = render(&everything());
     let broken = html.replacen("\"use strict\";", "throw new Error('on purpose');", 1);
     let Some(seen) = seen(&broken) else { return };
-    let faults = faults(&seen, DRAWN_COUNT);
-    assert!(faults.iter().any(|it| it.contains("did not run")), "{faults:?}");
+    let problems = problems(&seen, DRAWN_COUNT);
+    assert!(problems.iter().any(|it| it.contains("did not run")), "{problems:?}");
 }
 
 #[test]
@@ -313,8 +313,8 @@ fn content_policy_violations_are_noticed() {
         let Some(seen) = seen(&html.replace("<main>", &format!("<main>{smuggled}"))) else {
             return;
         };
-        let faults = faults(&seen, DRAWN_COUNT);
-        assert!(faults.iter().any(|it| it.contains("Content Security Policy")), "{faults:?}");
+        let problems = problems(&seen, DRAWN_COUNT);
+        assert!(problems.iter().any(|it| it.contains("Content Security Policy")), "{problems:?}");
         assert!(!seen.dom.contains("taken</title>"));
     }
 }
@@ -324,7 +324,7 @@ fn plot_that_is_missing_is_noticed() {
     let mut page = everything();
     page.sections.retain(|it| !matches!(it, Section::Plot(plot) if plot.title.contains("time")));
     let Some(seen) = seen(&render(&page)) else { return };
-    assert_eq!(faults(&seen, DRAWN_COUNT), ["3 plots of 4"]);
+    assert_eq!(problems(&seen, DRAWN_COUNT), ["3 plots of 4"]);
 }
 
 #[test]
@@ -342,7 +342,7 @@ fn values_show_under_the_pointer_and_by_key() {
         canvas.dispatchEvent(new KeyboardEvent('keydown', { key: 'Escape' }));
         document.title = [shown, first, second, tip.hidden].join('; ');";
     let Some(seen) = seen(&with_script(&render(&everything()), script)) else { return };
-    assert_eq!(faults(&seen, DRAWN_COUNT), Vec::<String>::new());
+    assert_eq!(problems(&seen, DRAWN_COUNT), Vec::<String>::new());
     let title = seen.dom.split("<title>").nth(1).and_then(|it| it.split("</title>").next());
     let title = title.unwrap();
     let parts: Vec<&str> = title.split("; ").collect();
@@ -353,7 +353,7 @@ fn values_show_under_the_pointer_and_by_key() {
 }
 
 #[test]
-fn no_label_of_a_plot_covers_another() {
+fn plot_labels_do_not_overlap() {
     let script = "
         const covered = [];
         for (const svg of document.querySelectorAll('.canvas svg')) {
@@ -427,7 +427,7 @@ fn page_of(arguments: &[&str]) -> String {
 /// Checks that a page loads without errors and contains the given plots and phrases.
 fn assert_page(html: &str, plot_titles: &[&str], words: &[&str]) {
     let Some(seen) = seen(html) else { return };
-    assert_eq!(faults(&seen, plot_titles.len()), Vec::<String>::new());
+    assert_eq!(problems(&seen, plot_titles.len()), Vec::<String>::new());
     assert!(!seen.dom.contains("class=\"empty\""), "a plot of nothing");
     for title in plot_titles {
         assert!(seen.dom.contains(&format!("<figcaption>{title}</figcaption>")), "{title}");
@@ -494,7 +494,7 @@ fn page_of_a_sweep_loads() {
 }
 
 #[test]
-fn page_of_a_search_for_a_knee_loads() {
+fn page_of_a_knee_search_loads() {
     let responder = Responder::start();
     let knee = ["--knee", "1s", "--knee-start", "500", "--knee-precision", "1"];
     // With one connection, few points are needed before the connection or the generator saturates.
@@ -509,10 +509,10 @@ fn cluster_report() -> ClusterReport {
     let line = ["gridkv-bench", "cluster", "--fault", "500ms:kill:2", "--fault", "1s:restart:2"];
     let Command::Cluster(options) = Cli::parse_from(line).command else { unreachable!() };
     let timeline = Timeline::new(Instant::now());
-    let mut recorder = Recorder::feeding(timeline.feed());
+    let mut recorder = Recorder::with_timeline(timeline.writer());
     for index in 0..2000_u64 {
         let is_away = (500..1000).contains(&index);
-        let answer = if is_away { Answer::Unanswered } else { Answer::Done };
+        let answer = if is_away { RequestOutcome::Unanswered } else { RequestOutcome::Done };
         let response = Duration::from_micros(if is_away { 90_000 } else { 200 + index % 7 });
         let ended_at = timeline.origin() + Duration::from_millis(index);
         recorder.record_sample(
@@ -523,7 +523,7 @@ fn cluster_report() -> ClusterReport {
     }
     recorder.flush();
     let window = Duration::from_secs(2);
-    let figures = Figures::new(&Measurement {
+    let figures = RunMetrics::new(&Measurement {
         operation_names: vec!["get".to_owned()],
         recorder,
         timeline: timeline.points(window),

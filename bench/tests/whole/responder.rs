@@ -59,7 +59,7 @@ fn serves_when_asked() {
         is_mute: manner == "mute",
         left: AtomicU64::new(number("die-after=").unwrap_or(u64::MAX)),
         busy: busy.unwrap_or_default(),
-        turn: Mutex::new(()),
+        serial_lock: Mutex::new(()),
     };
     thread::scope(|scope| {
         for stream in listener.incoming().flatten() {
@@ -72,7 +72,7 @@ struct Service {
     is_mute: bool,
     left: AtomicU64,
     busy: Duration,
-    turn: Mutex<()>,
+    serial_lock: Mutex<()>,
 }
 
 impl Service {
@@ -99,7 +99,7 @@ impl Service {
             std::process::exit(4);
         }
         if !self.busy.is_zero() {
-            let _turn = self.turn.lock().unwrap();
+            let _guard = self.serial_lock.lock().unwrap();
             let start = Instant::now();
             while start.elapsed() < self.busy {
                 thread::yield_now();

@@ -36,7 +36,7 @@ fn server_is_started_loaded_and_stopped() {
 }
 
 #[test]
-fn time_of_all_processes_of_a_side_counts() {
+fn cpu_time_covers_all_server_processes() {
     let (first, second) =
         (command("several", ""), command("several", "").replace("{port}", "{port2}"));
     let run =
@@ -66,17 +66,17 @@ fn both_sides_of_comparison_are_started_and_stopped() {
 }
 
 /// Returns true if a process is suspended by a signal.
-fn stands_still(id: u32) -> bool {
+fn is_suspended(id: u32) -> bool {
     std::fs::read_to_string(format!("/proc/{id}/stat")).is_ok_and(|it| it.contains(") T "))
 }
 
 #[test]
-fn side_stands_still_while_the_other_is_measured() {
+fn idle_side_is_suspended() {
     let arguments =
         ["compare", "--a-cmd", &command("still-a", ""), "--b-cmd", &command("still-b", "")];
     let run = started("still-a", &arguments, &format!("{SMALL} --pairs 10000"), |program| {
         let deadline = Instant::now() + Duration::from_secs(20);
-        let is_seen = |mark| running(mark).into_iter().any(stands_still);
+        let is_seen = |mark| running(mark).into_iter().any(is_suspended);
         let are_seen = ["still-a", "still-b"].map(|mark| {
             std::iter::repeat_with(|| is_seen(mark)).find(|it| *it || Instant::now() > deadline)
         });
@@ -88,7 +88,7 @@ fn side_stands_still_while_the_other_is_measured() {
 }
 
 #[test]
-fn password_of_a_command_is_in_no_output() {
+fn command_password_is_masked_in_output() {
     for manner in ["", "exit"] {
         let server = command("secret", manner).replacen("env", "env A_PASSWORD=s3cret", 1);
         let run = bench("secret", &["run", "--cmd", &server], &format!("{SMALL} --json -"));
@@ -98,7 +98,7 @@ fn password_of_a_command_is_in_no_output() {
 }
 
 #[test]
-fn bad_input_is_one_line() {
+fn invalid_server_options_print_one_error_line() {
     let run = |line: &str| bench("none", &[], line);
     run("run").fails_with(
         "no target given: specify an address, or a command that starts a server (--cmd)",
@@ -131,14 +131,14 @@ fn server_that_never_listens_is_stopped() {
 }
 
 #[test]
-fn second_side_that_fails_takes_first_with_it() {
+fn failure_of_second_side_stops_the_first() {
     let (good, bad) = (command("second", ""), command("second", "exit"));
     bench("second", &["compare", "--a-cmd", &good, "--b-cmd", &bad], SMALL)
         .fails_with("out of luck");
 }
 
 #[test]
-fn server_that_dies_under_way_leaves_partial_comparison() {
+fn server_crash_leaves_a_partial_comparison() {
     let (good, bad) = (command("dies", ""), command("dies", "die-after=3000"));
     let line = format!("{SMALL} --pairs 100 --rate 5000 --arrivals fixed");
     let run = bench("dies", &["compare", "--a-cmd", &good, "--b-cmd", &bad], &line);
@@ -149,7 +149,7 @@ fn server_that_dies_under_way_leaves_partial_comparison() {
 }
 
 #[test]
-fn signal_ends_a_comparison_with_what_there_is() {
+fn signal_leaves_a_partial_comparison() {
     for (mark, signal) in [("term", Signal::TERM), ("int", Signal::INT)] {
         let server = command(mark, "");
         let arguments = ["compare", "--a-cmd", &server, "--b-cmd", &server];

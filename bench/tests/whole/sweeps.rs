@@ -84,7 +84,7 @@ fn invalid_sweep_is_one_error_line() {
 }
 
 #[test]
-fn server_that_dies_under_way_leaves_partial_sweep() {
+fn server_crash_leaves_a_partial_sweep() {
     let server = command("sweep-dies", "die-after=600");
     let line = format!("{SMALL} --rate 2000 --arrivals fixed --knob pipeline=1..100+1");
     let run = bench("sweep-dies", &["sweep", "--cmd", &server], &line);
@@ -106,7 +106,7 @@ fn refused_value_marks_its_row_only() {
 }
 
 #[test]
-fn signal_ends_a_sweep_with_what_there_is() {
+fn signal_leaves_a_partial_sweep() {
     let server = command("sweep-term", "");
     let line = format!("{SMALL} --knob pipeline=1..200+1");
     let run = started("sweep-term", &["sweep", "--cmd", &server], &line, |program| {

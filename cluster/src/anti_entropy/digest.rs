@@ -87,7 +87,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn parts_of_a_range_lie_side_by_side(first: u64, len: u64, at: u64) {
+        fn subranges_are_contiguous(first: u64, len: u64, at: u64) {
             let last = first.saturating_add(len);
             let stretch = Stretch::new(Token(first), Token(last)).unwrap();
             let parts: Vec<Stretch> = (0..PART_COUNT).filter_map(|at| stretch.part(at)).collect();

@@ -36,7 +36,7 @@ impl AntiEntropy {
     pub(super) fn may_skip_tombstones(&self, versions: &impl Versions) -> bool {
         let section = self.pass.as_ref().map(|(at, _)| &self.sections[*at]);
         let is_small = section.is_some_and(|it| it.is_stable() && it.peers.len() <= 2);
-        is_small && !self.is_lacking && versions.is_disk_full()
+        is_small && !self.is_incomplete && versions.is_disk_full()
     }
 
     /// Skips a tombstone, or a value that is about to expire, if this node has no record for its

@@ -63,8 +63,8 @@ use crate::replication::{Quorums, View, Why};
 use crate::time::{Instant, Now};
 use crate::token::{ShardRange, Token};
 use crate::topology::slots::Filled;
-use crate::wire::comparison::ComparisonAnswer;
-use crate::wire::message::{Ask, AskKind, Reason, Reply, ReplyKind, RequestId};
+use crate::wire::comparison::ComparisonReply;
+use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, RequestId};
 
 /// First request ID used by anti-entropy. Coordinators use the IDs below it.
 const REQUEST_MIN: RequestId = 1 << 63;
@@ -72,12 +72,12 @@ const REQUEST_MIN: RequestId = 1 << 63;
 const PAUSE: Duration = Duration::from_millis(300);
 /// Delay before comparing with a peer that has returned, so that catch-up can deliver the missed
 /// writes first.
-const SETTLE: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// Allowance, on top of clock drift, for the age of writes that were in flight when a peer became
 /// unreachable.
 const MARGIN: Duration = Duration::from_secs(5);
 /// Interval at which completion is reported until the topology reflects it.
-const TELL: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Anti-entropy settings of one core.
 #[derive(Clone, Copy, Debug)]
@@ -138,13 +138,13 @@ fn only_version(versions: &impl Versions, token: Token) -> Option<Version> {
 #[derive(Clone, Debug)]
 pub enum AntiEntropyOutput {
     /// Send a request to the peer's shard that owns the token.
-    Ask {
+    PeerRequest {
         /// The destination node.
         to: NodeId,
         /// First token of the compared range.
         token: Token,
         /// The request header, with the ID that the reply will carry.
-        ask: Ask,
+        ask: PeerRequest,
         /// The serialized comparison request.
         question: Archive,
     },
@@ -152,7 +152,7 @@ pub enum AntiEntropyOutput {
     /// [`AntiEntropy::on_merged`].
     Merge {
         /// The header of the merge request.
-        ask: Ask,
+        ask: PeerRequest,
         /// The serialized record.
         record: Archive,
     },
@@ -171,7 +171,7 @@ pub enum AntiEntropyOutput {
     CaughtUp {
         /// Number of sections with too few intact replicas to guarantee that no acknowledged write
         /// was lost.
-        unsure_count: usize,
+        unverified_count: usize,
     },
 }
 
@@ -183,7 +183,7 @@ pub struct AntiEntropy {
     sections: Vec<Section>,
     /// True while this node is recovering or backfilling slots. Completing either requires a
     /// topology change.
-    is_lacking: bool,
+    is_incomplete: bool,
     /// The comparison in progress, with the index of its section.
     pass: Option<(usize, Pass)>,
     /// ID of the most recent request.
@@ -196,7 +196,7 @@ pub struct AntiEntropy {
     opened_at: Timestamp,
     /// Time of the next comparison.
     next_at: Option<Instant>,
-    tell_at: Option<Instant>,
+    report_at: Option<Instant>,
     /// Rate limit: no request is sent before this time.
     rests_until: Instant,
     round: Round,
@@ -219,13 +219,13 @@ impl AntiEntropy {
             shards,
             view: None,
             sections: Vec::new(),
-            is_lacking: false,
+            is_incomplete: false,
             pass: None,
             request: REQUEST_MIN,
             lost_at: BTreeMap::new(),
             opened_at,
             next_at: None,
-            tell_at: None,
+            report_at: None,
             rests_until: Instant::ZERO,
             round: Round::default(),
             wanted_since: None,
@@ -287,14 +287,14 @@ impl AntiEntropy {
         self.outputs.pop_front()
     }
 
-    /// Returns the time at which to call [`AntiEntropy::go_on`] if no other event occurs first.
+    /// Returns the time at which to call [`AntiEntropy::advance`] if no other event occurs first.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let pass = self.pass.as_ref().map(|(_, pass)| {
             if pass.is_waiting() { pass.until } else { pass.until.min(self.rests_until) }
         });
         let next = self.next_at.filter(|_| pass.is_none()).map(|at| at.max(self.rests_until));
-        [pass, next, self.tell_at, self.round.look_at].into_iter().flatten().min()
+        [pass, next, self.report_at, self.round.check_at].into_iter().flatten().min()
     }
 
     /// Handles a change of the topology or of the set of reachable members.
@@ -316,26 +316,26 @@ impl AntiEntropy {
         for node in view.reachable.iter().filter(|node| !was_reachable(node)) {
             let newer_than = self.lost_at.remove(node).unwrap_or(self.opened_at);
             let is_behind = view.own.is_some_and(|own| view.is_behind(own));
-            let delay = if is_behind { Duration::ZERO } else { SETTLE };
-            self.have_compared(*node, now.at + delay, newer_than);
+            let delay = if is_behind { Duration::ZERO } else { RECONNECT_DELAY };
+            self.schedule_comparison(*node, now.at + delay, newer_than);
         }
         if let Some(before) = &before {
-            self.take_up(now.at, before, view);
+            self.schedule_new_backfills(now.at, before, view);
         }
         if let Some((_, pass)) = &mut self.pass
             && !view.reachable.contains(&pass.peer)
         {
             pass.fail();
         }
-        self.is_lacking =
+        self.is_incomplete =
             self.is_behind() || self.sections.iter().any(|it| it.is_to_be_filled(view));
-        self.tell_at = self.is_lacking.then_some(now.at);
+        self.report_at = self.is_incomplete.then_some(now.at);
         self.schedule();
     }
 
     /// Immediately schedules the sections that this node must now backfill because another member
     /// became unreachable.
-    fn take_up(&mut self, now: Instant, before: &View, view: &View) {
+    fn schedule_new_backfills(&mut self, now: Instant, before: &View, view: &View) {
         for section in &mut self.sections {
             if section.is_to_be_filled(view) && !section.is_to_be_filled(before) {
                 let open = section.peers.iter_mut().filter(|peer| peer.merged == Merged::No);
@@ -345,7 +345,7 @@ impl AntiEntropy {
     }
 
     /// Schedules a comparison of all sections with a peer.
-    fn have_compared(&mut self, node: NodeId, at: Instant, newer_than: Timestamp) {
+    fn schedule_comparison(&mut self, node: NodeId, at: Instant, newer_than: Timestamp) {
         let peers = self.sections.iter_mut().flat_map(|section| &mut section.peers);
         for peer in peers.filter(|peer| peer.node == node) {
             peer.due_at = peer.due_at.min(at);
@@ -372,7 +372,7 @@ impl AntiEntropy {
                 section.take_over(same);
             }
         }
-        self.sections.iter_mut().for_each(|section| section.look_again(view, now));
+        self.sections.iter_mut().for_each(|section| section.retry_comparisons(view, now));
         if let Some((at, pass)) = &mut self.pass {
             let section = self.sections.get(*at);
             if section.is_none_or(|it| it.since != pass.since || !pass.is_of(it.stretch)) {
@@ -391,20 +391,20 @@ impl AntiEntropy {
         mutation: Option<&Mutation<'_>>,
     ) {
         let (collected, doubted, passed_over) =
-            (self.collected(), self.doubted_through(), self.passed_over_through());
+            (self.collected(), self.trusted_deletions_through(), self.ignored_through());
         let needs_old = self.needs_old_records_of(from, versions);
         let Some((_, pass)) = &mut self.pass else { return };
         if reply.request != self.request || from != pass.peer {
             return;
         }
         let ReplyKind::Compared { is_whole } = reply.kind else { return pass.fail() };
-        let Some(Ok(answer)) = mutation.map(ComparisonAnswer::decode) else { return pass.fail() };
+        let Some(Ok(answer)) = mutation.map(ComparisonReply::decode) else { return pass.fail() };
         // An incomplete peer may have lost tombstones.
         let is_known = !is_whole && !needs_old;
         let passed_over = if is_whole { Version::ZERO } else { passed_over };
-        probe!(matches!(answer, ComparisonAnswer::Parts(_)), "copies that differ in some parts");
+        probe!(matches!(answer, ComparisonReply::Parts(_)), "copies that differ in some parts");
         let merging_count = pass.on_answer(now.at, versions, is_whole, &answer);
-        if let ComparisonAnswer::Records(records) = &answer
+        if let ComparisonReply::Records(records) = &answer
             && is_whole
         {
             let is_gone = |(token, version): &(Token, Version)| {
@@ -422,12 +422,13 @@ impl AntiEntropy {
             self.rests_until = self.rests_until.max(now.at) + transfer_time(mutation, rate);
             pass.rest(self.rests_until);
         }
-        let ComparisonAnswer::Records(records) = answer else {
+        let ComparisonReply::Records(records) = answer else {
             unreachable!("only records are merged")
         };
         // Merge requests get their own request ID.
         self.request += 1;
-        let ask = Ask { request: self.request, epoch: pass.since, kind: AskKind::Merge };
+        let ask =
+            PeerRequest { request: self.request, epoch: pass.since, kind: PeerRequestKind::Merge };
         let may_skip = self.may_skip_tombstones(versions);
         for (archive, mutation) in records.iter().map_while(Result::ok) {
             // A tombstone or expired record may already be purged here but not yet on the peer.
@@ -453,9 +454,9 @@ impl AntiEntropy {
         }
     }
 
-    /// Handles the local replica's reply to a merge. `clock_trouble` is the reason why this node
+    /// Handles the local replica's reply to a merge. `clock_error` is the reason why this node
     /// cannot issue versions, if any.
-    pub fn on_merged(&mut self, now: Now, reply: Reply, clock_trouble: Option<Why>) {
+    pub fn on_merged(&mut self, now: Now, reply: Reply, clock_error: Option<Why>) {
         if reply.request != self.request {
             return;
         }
@@ -466,7 +467,7 @@ impl AntiEntropy {
         // of clocks may have been wrong and acknowledged such records, so a comparison may succeed
         // without them, but a recovery or backfill may not (seed 0x7cd47).
         let is_in_time =
-            clock_trouble.is_none_or(|why| why == Why::VersionsAhead && !self.is_lacking);
+            clock_error.is_none_or(|why| why == Why::VersionsAhead && !self.is_incomplete);
         let is_merged = match reply.kind {
             ReplyKind::Written { .. } => true,
             // The record was written by a clock that was far ahead, and replicas reject it until
@@ -492,7 +493,7 @@ impl AntiEntropy {
     }
 
     /// Starts comparisons that are due and sends the next request.
-    pub fn go_on(&mut self, now: Now, versions: &impl Versions) {
+    pub fn advance(&mut self, now: Now, versions: &impl Versions) {
         loop {
             let next_at = self.next_at.map(|at| at.max(self.rests_until));
             if self.pass.is_none() && next_at.is_some_and(|at| at <= now.at) {
@@ -503,9 +504,9 @@ impl AntiEntropy {
                 pass.fail();
             }
             match pass.progress() {
-                PassProgress::Waits => break,
-                PassProgress::Asks if self.rests_until > now.at => break,
-                PassProgress::Asks => {
+                PassProgress::Waiting => break,
+                PassProgress::Ready if self.rests_until > now.at => break,
+                PassProgress::Ready => {
                     self.ask(now.at, versions);
                     break;
                 }
@@ -515,19 +516,19 @@ impl AntiEntropy {
                 }
             }
         }
-        if self.tell_at.is_some_and(|at| at <= now.at) {
-            self.tell(now.at);
+        if self.report_at.is_some_and(|at| at <= now.at) {
+            self.report_progress(now.at);
         }
-        if self.round.look_at.is_some_and(|at| at <= now.at) {
-            self.look_at_round(now, versions);
+        if self.round.check_at.is_some_and(|at| at <= now.at) {
+            self.advance_round(now, versions);
         }
     }
 
     /// Reports backfilled sections and completed recovery. Repeated until the topology reflects
     /// them.
-    fn tell(&mut self, now: Instant) {
+    fn report_progress(&mut self, now: Instant) {
         let Some(view) = self.view.clone() else { return };
-        self.tell_at = self.is_lacking.then_some(now + TELL);
+        self.report_at = self.is_incomplete.then_some(now + REPORT_INTERVAL);
         let is_behind = self.is_behind();
         let mut filled: Vec<Filled> = Vec::new();
         let is_filled = |it: &&Section| it.is_to_be_filled(&view) && it.is_filled(is_behind);
@@ -545,8 +546,8 @@ impl AntiEntropy {
         }
         let mut present = self.sections.iter().filter(|it| it.is_present);
         if is_behind && present.all(|it| it.is_whole(true)) {
-            let unsure_count = self.sections.iter().filter(|it| it.is_unsure()).count();
-            self.outputs.push_back(AntiEntropyOutput::CaughtUp { unsure_count });
+            let unverified_count = self.sections.iter().filter(|it| it.is_unverified()).count();
+            self.outputs.push_back(AntiEntropyOutput::CaughtUp { unverified_count });
         }
     }
 
@@ -560,10 +561,14 @@ impl AntiEntropy {
         let question = pass.ask(now, versions);
         self.stats.questions += 1;
         self.request += 1;
-        self.outputs.push_back(AntiEntropyOutput::Ask {
+        self.outputs.push_back(AntiEntropyOutput::PeerRequest {
             to: pass.peer,
             token: question.stretch.first,
-            ask: Ask { request: self.request, epoch: pass.since, kind: AskKind::Compare },
+            ask: PeerRequest {
+                request: self.request,
+                epoch: pass.since,
+                kind: PeerRequestKind::Compare,
+            },
             question: Rc::new(question.encode()),
         });
     }
@@ -574,14 +579,14 @@ impl AntiEntropy {
         let is_behind = self.is_behind();
         let mut next = None;
         for (at, section) in self.sections.iter().enumerate() {
-            let is_lacking = self.is_lacking
+            let is_incomplete = self.is_incomplete
                 && if section.is_to_be_filled(&view) {
                     !section.is_filled(is_behind)
                 } else {
                     is_behind && !section.is_whole(is_behind)
                 };
             for peer in section.peers.iter().filter(|peer| peer.due_at <= now) {
-                let rank = (!is_lacking, peer.due_at, at);
+                let rank = (!is_incomplete, peer.due_at, at);
                 if next.is_none_or(|(before, _)| rank < before) && can_ask(&view, peer.node) {
                     next = Some((rank, peer.node));
                 }
@@ -611,7 +616,7 @@ impl AntiEntropy {
         let (node, begun_at) = (pass.peer, pass.begun_at);
         let Some(view) = self.view.clone() else { return };
         let (is_behind, section) = (self.is_behind(), &mut self.sections[at]);
-        let is_lacking = is_behind || section.is_to_be_filled(&view);
+        let is_incomplete = is_behind || section.is_to_be_filled(&view);
         let peer = section.peers.iter_mut().find(|peer| peer.node == node);
         let peer = peer.expect("the compared peer is in its section");
         peer.refusal = pass.refusal;
@@ -625,22 +630,26 @@ impl AntiEntropy {
             (peer.compared_at, peer.begun_at) = (Some(now), Some(begun_at));
             // The peer may have received missing writes since the request.
             peer.merged = match peer.merged {
-                Merged::Whole => Merged::Whole,
-                _ if is_whole => Merged::Whole,
+                Merged::Complete => Merged::Complete,
+                _ if is_whole => Merged::Complete,
                 _ => Merged::Behind,
             };
             section.recheck_skipped(node, now);
-            if is_lacking && !section.is_whole(is_behind) {
+            if is_incomplete && !section.is_whole(is_behind) {
                 let unsure = section.peers.iter_mut().filter(|it| it.merged == Merged::Behind);
-                unsure.for_each(|it| it.due_at = it.due_at.min(now + TELL));
+                unsure.for_each(|it| it.due_at = it.due_at.min(now + REPORT_INTERVAL));
             }
-            if let Some(at) = &mut self.tell_at {
+            if let Some(at) = &mut self.report_at {
                 // Report immediately when all sections are done, otherwise once per second.
                 let is_done = |it: &Section| match it.is_to_be_filled(&view) {
                     true => it.is_filled(is_behind),
                     false => !is_behind || it.is_whole(is_behind),
                 };
-                *at = if self.sections.iter().all(is_done) { now } else { (*at).min(now + TELL) };
+                *at = if self.sections.iter().all(is_done) {
+                    now
+                } else {
+                    (*at).min(now + REPORT_INTERVAL)
+                };
             }
         } else {
             self.stats.failed += 1;

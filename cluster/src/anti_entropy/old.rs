@@ -18,7 +18,7 @@ use crate::model::{NodeId, Version};
 impl AntiEntropy {
     /// Returns the version up to which peers are trusted about deletions. It is zero unless the
     /// store was replaced or the compared slots are being backfilled.
-    pub(super) fn doubted_through(&self) -> Version {
+    pub(super) fn trusted_deletions_through(&self) -> Version {
         let is_new = self.pass.as_ref().is_some_and(|(at, _)| !self.sections[*at].is_present);
         let view = self.view.as_ref().filter(|_| self.is_behind() || is_new);
         view.map_or(Version::ZERO, |view| view.topology.collection.collected())
@@ -26,10 +26,10 @@ impl AntiEntropy {
 
     /// Returns the version up to which this node, while incomplete, ignores the records of a
     /// recovering peer, because another peer holds those that were not deleted.
-    pub(super) fn passed_over_through(&self) -> Version {
+    pub(super) fn ignored_through(&self) -> Version {
         let view = self.view.as_ref().filter(|view| {
             let section = self.pass.as_ref().map(|(at, _)| &self.sections[*at]);
-            self.is_lacking && section.is_some_and(|section| section.has_sure_peer(view))
+            self.is_incomplete && section.is_some_and(|section| section.has_intact_peer(view))
         });
         view.map_or(Version::ZERO, |view| view.topology.collection.collected())
     }
@@ -40,13 +40,13 @@ impl AntiEntropy {
         let Some((view, (at, _))) = self.view.as_ref().zip(self.pass.as_ref()) else {
             return false;
         };
-        versions.are_damaged() && self.sections[*at].sure_peers(view).all(|sure| sure == peer)
+        versions.are_damaged() && self.sections[*at].intact_peers(view).all(|sure| sure == peer)
     }
 
     /// Returns the version up to which tombstones and expired records can be purged. It is zero
     /// while this node is missing records.
     pub(super) fn collected(&self) -> Version {
-        let view = self.view.as_ref().filter(|_| !self.is_lacking);
+        let view = self.view.as_ref().filter(|_| !self.is_incomplete);
         view.map_or(Version::ZERO, |view| view.topology.collection.collected())
     }
 }

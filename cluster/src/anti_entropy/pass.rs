@@ -21,7 +21,7 @@ use super::digest::{Digest, PART_COUNT, Stretch};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::time::Instant;
 use crate::token::{ShardRange, Token};
-use crate::wire::comparison::{ComparisonAnswer, Own, Question};
+use crate::wire::comparison::{ComparisonReply, ComparisonRequest, Own};
 use crate::wire::message::Reason;
 
 /// Maximum number of keys per digest. They are scanned without yielding.
@@ -36,9 +36,9 @@ pub const NEWER_COUNT_MAX: usize = 2_048;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PassProgress {
     /// The next request can be sent.
-    Asks,
+    Ready,
     /// A reply or a merge is outstanding.
-    Waits,
+    Waiting,
     /// All records are merged. `is_whole` is true if the peer was known to hold every write that it
     /// acknowledged.
     Done { is_whole: bool },
@@ -115,7 +115,7 @@ impl Pass {
             return PassProgress::Failed;
         }
         if self.asked.is_some() {
-            return PassProgress::Waits;
+            return PassProgress::Waiting;
         }
         if self.todo.is_empty() && self.newer_than > Timestamp::ZERO {
             self.newer_than = Timestamp::ZERO;
@@ -123,8 +123,8 @@ impl Pass {
         }
         match (self.todo.is_empty(), self.merging) {
             // Records that are not merged yet would be returned again in the next reply.
-            (_, 1..) => PassProgress::Waits,
-            (false, 0) => PassProgress::Asks,
+            (_, 1..) => PassProgress::Waiting,
+            (false, 0) => PassProgress::Ready,
             (true, 0) => PassProgress::Done { is_whole: self.is_whole },
         }
     }
@@ -134,7 +134,7 @@ impl Pass {
     /// # Panics
     ///
     /// Panics if no range is left or a request is outstanding.
-    pub(super) fn ask(&mut self, now: Instant, versions: &impl Versions) -> Question {
+    pub(super) fn ask(&mut self, now: Instant, versions: &impl Versions) -> ComparisonRequest {
         assert!(self.asked.is_none(), "a pass has at most one outstanding request");
         let Todo { mut stretch, differs } = self.todo.pop().expect("the pass has a range left");
         let mut split = |stretch: &mut Stretch, last: Token| {
@@ -168,7 +168,7 @@ impl Pass {
         };
         self.asked = Some(Todo { stretch, differs });
         self.until = now + self.patience;
-        Question { stretch, newer_than: self.newer_than, own }
+        ComparisonRequest { stretch, newer_than: self.newer_than, own }
     }
 
     /// Handles the peer's reply and returns the number of records to merge. `is_whole` is true if
@@ -178,14 +178,14 @@ impl Pass {
         now: Instant,
         versions: &impl Versions,
         is_whole: bool,
-        answer: &ComparisonAnswer<'_>,
+        answer: &ComparisonReply<'_>,
     ) -> usize {
         let Some(Todo { stretch, .. }) = self.asked.take() else { return 0 };
         self.until = now + self.patience;
         self.is_whole &= is_whole;
         match answer {
-            ComparisonAnswer::Same => {}
-            ComparisonAnswer::Parts(theirs) => {
+            ComparisonReply::Same => {}
+            ComparisonReply::Parts(theirs) => {
                 let own = parts(versions, stretch, self.newer_than);
                 // Push in reverse order, because `todo` is a stack.
                 for at in (0..PART_COUNT).rev() {
@@ -194,11 +194,11 @@ impl Pass {
                     }
                 }
             }
-            ComparisonAnswer::TooMany => {
+            ComparisonReply::TooMany => {
                 let parts = (0..PART_COUNT).rev().filter_map(|at| stretch.part(at));
                 self.todo.extend(parts.map(|stretch| Todo { stretch, differs: false }));
             }
-            ComparisonAnswer::Records(records) => {
+            ComparisonReply::Records(records) => {
                 let rest = records.next.map(|first| Stretch::new(first, stretch.last));
                 match rest {
                     Some(Some(rest)) if rest.first > stretch.first => {
@@ -272,7 +272,7 @@ pub fn compare(
     stretch: Stretch,
     newer_than: Timestamp,
     theirs: Digest,
-) -> ComparisonAnswer<'static> {
+) -> ComparisonReply<'static> {
     let (mut own, mut parts) = (Digest::default(), vec![Digest::default(); PART_COUNT]);
     // The requester's digest covers at most a quarter of this budget. If this node has far more
     // keys, the requester compares smaller ranges instead.
@@ -283,10 +283,10 @@ pub fn compare(
         }
     });
     if next.is_some_and(|next| stretch.contains(next)) {
-        ComparisonAnswer::TooMany
+        ComparisonReply::TooMany
     } else if own == theirs {
-        ComparisonAnswer::Same
+        ComparisonReply::Same
     } else {
-        ComparisonAnswer::Parts(parts)
+        ComparisonReply::Parts(parts)
     }
 }

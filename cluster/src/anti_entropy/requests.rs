@@ -103,7 +103,7 @@ impl AntiEntropy {
             }
         }
         if self.wanted_since.is_none() {
-            self.round.look_at = self.round.look_at.map(|at| at.min(now));
+            self.round.check_at = self.round.check_at.map(|at| at.min(now));
         }
     }
 }

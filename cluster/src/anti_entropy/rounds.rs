@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use super::{AntiEntropy, AntiEntropyOutput, TELL, Versions, before};
+use super::{AntiEntropy, AntiEntropyOutput, REPORT_INTERVAL, Versions, before};
 use crate::model::Timestamp;
 use crate::time::{Instant, Now};
 
@@ -49,7 +49,7 @@ pub(super) struct Round {
     /// All writes up to this timestamp had arrived when the round started.
     floor: Timestamp,
     /// Time of the next check for whether to start comparing or to report.
-    pub(super) look_at: Option<Instant>,
+    pub(super) check_at: Option<Instant>,
     /// True once this round's comparisons have been requested.
     is_active: bool,
     /// Time spent on the comparisons of this round and of the previous round.
@@ -89,7 +89,7 @@ impl AntiEntropy {
                 number,
                 begun_at: now.at,
                 floor: before(now.timestamp(), self.config.drift_max),
-                look_at: Some(now.at + PAUSE_MIN),
+                check_at: Some(now.at + PAUSE_MIN),
                 is_active: false,
                 work: Duration::ZERO,
                 last_work: self.round.work,
@@ -106,9 +106,9 @@ impl AntiEntropy {
     }
 
     /// Starts the round's comparisons when they are due, and reports once all have succeeded.
-    pub(super) fn look_at_round(&mut self, now: Now, versions: &impl Versions) {
+    pub(super) fn advance_round(&mut self, now: Now, versions: &impl Versions) {
         let view = self.view.clone().filter(|view| view.own.is_some());
-        if let Some(view) = view.filter(|_| !self.is_lacking) {
+        if let Some(view) = view.filter(|_| !self.is_incomplete) {
             if !self.round.is_active {
                 let pause =
                     versions.garbage().pause(self.round.last_work, view.topology.members.len());
@@ -124,7 +124,7 @@ impl AntiEntropy {
                 self.outputs.push_back(AntiEntropyOutput::Settled(self.round.number, floor));
             }
         }
-        self.round.look_at = Some(now.at + TELL);
+        self.round.check_at = Some(now.at + REPORT_INTERVAL);
     }
 }
 

@@ -18,7 +18,7 @@ pub(super) enum Merged {
     /// All of the peer's records are merged, but the peer may have been incomplete.
     Behind,
     /// All of the peer's records are merged, and the peer held every write that it acknowledged.
-    Whole,
+    Complete,
 }
 
 /// Another member of a section's current replica set.
@@ -79,8 +79,8 @@ impl Section {
         let count = |merged| self.peers.iter().filter(|peer| peer.merged == merged).count();
         let own = usize::from(self.is_present && !is_behind);
         let is_open = |peer: &Peer| peer.merged == Merged::No && !peer.is_gone;
-        let has_old = !self.has_passed_over || count(Merged::Whole) > 0;
-        own + count(Merged::Whole) >= self.needed || (has_old && !self.peers.iter().any(is_open))
+        let has_old = !self.has_passed_over || count(Merged::Complete) > 0;
+        own + count(Merged::Complete) >= self.needed || (has_old && !self.peers.iter().any(is_open))
     }
 
     /// Returns true if this node has backfilled the section: it is complete and has merged from all
@@ -107,20 +107,20 @@ impl Section {
 
     /// Returns true if a peer with an intact store remains. Such a peer holds exactly the old
     /// records that were not deleted.
-    pub(super) fn has_sure_peer(&self, view: &View) -> bool {
-        self.sure_peers(view).next().is_some()
+    pub(super) fn has_intact_peer(&self, view: &View) -> bool {
+        self.intact_peers(view).next().is_some()
     }
 
     /// Returns the peers whose stores are not known to have lost data.
-    pub(super) fn sure_peers(&self, view: &View) -> impl Iterator<Item = NodeId> {
+    pub(super) fn intact_peers(&self, view: &View) -> impl Iterator<Item = NodeId> {
         let present = self.peers.iter().filter(|peer| !peer.is_gone).map(|peer| peer.node);
         present.filter(|node| !view.is_behind(*node))
     }
 
     /// Repeats the comparisons if old records were ignored and no intact peer remains to provide
     /// them.
-    pub(super) fn look_again(&mut self, view: &View, now: Instant) {
-        if self.has_passed_over && !self.has_sure_peer(view) {
+    pub(super) fn retry_comparisons(&mut self, view: &View, now: Instant) {
+        if self.has_passed_over && !self.has_intact_peer(view) {
             self.has_passed_over = false;
             for peer in &mut self.peers {
                 (peer.merged, peer.due_at) = (Merged::No, now);
@@ -159,8 +159,8 @@ impl Section {
 impl Section {
     /// Returns true if too few peers were known to be complete, so that the section counts as
     /// complete only because no other peers remain.
-    pub(super) fn is_unsure(&self) -> bool {
-        self.peers.iter().filter(|peer| peer.merged == Merged::Whole).count() < self.needed
+    pub(super) fn is_unverified(&self) -> bool {
+        self.peers.iter().filter(|peer| peer.merged == Merged::Complete).count() < self.needed
     }
 }
 
@@ -279,7 +279,7 @@ mod tests {
 
     /// A section is complete once the merged peers together hold every acknowledged write.
     #[test]
-    fn heard_peers_intersect_every_write_quorum() {
+    fn merged_peers_intersect_every_write_quorum() {
         let of_five = |merged: &[Merged]| {
             let shards = [ShardRange::WHOLE];
             let mut section =
@@ -289,13 +289,13 @@ mod tests {
             }
             section.is_whole(true)
         };
-        use Merged::{Behind, No, Whole};
+        use Merged::{Behind, Complete, No};
         // Each write is on three of five replicas. This node may be one of them, so at least two of
         // its four peers have the write, and any three peers include one of those.
-        assert!(!of_five(&[Whole, Whole, No, No]));
-        assert!(of_five(&[Whole, Whole, Whole, No]));
-        assert!(!of_five(&[Whole, Whole, Behind, No]));
-        assert!(of_five(&[Whole, Behind, Behind, Behind]), "there is nothing more to be had");
+        assert!(!of_five(&[Complete, Complete, No, No]));
+        assert!(of_five(&[Complete, Complete, Complete, No]));
+        assert!(!of_five(&[Complete, Complete, Behind, No]));
+        assert!(of_five(&[Complete, Behind, Behind, Behind]), "there is nothing more to be had");
         let alone =
             sections(&view(1, 3, 1), &[ShardRange::WHOLE], Quorums::default(), 256, Instant::ZERO);
         assert!(alone.iter().all(|it| it.is_whole(true)), "there is nobody else");

@@ -9,7 +9,7 @@ use crate::token::Slot;
 use crate::topology::placement::Placement;
 use crate::topology::tests::{member, topology};
 use crate::topology::{Change, Topology};
-use crate::wire::comparison::{AnswerWriter, Own, Question};
+use crate::wire::comparison::{ComparisonReplyWriter, ComparisonRequest, Own};
 
 const CONFIG: Config = Config {
     request_timeout: Duration::from_secs(1),
@@ -22,9 +22,9 @@ const CONFIG: Config = Config {
 
 /// The records of one node. Each token represents one key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Copies(BTreeMap<Token, Version>);
+struct ReplicaData(BTreeMap<Token, Version>);
 
-impl Versions for Copies {
+impl Versions for ReplicaData {
     fn walk_versions(
         &self,
         Stretch { first: from, last: to }: Stretch,
@@ -62,22 +62,27 @@ fn version(at: u64) -> Version {
 }
 
 /// Returns `count` keys spread over the token space.
-fn copies(count: u64) -> Copies {
+fn copies(count: u64) -> ReplicaData {
     let token = |at: u64| Token(at.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-    Copies((0..count).map(|at| (token(at), version(100_000 + at))).collect())
+    ReplicaData((0..count).map(|at| (token(at), version(100_000 + at))).collect())
 }
 
 /// Returns a replica's reply with at most `count` records.
-fn answer(copies: &Copies, question: &Question, count: usize) -> rkyv::util::AlignedVec {
-    let Question { stretch, newer_than, own } = question;
+fn answer(
+    copies: &ReplicaData,
+    question: &ComparisonRequest,
+    count: usize,
+) -> rkyv::util::AlignedVec {
+    let ComparisonRequest { stretch, newer_than, own } = question;
     match own {
         Own::Digest(digest) => {
-            AnswerWriter::digests(&compare(copies, *stretch, *newer_than, *digest)).finish(None)
+            ComparisonReplyWriter::digests(&compare(copies, *stretch, *newer_than, *digest))
+                .finish(None)
         }
         Own::Versions(known) => {
             let gone: Vec<_> =
                 known.iter().filter(|(token, _)| !copies.0.contains_key(token)).copied().collect();
-            let mut writer = AnswerWriter::records(&gone);
+            let mut writer = ComparisonReplyWriter::records(&gone);
             let is_new = |(token, version): &(&Token, &Version)| {
                 version.timestamp > *newer_than && !known.contains(&(**token, **version))
             };
@@ -97,7 +102,7 @@ struct Cluster {
     topology: Topology,
     own: AntiEntropy,
     now: Now,
-    copies: BTreeMap<u16, Copies>,
+    copies: BTreeMap<u16, ReplicaData>,
     bytes: usize,
     /// Members whose replies report that they may be incomplete.
     behind: Vec<u16>,
@@ -111,11 +116,16 @@ struct Cluster {
 
 impl Cluster {
     /// Creates node 1 and its peers with these records.
-    fn new(topology: Topology, copies: &[Copies], opened_at: Timestamp) -> Self {
+    fn new(topology: Topology, copies: &[ReplicaData], opened_at: Timestamp) -> Self {
         Self::told(CONFIG, topology, copies, opened_at)
     }
 
-    fn told(config: Config, topology: Topology, copies: &[Copies], opened_at: Timestamp) -> Self {
+    fn told(
+        config: Config,
+        topology: Topology,
+        copies: &[ReplicaData],
+        opened_at: Timestamp,
+    ) -> Self {
         let own = AntiEntropy::new(config, vec![ShardRange::WHOLE], opened_at, 7);
         let copies = (1..).zip(copies.iter().cloned()).collect();
         let wall = crate::time::WallTime::from_millis(2_000_000);
@@ -150,7 +160,7 @@ impl Cluster {
     /// Runs everything that is due now.
     fn run(&mut self) {
         loop {
-            self.own.go_on(self.now, &self.copies[&self.number]);
+            self.own.advance(self.now, &self.copies[&self.number]);
             let Some(output) = self.own.poll_output() else { return };
             let mut outputs: VecDeque<AntiEntropyOutput> = [output].into();
             while let Some(output) = self.own.poll_output() {
@@ -167,9 +177,9 @@ impl Cluster {
 
     fn perform(&mut self, output: AntiEntropyOutput) {
         match output {
-            AntiEntropyOutput::Ask { to, ask, question, .. } => {
+            AntiEntropyOutput::PeerRequest { to, ask, question, .. } => {
                 let mutation = mutation::access(&question).unwrap();
-                let question = Question::decode(&mutation).unwrap();
+                let question = ComparisonRequest::decode(&mutation).unwrap();
                 let answer = answer(&self.copies[&to.0], &question, 100);
                 self.bytes += mutation.value.unwrap().len() + answer.len();
                 let is_whole = !self.behind.contains(&to.0);
@@ -212,10 +222,13 @@ fn behind(count: u16) -> Topology {
 }
 
 #[test]
-fn empty_node_fills_and_full_asks_little() {
+fn empty_node_recovers_and_resync_is_cheap() {
     let all = copies(20_000);
-    let mut cluster =
-        Cluster::new(behind(3), &[Copies::default(), all.clone(), all.clone()], Timestamp::ZERO);
+    let mut cluster = Cluster::new(
+        behind(3),
+        &[ReplicaData::default(), all.clone(), all.clone()],
+        Timestamp::ZERO,
+    );
     cluster.run();
     assert_eq!(cluster.copies[&1], all);
     assert!(cluster.is_told_whole);
@@ -281,31 +294,31 @@ fn returning_peer_is_compared_after_a_delay() {
     cluster.view(&[]);
     cluster.run();
     assert_eq!(cluster.own.stats().compared, compared, "it is fed first");
-    cluster.pass_time(SETTLE);
+    cluster.pass_time(RECONNECT_DELAY);
     assert_eq!(cluster.copies[&1], cluster.copies[&2]);
 }
 
 /// Two of three replicas acknowledged each write, and this node may have been one of them.
 #[test]
-fn lagging_node_hears_enough_peers() {
+fn recovering_node_merges_from_enough_peers() {
     let all = copies(100);
-    let three = [Copies::default(), all.clone(), all];
+    let three = [ReplicaData::default(), all.clone(), all];
     let mut cluster = Cluster::new(behind(3), &three, Timestamp::ZERO);
     cluster.view(&[3]);
     cluster.run();
     assert_eq!(cluster.copies[&1], cluster.copies[&2]);
     assert!(!cluster.is_told_whole && !cluster.own.is_whole(Token(5)));
     cluster.view(&[]);
-    cluster.pass_time(SETTLE);
+    cluster.pass_time(RECONNECT_DELAY);
     assert!(cluster.is_told_whole && cluster.own.is_whole(Token(5)));
 }
 
 #[test]
-fn lagging_replicas_all_hear_each_other() {
+fn recovery_waits_for_enough_complete_peers() {
     let (mut one, mut other) = (copies(100), copies(100));
     one.0.insert(Token(5), version(7));
     other.0.insert(Token(6), version(8));
-    let five = [Copies::default(), one, other.clone(), other.clone(), other];
+    let five = [ReplicaData::default(), one, other.clone(), other.clone(), other];
     let back = crate::topology::Member { store: 99, ..member(1) };
     let topology = topology(5, 5).after(&Change::Join(back)).unwrap().unwrap();
     let mut cluster = Cluster::new(topology, &five, Timestamp::ZERO);
@@ -315,21 +328,21 @@ fn lagging_replicas_all_hear_each_other() {
     assert!(!cluster.is_told_whole, "one that may know more has not been heard");
     // The incomplete peers have recovered by now, and three complete peers are enough.
     cluster.behind = vec![];
-    cluster.pass_time(TELL);
+    cluster.pass_time(REPORT_INTERVAL);
     assert!(cluster.is_told_whole);
     assert_eq!(cluster.copies[&1].0.len(), 102);
 }
 
 #[test]
-fn silent_peer_is_asked_again_later() {
+fn unresponsive_peer_is_retried_later() {
     let mut cluster =
-        Cluster::new(topology(2, 3), &[Copies::default(), copies(10)], Timestamp::ZERO);
-    cluster.own.go_on(cluster.now, &cluster.copies[&1]);
-    assert!(matches!(cluster.own.poll_output(), Some(AntiEntropyOutput::Ask { .. })));
-    cluster.pass_time(CONFIG.request_timeout * 2 - TELL / 2);
-    assert_eq!(cluster.own.poll_timeout(), Some(cluster.now.at + TELL / 2));
+        Cluster::new(topology(2, 3), &[ReplicaData::default(), copies(10)], Timestamp::ZERO);
+    cluster.own.advance(cluster.now, &cluster.copies[&1]);
+    assert!(matches!(cluster.own.poll_output(), Some(AntiEntropyOutput::PeerRequest { .. })));
+    cluster.pass_time(CONFIG.request_timeout * 2 - REPORT_INTERVAL / 2);
+    assert_eq!(cluster.own.poll_timeout(), Some(cluster.now.at + REPORT_INTERVAL / 2));
     assert_eq!(cluster.own.stats().failed, 0);
-    cluster.pass_time(TELL / 2);
+    cluster.pass_time(REPORT_INTERVAL / 2);
     assert_eq!(cluster.own.stats().failed, 1);
     cluster.pass_time(PAUSE);
     assert_eq!(cluster.copies[&1], cluster.copies[&2]);
@@ -342,21 +355,21 @@ fn round_is_early_only_when_needed() {
         all.0.extend(has_tombstone.then_some((TOMBSTONE, version(1))));
         let mut cluster = Cluster::new(topology(2, 3), &[all.clone(), all], Timestamp::ZERO);
         cluster.run();
-        cluster.pass_time(TELL / 2);
+        cluster.pass_time(REPORT_INTERVAL / 2);
         cluster.topology.epoch += 1;
         cluster.topology.collection.round += 1;
         cluster.view(&[]);
         if is_joined {
             cluster.own.join_round(cluster.now.at);
         }
-        (0..3).for_each(|_| cluster.pass_time(TELL));
+        (0..3).for_each(|_| cluster.pass_time(REPORT_INTERVAL));
         assert_eq!(!cluster.settled.is_empty(), has_tombstone || is_joined);
     }
 }
 
 /// Tombstones are purged after a garbage collection round.
 #[test]
-fn round_ends_when_all_copies_were_compared() {
+fn round_ends_when_all_replicas_were_compared() {
     let all = copies(300);
     let mut cluster =
         Cluster::new(topology(3, 3), &[all.clone(), all.clone(), all], Timestamp::ZERO);
@@ -387,9 +400,9 @@ fn collected(topology: Topology, through: Version) -> Topology {
 
 /// Node 2 has a tombstone, and the last node may have an older value.
 #[test]
-fn full_disk_skips_tombstones_and_looks_again() {
+fn full_disk_skips_tombstones_and_rechecks() {
     let run = |count: u16, has_old_value: bool| {
-        let mut all = vec![Copies([(FULL, version(1))].into()); usize::from(count)];
+        let mut all = vec![ReplicaData([(FULL, version(1))].into()); usize::from(count)];
         all[1].0.insert(TOMBSTONE, version(200));
         all[usize::from(count) - 1].0.extend(has_old_value.then_some((Token(7), version(50))));
         let topology = collected(topology(count, count.try_into().unwrap()), version(100));
@@ -435,7 +448,8 @@ fn lost_tombstone_revives_no_key() {
 #[test]
 fn old_records_need_a_source_knowing_deletions() {
     let all = copies(300);
-    let deleted: Copies = Copies(Slot::all().map(|slot| (slot.first(), version(7))).collect());
+    let deleted: ReplicaData =
+        ReplicaData(Slot::all().map(|slot| (slot.first(), version(7))).collect());
     let mut set_back = all.clone();
     set_back.0.extend(&deleted.0);
     let lost = |topology: &Topology, number| {
@@ -444,13 +458,13 @@ fn old_records_need_a_source_knowing_deletions() {
     };
     let topology = lost(&collected(topology(3, 3), version(8)), 3);
     let topology = topology.after(&Change::Join(member(4))).unwrap().unwrap();
-    let four = [all.clone(), all, set_back, Copies::default()];
+    let four = [all.clone(), all, set_back, ReplicaData::default()];
     let mut cluster = Cluster::new(topology, &four, Timestamp::ZERO);
     cluster.behind = vec![3];
     cluster.number = 4;
     cluster.own = AntiEntropy::new(CONFIG, vec![ShardRange::WHOLE], Timestamp::ZERO, 7);
     cluster.view(&[]);
-    cluster.pass_time(SETTLE * 3);
+    cluster.pass_time(RECONNECT_DELAY * 3);
     let deleted_count =
         |cluster: &Cluster| cluster.copies[&4].0.values().filter(|it| **it == version(7)).count();
     assert!(!cluster.filled.is_empty());
@@ -460,7 +474,7 @@ fn old_records_need_a_source_knowing_deletions() {
     cluster.topology = lost(&lost(&cluster.topology, 1), 2);
     cluster.behind = vec![1, 2, 3];
     cluster.view(&[]);
-    cluster.pass_time(SETTLE * 3);
+    cluster.pass_time(RECONNECT_DELAY * 3);
     assert!(deleted_count(&cluster) > 1_000);
 }
 
@@ -470,7 +484,7 @@ fn fetching_keeps_its_rate_limit() {
     let rate = 100_000;
     let config = Config { rate: Some(rate), ..CONFIG };
     let all = copies(20_000);
-    let all = [Copies::default(), all.clone(), all];
+    let all = [ReplicaData::default(), all.clone(), all];
     let mut cluster = Cluster::told(config, behind(3), &all, Timestamp::ZERO);
     let started = cluster.now.at;
     cluster.run();
@@ -489,24 +503,24 @@ fn fetching_keeps_its_rate_limit() {
 /// replicas have merged from the others. One of those was unreachable, and the next one had already
 /// compared for another reason.
 #[test]
-fn filling_takes_over_from_a_lost_filler() {
+fn next_replica_takes_over_stalled_backfill() {
     let all = copies(1_000);
     let four = [all.clone(), all.clone(), all.clone(), all];
     let mut cluster = Cluster::new(topology(4, 4), &four, Timestamp::ZERO);
     cluster.number = 3;
     cluster.own = AntiEntropy::new(CONFIG, vec![ShardRange::WHOLE], Timestamp::ZERO, 7);
     cluster.view(&[]);
-    cluster.pass_time(SETTLE);
+    cluster.pass_time(RECONNECT_DELAY);
     cluster.topology = cluster.topology.after(&Change::Replicas(3, 0)).unwrap().unwrap();
     cluster.view(&[]);
-    cluster.pass_time(SETTLE);
+    cluster.pass_time(RECONNECT_DELAY);
     // Earlier comparisons are invalidated, but this node is not required to repeat them.
     cluster.topology = cluster.topology.after(&Change::Clear(77, 1)).unwrap().unwrap();
     cluster.view(&[]);
-    cluster.pass_time(SETTLE);
+    cluster.pass_time(RECONNECT_DELAY);
     let count = cluster.filled.len();
     cluster.view(&[1]);
-    cluster.pass_time(SETTLE * 3);
+    cluster.pass_time(RECONNECT_DELAY * 3);
     let first =
         crate::topology::tests::moving(&cluster.topology).find(|(_, next)| *next == [1, 2, 3]);
     let (first, _) = first.expect("all three stay somewhere");
@@ -520,15 +534,15 @@ fn filling_takes_over_from_a_lost_filler() {
 /// records as too new.
 #[test]
 fn lagging_clock_does_not_fake_catching_up() {
-    for clock_trouble in [None, Some(Why::ClockBehind), Some(Why::VersionsAhead)] {
+    for clock_error in [None, Some(Why::ClockBehind), Some(Why::VersionsAhead)] {
         let all = copies(100);
-        let three = [Copies::default(), all.clone(), all];
+        let three = [ReplicaData::default(), all.clone(), all];
         let mut cluster = Cluster::new(behind(3), &three, Timestamp::ZERO);
-        cluster.refuses = Some(clock_trouble);
+        cluster.refuses = Some(clock_error);
         for _ in 0..10 {
-            cluster.pass_time(SETTLE);
+            cluster.pass_time(RECONNECT_DELAY);
         }
-        assert_eq!(cluster.is_told_whole, clock_trouble.is_none());
+        assert_eq!(cluster.is_told_whole, clock_error.is_none());
     }
 }
 
@@ -537,11 +551,11 @@ fn lagging_clock_does_not_fake_catching_up() {
 fn versions_ahead_stop_no_routine_comparison() {
     for (why, does_end) in [(Why::VersionsAhead, true), (Why::ClockBehind, false)] {
         let all = copies(100);
-        let three = [Copies::default(), all.clone(), all];
+        let three = [ReplicaData::default(), all.clone(), all];
         let mut cluster = Cluster::new(topology(3, 3), &three, Timestamp::ZERO);
         cluster.refuses = Some(Some(why));
         for _ in 0..10 {
-            cluster.pass_time(SETTLE);
+            cluster.pass_time(RECONNECT_DELAY);
         }
         assert_eq!(cluster.own.stats().failed == 0, does_end, "{why:?}");
     }

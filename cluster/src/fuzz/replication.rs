@@ -19,7 +19,9 @@ use crate::token::{Slot, Token};
 use crate::topology::placement::Placement;
 use crate::topology::tests::{member, moving, topology};
 use crate::topology::{Change, Member, Topology};
-use crate::wire::message::{self, Ask, AskKind, Lease, Message, Reason, Reply, ReplyKind};
+use crate::wire::message::{
+    self, Lease, Message, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind,
+};
 
 const CONFIG: Config = Config {
     request_timeout: Duration::from_secs(1),
@@ -81,27 +83,27 @@ fn archive(source: &mut Source<'_>, wall: WallTime) -> AlignedVec {
     mutation::encode(&Mutation::new(key, value, version(source, wall)).with_expiry(expires_at))
 }
 
-fn asking(source: &mut Source<'_>, epoch: u64) -> Ask {
+fn asking(source: &mut Source<'_>, epoch: u64) -> PeerRequest {
     let request = source.number();
     let epoch = if source.is_rare(8) { source.number() } else { epoch };
     let kinds = [
-        AskKind::Write,
-        AskKind::Read,
-        AskKind::Prepare,
-        AskKind::Accept,
-        AskKind::Repair,
-        AskKind::Clock,
+        PeerRequestKind::Write,
+        PeerRequestKind::Read,
+        PeerRequestKind::Prepare,
+        PeerRequestKind::Accept,
+        PeerRequestKind::Repair,
+        PeerRequestKind::Clock,
     ];
-    Ask { request, epoch, kind: source.pick(&kinds) }
+    PeerRequest { request, epoch, kind: source.pick(&kinds) }
 }
 
 fn answering(source: &mut Source<'_>, request: u64, wall: WallTime) -> Reply {
     let kind = match source.below(7) {
         0 => ReplyKind::Written { replaced: source.flag() },
-        1 => ReplyKind::Found { is_sure: source.flag() },
-        2 => ReplyKind::Promised { is_sure: source.flag() },
+        1 => ReplyKind::Found { is_in_order: source.flag() },
+        2 => ReplyKind::Promised { is_in_order: source.flag() },
         3 => ReplyKind::Accepted,
-        4 => ReplyKind::Outbid { by: version(source, wall).into() },
+        4 => ReplyKind::Preempted { by: version(source, wall).into() },
         5 => ReplyKind::Clock,
         _ => ReplyKind::Refused { epoch: source.number(), reason: source.pick(&REASONS) },
     };
@@ -207,9 +209,9 @@ fn whatever_a_replica_is_asked(source: &mut Source<'_>) {
             wall,
         };
         let mut body = Vec::new();
-        message::push_ask(asking(source, view.epoch()), &archive(source, wall), &mut body);
+        message::push_request(asking(source, view.epoch()), &archive(source, wall), &mut body);
         on_the_wire(source, &body, |message| {
-            let Message::Ask(ask, mutation) = message else { return };
+            let Message::PeerRequest(ask, mutation) = message else { return };
             let token = view.placement.token(mutation.key);
             let answer = replica.handle(&mut store, &mut clock, &context, ask, token, &mutation);
             let answered = answer.ok().and_then(|answer| answer.reply);
@@ -329,7 +331,7 @@ impl Rig {
 
     /// Executes the coordinator's outputs in order.
     fn drain(&mut self, source: &mut Source<'_>) {
-        let (mut count, mut feeds, mut computes) = (0, VecDeque::new(), VecDeque::new());
+        let (mut count, mut catch_ups, mut computes) = (0, VecDeque::new(), VecDeque::new());
         loop {
             while let Some(output) = self.coordinator.poll_output() {
                 count += 1;
@@ -344,10 +346,10 @@ impl Rig {
                         self.log.push(mutation);
                         assert_eq!(self.log.len() as u64, sequence);
                     }
-                    CoordinatorOutput::CatchUp { peer, from } => feeds.push_back((peer, from)),
+                    CoordinatorOutput::CatchUp { peer, from } => catch_ups.push_back((peer, from)),
                 }
             }
-            if let Some((peer, from)) = feeds.pop_front() {
+            if let Some((peer, from)) = catch_ups.pop_front() {
                 let slice = self.slice(from);
                 self.coordinator.on_log_read(self.now, peer, &slice);
             } else if let Some(op) = computes.pop_front() {

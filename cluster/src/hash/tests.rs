@@ -53,7 +53,7 @@ fn record(value: &[u8], timestamp: u64) -> Mutation<'_> {
 
 /// This encoding is stored on disk and sent to other nodes, so it must not change.
 #[test]
-fn hash_is_encoded_as_ever() {
+fn hash_encoding_is_stable() {
     let mut model =
         Model::from([(b"b".into(), (b"22".into(), None)), (b"a".into(), (b"1".into(), None))]);
     assert_eq!(encode(&model, None), b"\0\x02\0\x03\0\x07\0\x01a1\x01b22");

@@ -191,7 +191,7 @@ pub struct DatagramSeal {
     members: BTreeSet<(MemberId, SocketAddr)>,
     budget: Budget,
     budget_of_members: Budget,
-    budget_of_strangers: Budget,
+    budget_of_unknown: Budget,
     stats: DatagramStats,
 }
 
@@ -228,7 +228,7 @@ impl DatagramSeal {
             members: BTreeSet::new(),
             budget: Budget::default(),
             budget_of_members: Budget::default(),
-            budget_of_strangers: Budget::default(),
+            budget_of_unknown: Budget::default(),
             stats: DatagramStats::default(),
         }
     }
@@ -350,7 +350,9 @@ impl DatagramSeal {
             // The node's own key need not be in its list.
             Trust::Keys(_) if key == local.identity.public() => false,
             Trust::Keys(_) => {
-                trust.judge(key, None, &local.cluster).map_err(|_| DatagramError::Untrusted)?;
+                trust
+                    .verify_peer(key, None, &local.cluster)
+                    .map_err(|_| DatagramError::Untrusted)?;
                 false
             }
             Trust::ClusterKeys { .. } => !sender.is_some_and(|it| it.is_certified),
@@ -363,7 +365,7 @@ impl DatagramSeal {
                 return Err(DatagramError::Untrusted);
             }
             self.spend(key, arrival)?;
-            let judged = trust.judge(key, certificate, &local.cluster);
+            let judged = trust.verify_peer(key, certificate, &local.cluster);
             judged.map_err(|_| DatagramError::Untrusted)?;
         }
         self.spend(key, arrival)?;
@@ -380,7 +382,7 @@ impl DatagramSeal {
         let share = match self.senders.get_mut(&key) {
             Some(sender) if is_member || sender.address == from => &mut sender.budget,
             None if is_member => &mut self.budget_of_members,
-            _ => &mut self.budget_of_strangers,
+            _ => &mut self.budget_of_unknown,
         };
         let may = share.spend(wall, VERIFICATIONS_PER_SENDER)
             && self.budget.spend(wall, VERIFICATIONS_PER_SECOND);
@@ -399,7 +401,7 @@ impl DatagramSeal {
                 sender.window.mark(sequence);
             } else {
                 assert!(sender.is_silent(wall), "only an idle sender's window is reset");
-                sender.window = Window::starting_anew_at(sequence);
+                sender.window = Window::restarted_at(sequence);
             }
             sender.heard_at = sender.heard_at.max(wall);
             sender.is_certified = true;

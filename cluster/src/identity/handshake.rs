@@ -225,7 +225,7 @@ fn answer(
     if !rest.is_empty() {
         return Err(Refusal::Malformed);
     }
-    judge(local, &hello, target, &peer)?;
+    verify_peer(local, &hello, target, &peer)?;
     let (secret, mut message) = introduce(local, Kind::Responder, hello, random, target);
     let transcript = transcript(bytes, &message);
     if local.security.is_signing() {
@@ -245,7 +245,7 @@ fn prove(
 ) -> Result<Step, Refusal> {
     let (peer, rest) = Introduction::decode(Kind::Responder, bytes)?;
     let signature = take_signature(peer.mode, rest)?;
-    judge(local, hello, target, &peer)?;
+    verify_peer(local, hello, target, &peer)?;
     let transcript = transcript(introduction, &bytes[..bytes.len() - rest.len()]);
     let mode = local.security.mode();
     let Some(signature) = signature else {
@@ -287,7 +287,12 @@ fn finish(
 }
 
 /// Validates the peer's introduction. The most expensive check comes last.
-fn judge(local: &Local, hello: &Hello, target: u16, peer: &Introduction) -> Result<(), Refusal> {
+fn verify_peer(
+    local: &Local,
+    hello: &Hello,
+    target: u16,
+    peer: &Introduction,
+) -> Result<(), Refusal> {
     if peer.cluster != local.cluster {
         return Err(Refusal::OtherCluster { name: peer.cluster.clone() });
     }
@@ -303,7 +308,7 @@ fn judge(local: &Local, hello: &Hello, target: u16, peer: &Introduction) -> Resu
     }
     if let Security::Sign(trust) = &local.security {
         trust
-            .judge(peer.key, peer.certificate, &local.cluster)
+            .verify_peer(peer.key, peer.certificate, &local.cluster)
             .map_err(|distrust| Refusal::of_distrust(distrust, peer.key))?;
     }
     let cluster_id = peer.hello.cluster_id;

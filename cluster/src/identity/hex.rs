@@ -39,7 +39,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn bytes_come_back(bytes: [u8; 5]) {
+        fn bytes_round_trip(bytes: [u8; 5]) {
             prop_assert_eq!(decode(&encode(&bytes)), Some(bytes));
             prop_assert_eq!(decode(&encode(&bytes).to_uppercase()), Some(bytes));
         }

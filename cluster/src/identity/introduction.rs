@@ -280,7 +280,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn introduction_comes_back(
+        fn introduction_round_trips(
             mode in proptest::sample::select(&MODES[..]),
             ip: IpAddr,
             port: u16,
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn another_version_is_told_from_damage() {
+    fn version_mismatch_is_distinguished_from_corruption() {
         let mut bytes = introduction(Mode::Signed, "[::1]:1".parse().unwrap(), "blue").encode();
         bytes[2] = 9;
         let found = Introduction::decode(Kind::Initiator, &bytes);

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn public_key_comes_back_from_its_text() {
+    fn public_key_round_trips_as_text() {
         let public = Identity::from_secret([8; 32]).public();
         assert_eq!(public.to_string().parse(), Ok(public));
         assert_eq!("".parse::<PublicKey>(), Err(KeyError));
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn only_owner_signs_and_only_what_was_signed() {
+    fn signature_binds_key_and_digest() {
         let (identity, other) = (Identity::from_secret([1; 32]), Identity::from_secret([2; 32]));
         let signature = identity.sign(&[9; 32]);
         assert!(identity.public().has_signed(&[9; 32], &signature));

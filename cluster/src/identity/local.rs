@@ -75,7 +75,7 @@ mod tests {
     use crate::identity::Certificate;
 
     #[test]
-    fn names_that_would_disturb_a_log_are_none() {
+    fn cluster_name_must_be_printable_ascii() {
         for name in ["a", "blue", "prod/eu-1", &"x".repeat(64)] {
             assert!(is_cluster_name(name), "{name}");
         }

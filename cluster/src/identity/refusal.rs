@@ -6,7 +6,7 @@
 
 use super::introduction::{self, DecodeError, VERSION};
 use super::public_key::PublicKey;
-use super::trust::Distrust;
+use super::trust::TrustError;
 
 /// The reason why a handshake failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -189,11 +189,11 @@ impl Refusal {
         })
     }
 
-    pub(super) const fn of_distrust(distrust: Distrust, key: PublicKey) -> Self {
+    pub(super) const fn of_distrust(distrust: TrustError, key: PublicKey) -> Self {
         match distrust {
-            Distrust::NotListed => Self::Untrusted(key),
-            Distrust::NoCertificate => Self::NoCertificate(key),
-            Distrust::BadCertificate => Self::BadCertificate(key),
+            TrustError::NotListed => Self::Untrusted(key),
+            TrustError::NoCertificate => Self::NoCertificate(key),
+            TrustError::BadCertificate => Self::BadCertificate(key),
         }
     }
 }
@@ -212,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_end_hears_the_reason() {
+    fn peer_decodes_the_reason() {
         let key = PublicKey([1; 32]);
         let told = [
             (Refusal::Version { version: 9 }, Reason::Version { version: VERSION }),

@@ -55,7 +55,7 @@ impl Mode {
 
 /// The reason why a key is not trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Distrust {
+pub(super) enum TrustError {
     NotListed,
     NoCertificate,
     BadCertificate,
@@ -71,7 +71,7 @@ impl Security {
     /// Returns true if a cluster key that was trusted `before` is no longer trusted. Peers
     /// certified by that key must then authenticate again.
     #[must_use]
-    pub fn is_without_a_key_of(&self, before: &Self) -> bool {
+    pub fn has_dropped_key_from(&self, before: &Self) -> bool {
         match (before, self) {
             (
                 Self::Sign(Trust::ClusterKeys { keys: before, .. }),
@@ -101,19 +101,19 @@ impl Security {
 impl Trust {
     /// Checks whether a key is trusted. Verifies a signature only if trust is based on cluster keys
     /// and a certificate was sent.
-    pub(super) fn judge(
+    pub(super) fn verify_peer(
         &self,
         key: PublicKey,
         certificate: Option<Certificate>,
         cluster: &str,
-    ) -> Result<(), Distrust> {
+    ) -> Result<(), TrustError> {
         match self {
             Self::Keys(trusted) if trusted.contains(&key) => Ok(()),
-            Self::Keys(_) => Err(Distrust::NotListed),
+            Self::Keys(_) => Err(TrustError::NotListed),
             Self::ClusterKeys { keys, .. } => {
-                let certificate = certificate.ok_or(Distrust::NoCertificate)?;
+                let certificate = certificate.ok_or(TrustError::NoCertificate)?;
                 let is_good = keys.iter().any(|it| certificate.certifies(*it, key, cluster));
-                if is_good { Ok(()) } else { Err(Distrust::BadCertificate) }
+                if is_good { Ok(()) } else { Err(TrustError::BadCertificate) }
             }
         }
     }
@@ -133,9 +133,12 @@ mod tests {
     fn trust_list_ignores_certificates() {
         let certificate = Certificate::issue(&identity(9), identity(3).public(), "blue");
         let trust = Trust::Keys(vec![identity(1).public(), identity(2).public()]);
-        assert_eq!(trust.judge(identity(2).public(), None, "blue"), Ok(()));
-        let stranger = identity(3).public();
-        assert_eq!(trust.judge(stranger, Some(certificate), "blue"), Err(Distrust::NotListed));
+        assert_eq!(trust.verify_peer(identity(2).public(), None, "blue"), Ok(()));
+        let untrusted = identity(3).public();
+        assert_eq!(
+            trust.verify_peer(untrusted, Some(certificate), "blue"),
+            Err(TrustError::NotListed)
+        );
     }
 
     /// A cluster key trusts the nodes that it has certified for this cluster.
@@ -144,24 +147,33 @@ mod tests {
         let (cluster_key, node) = (identity(9), identity(1).public());
         let certificate = Certificate::issue(&cluster_key, node, "blue");
         let trust = Trust::ClusterKeys { keys: vec![cluster_key.public()], certificate };
-        assert_eq!(trust.judge(node, Some(certificate), "blue"), Ok(()));
-        assert_eq!(trust.judge(node, None, "blue"), Err(Distrust::NoCertificate));
-        assert_eq!(trust.judge(node, Some(certificate), "red"), Err(Distrust::BadCertificate));
-        let stranger = identity(2).public();
-        assert_eq!(trust.judge(stranger, Some(certificate), "blue"), Err(Distrust::BadCertificate));
-        let forged = Certificate::issue(&identity(2), stranger, "blue");
-        assert_eq!(trust.judge(stranger, Some(forged), "blue"), Err(Distrust::BadCertificate));
+        assert_eq!(trust.verify_peer(node, Some(certificate), "blue"), Ok(()));
+        assert_eq!(trust.verify_peer(node, None, "blue"), Err(TrustError::NoCertificate));
+        assert_eq!(
+            trust.verify_peer(node, Some(certificate), "red"),
+            Err(TrustError::BadCertificate)
+        );
+        let untrusted = identity(2).public();
+        assert_eq!(
+            trust.verify_peer(untrusted, Some(certificate), "blue"),
+            Err(TrustError::BadCertificate)
+        );
+        let forged = Certificate::issue(&identity(2), untrusted, "blue");
+        assert_eq!(
+            trust.verify_peer(untrusted, Some(forged), "blue"),
+            Err(TrustError::BadCertificate)
+        );
     }
 
     #[test]
-    fn cluster_keys_count_alike_while_one_replaces_another() {
+    fn both_cluster_keys_are_trusted_during_rotation() {
         let node = identity(1).public();
         let [old, new] = [8, 9].map(|seed| Certificate::issue(&identity(seed), node, "blue"));
         let keys = vec![identity(8).public(), identity(9).public()];
         let trust = Trust::ClusterKeys { keys, certificate: old };
-        assert_eq!(trust.judge(node, Some(old), "blue"), Ok(()));
-        assert_eq!(trust.judge(node, Some(new), "blue"), Ok(()));
+        assert_eq!(trust.verify_peer(node, Some(old), "blue"), Ok(()));
+        assert_eq!(trust.verify_peer(node, Some(new), "blue"), Ok(()));
         let trust = Trust::ClusterKeys { keys: vec![identity(9).public()], certificate: new };
-        assert_eq!(trust.judge(node, Some(old), "blue"), Err(Distrust::BadCertificate));
+        assert_eq!(trust.verify_peer(node, Some(old), "blue"), Err(TrustError::BadCertificate));
     }
 }

@@ -24,7 +24,7 @@ impl Window {
     /// Creates a window for a sender whose earlier datagrams are too old to be replayed. They could
     /// become acceptable again if this node's clock is set back, so all numbers in the new window
     /// count as seen.
-    pub(super) const fn starting_anew_at(sequence: u64) -> Self {
+    pub(super) const fn restarted_at(sequence: u64) -> Self {
         Self { newest: sequence, seen: u64::MAX }
     }
 
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn edges_of_window_are_where_they_should_be() {
+    fn window_boundaries_are_exact() {
         let mut window = Window::starting_at(100);
         assert!(!window.is_new(100));
         assert!(window.is_new(100 - 63));

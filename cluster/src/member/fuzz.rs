@@ -5,7 +5,7 @@ use super::*;
 use crate::fuzz::{self, Source};
 use crate::swim::fuzz::{address, machine, packet_of};
 use crate::time::WallTime;
-use crate::topology::agreement::fuzz::{
+use crate::topology::consensus::fuzz::{
     Known, address as member_address, answer_on_the_wire, change, own as topology_own,
     request_on_the_wire,
 };
@@ -20,8 +20,8 @@ struct Rig {
     member: Member,
     known: Known,
     now: Now,
-    open: BTreeSet<Via>,
-    surveys: Vec<Via>,
+    open: BTreeSet<ReplyTo>,
+    surveys: Vec<ReplyTo>,
     via_count: u64,
     is_keeping: bool,
 }
@@ -31,9 +31,9 @@ impl Rig {
         let number = 1 + source.byte() % 4;
         let now = Now::new(Instant::ZERO, WallTime::from_millis(1_000_000));
         let own = topology_own(source);
-        let agreement = Agreement::new(own, None, 7, 1, now.at).unwrap();
+        let consensus = Consensus::new(own, None, 7, 1, now.at).unwrap();
         let config = Config { evict_after: source.flag().then_some(Duration::from_secs(1)) };
-        let member = Member::new(now, machine(number), agreement, config);
+        let member = Member::new(now, machine(number), consensus, config);
         let (known, open, surveys) = (Known::default(), BTreeSet::new(), Vec::new());
         let mut rig = Self { member, known, now, open, surveys, via_count: 0, is_keeping: false };
         rig.drain();
@@ -43,7 +43,7 @@ impl Rig {
     fn step(&mut self, source: &mut Source<'_>) {
         if self.is_keeping && !source.is_rare(4) {
             self.is_keeping = false;
-            self.member.handle(self.now, Input::Kept);
+            self.member.handle(self.now, Input::Persisted);
             self.drain();
         }
         self.now.at = self.now.at + source.pause();
@@ -64,16 +64,16 @@ impl Rig {
             6 | 7 => {
                 let Some(request) = request_on_the_wire(source, &self.known) else { return };
                 self.via_count += 1;
-                self.open.insert(Via(self.via_count));
-                Input::Request(Via(self.via_count), sender(source), request)
+                self.open.insert(ReplyTo(self.via_count));
+                Input::Request(ReplyTo(self.via_count), sender(source), request)
             }
             8 | 9 => {
                 let Some(answer) = answer_on_the_wire(source, &self.known) else { return };
-                Input::Answer(member_address(source), sender(source), answer)
+                Input::Response(member_address(source), sender(source), answer)
             }
             10 => {
-                let via = self.surveys.pop().unwrap_or_else(|| Via(source.number()));
-                Input::Surveyed(via, Survey { is_empty: source.flag(), latest: 0 })
+                let reply_to = self.surveys.pop().unwrap_or_else(|| ReplyTo(source.number()));
+                Input::Surveyed(reply_to, Survey { is_empty: source.flag(), latest: 0 })
             }
             11 => Input::ChangeRequest(Tag(source.number()), change(source)),
             12 => Input::Heard(address(source), Epoch(source.number())),
@@ -91,13 +91,13 @@ impl Rig {
             count += 1;
             assert!(count <= 2_000, "one event leads to so much");
             match output {
-                MemberOutput::Ask(_, request) => self.known.note(&request),
-                MemberOutput::Answer(via, _) => {
-                    assert!(self.open.remove(&via), "it is answered once");
+                MemberOutput::PeerRequest(_, request) => self.known.note(&request),
+                MemberOutput::Response(reply_to, _) => {
+                    assert!(self.open.remove(&reply_to), "it is answered once");
                 }
-                MemberOutput::Survey(via) => self.surveys.push(via),
+                MemberOutput::Survey(reply_to) => self.surveys.push(reply_to),
                 MemberOutput::Installed(topology) => self.known.note_topology(&topology),
-                MemberOutput::Keep(_) => {
+                MemberOutput::Persist(_) => {
                     assert!(!self.is_keeping, "one thing is kept at a time");
                     self.is_keeping = true;
                 }

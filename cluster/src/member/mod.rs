@@ -1,5 +1,5 @@
 //! A node's membership: composes failure detection ([`swim`]) and topology consensus
-//! ([`agreement`]).
+//! ([`consensus`]).
 //!
 //! ```text
 //!   datagrams, exchanges ---> Swim -------- a newer epoch ------+
@@ -19,41 +19,41 @@
 //! counts only for its sender.
 //!
 //! The node keeps serving clients while state is written to disk. Outputs that depend on the write
-//! are held until it completes ([`Input::Kept`]). Datagrams and exchanges are not held, because
+//! are held until it completes ([`Input::Persisted`]). Datagrams and exchanges are not held, because
 //! they promise nothing.
 
+mod addresses;
 #[cfg(test)]
 mod fuzz;
 mod requests;
 #[cfg(test)]
 mod tests;
-mod whereabouts;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use self::whereabouts::Whereabouts;
+use self::addresses::AddressBook;
 use crate::identity::Sender;
 use crate::model::MemberId;
 use crate::replication::ReplicaState;
 use crate::state::{ClusterState, Survey};
 use crate::swim::{self, Swim, SwimOutput};
 use crate::time::{Instant, Now};
-use crate::topology::agreement::{
-    self, Agreement, AgreementOutput, Answer, Failure, Request, Tag, Via,
-};
 use crate::topology::collection::Settled;
+use crate::topology::consensus::{
+    self, Consensus, ConsensusOutput, Failure, ReplyTo, Request, Response, Tag,
+};
 use crate::topology::placement::Placement;
 use crate::topology::slots::Filled;
 use crate::topology::{self, Change, Epoch, Refusal, Topology, is_nowhere};
 
 /// Time for which a member is presumed alive if it has not been heard from since this node started
 /// or since the member joined. One round trip establishes whether it is reachable.
-const UNHEARD: Duration = Duration::from_secs(3);
+const PRESUMED_ALIVE_TIME: Duration = Duration::from_secs(3);
 /// Interval between checks for members to evict.
-const LOOK: Duration = Duration::from_secs(5);
+const EVICTION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Settings of the membership state machine.
 #[derive(Clone, Copy, Debug, Default)]
@@ -64,15 +64,15 @@ pub struct Config {
 }
 
 /// The reply address for this node's requests to itself.
-const VIA_OWN: Via = Via(0);
+const VIA_OWN: ReplyTo = ReplyTo(0);
 
 /// An input event for the state machine.
 #[derive(Debug)]
 pub enum Input<'a> {
     /// The deadline returned by [`Member::poll_timeout`] has passed.
     Timeout,
-    /// The bytes of [`MemberOutput::Keep`] are durable.
-    Kept,
+    /// The bytes of [`MemberOutput::Persist`] are durable.
+    Persisted,
     /// A datagram arrived. Its signature has been removed.
     Datagram {
         /// The sender's address, to which replies are sent.
@@ -91,13 +91,13 @@ pub enum Input<'a> {
     },
     /// Any other frame from this member arrived on a link that its control core serves.
     HeardByLink(MemberId),
-    /// Another node's topology request. The reply address must be neither [`Via`] 0 nor
-    /// [`Via::OWN_SURVEY`].
-    Request(Via, Sender, Request),
+    /// Another node's topology request. The reply address must be neither [`ReplyTo`] 0 nor
+    /// [`ReplyTo::OWN_SURVEY`].
+    Request(ReplyTo, Sender, Request),
     /// A reply from the node at this address.
-    Answer(SocketAddr, Sender, Answer),
+    Response(SocketAddr, Sender, Response),
     /// The result of [`MemberOutput::Survey`], sent after every core has stopped accepting writes.
-    Surveyed(Via, Survey),
+    Surveyed(ReplyTo, Survey),
     /// Propose a topology change.
     ChangeRequest(Tag, Change),
     /// Like [`Input::ChangeRequest`], but proceed even if the change loses acknowledged writes: see
@@ -140,9 +140,9 @@ const HELD_COUNT_MAX: usize = 1_024;
 /// An action for the driver. Actions must be executed in order.
 #[derive(Clone, Debug)]
 pub enum MemberOutput {
-    /// Durably replace the persisted state with these bytes, then send [`Input::Kept`]. Outputs
+    /// Durably replace the persisted state with these bytes, then send [`Input::Persisted`]. Outputs
     /// that depend on them are held until then.
-    Keep(Vec<u8>),
+    Persist(Vec<u8>),
     /// Send a datagram.
     Datagram {
         /// Address of the receiver.
@@ -158,11 +158,11 @@ pub enum MemberOutput {
         bytes: Vec<u8>,
     },
     /// Send a request to another node.
-    Ask(SocketAddr, Request),
+    PeerRequest(SocketAddr, Request),
     /// Send a reply.
-    Answer(Via, Answer),
+    Response(ReplyTo, Response),
     /// Send [`Input::Surveyed`] once all cores have stopped accepting writes.
-    Survey(Via),
+    Survey(ReplyTo),
     /// The new cluster state.
     State(ClusterState),
     /// A topology was installed. The next state contains it.
@@ -187,10 +187,10 @@ pub enum MemberOutput {
 /// The membership state machine of one node.
 pub struct Member {
     swim: Swim,
-    agreement: Agreement,
+    consensus: Consensus,
     /// The latest installed topology, exactly as it was chosen.
     agreed: Option<Arc<Topology>>,
-    whereabouts: Whereabouts,
+    addresses: AddressBook,
     /// The most recently built state. Its output may still be held for the disk.
     state: Option<ClusterState>,
     /// The most recent state that the driver has polled.
@@ -207,11 +207,11 @@ pub struct Member {
     /// Unreachable members, with the time at which they became unreachable.
     silent: BTreeMap<MemberId, Instant>,
     /// Time at which the next member that was never heard from stops being presumed alive.
-    unheard_until: Option<Instant>,
+    presumed_alive_until: Option<Instant>,
     /// Time of the next check for members to evict.
-    look_at: Option<Instant>,
+    check_at: Option<Instant>,
     /// The last reported reason why this node is not admitted.
-    told_refusal: Option<Refusal>,
+    reported_refusal: Option<Refusal>,
     /// The next timeout of [`Swim`], cached because it is expensive to compute.
     swim_due: Option<Instant>,
     /// Cores that have caught up.
@@ -241,14 +241,14 @@ impl MemberOutput {
 impl Member {
     /// Composes the two state machines at startup. Outputs may be available immediately.
     #[must_use]
-    pub fn new(now: Now, swim: Swim, agreement: Agreement, config: Config) -> Self {
+    pub fn new(now: Now, swim: Swim, consensus: Consensus, config: Config) -> Self {
         let mut machine = Self {
-            new_members: Some(agreement.own().seeds.clone()),
+            new_members: Some(consensus.own().seeds.clone()),
             swim_due: swim.poll_timeout(),
             swim,
-            agreement,
+            consensus,
             agreed: None,
-            whereabouts: Whereabouts::default(),
+            addresses: AddressBook::default(),
             state: None,
             told: None,
             new_epoch: None,
@@ -256,9 +256,9 @@ impl Member {
             gone: BTreeSet::new(),
             config,
             silent: BTreeMap::new(),
-            unheard_until: None,
-            look_at: config.evict_after.map(|_| now.at + LOOK),
-            told_refusal: None,
+            presumed_alive_until: None,
+            check_at: config.evict_after.map(|_| now.at + EVICTION_CHECK_INTERVAL),
+            reported_refusal: None,
             whole: BTreeSet::new(),
             settled: BTreeMap::new(),
             outputs: VecDeque::new(),
@@ -279,43 +279,45 @@ impl Member {
         assert!(self.outputs.is_empty(), "outputs are polled before the next input");
         match input {
             Input::Timeout => self.handle_timeout(now),
-            Input::Kept => self.on_kept(),
+            Input::Persisted => self.on_persisted(),
             Input::Datagram { from, sender, bytes } => {
-                self.tell_swim(now, swim::Input::Datagram { from, sender, bytes });
+                self.send_to_swim(now, swim::Input::Datagram { from, sender, bytes });
             }
             Input::Exchange { sender, bytes } => {
-                self.tell_swim(now, swim::Input::Exchange { sender, bytes });
+                self.send_to_swim(now, swim::Input::Exchange { sender, bytes });
             }
-            Input::HeardByLink(id) => self.tell_swim(now, swim::Input::HeardByLink(id)),
+            Input::HeardByLink(id) => self.send_to_swim(now, swim::Input::HeardByLink(id)),
             Input::DuplicateIdentity(address) => {
-                self.tell_swim(now, swim::Input::DuplicateIdentity(address));
+                self.send_to_swim(now, swim::Input::DuplicateIdentity(address));
             }
-            Input::Leave => self.tell_swim(now, swim::Input::Leave),
+            Input::Leave => self.send_to_swim(now, swim::Input::Leave),
             Input::Seeds(seeds) => self.on_seeds(now, seeds),
-            Input::Request(via, sender, request) => self.on_request(now, via, sender, request),
-            Input::Answer(from, sender, answer) => {
+            Input::Request(reply_to, sender, request) => {
+                self.on_request(now, reply_to, sender, request)
+            }
+            Input::Response(from, sender, answer) => {
                 if answer.may_come_from(sender) {
-                    self.tell_agreement(now, agreement::Input::Answer(from, answer));
+                    self.send_to_consensus(now, consensus::Input::Response(from, answer));
                 }
             }
             Input::Heard(from, epoch) => {
-                self.tell_agreement(now, agreement::Input::Heard(from, epoch));
+                self.send_to_consensus(now, consensus::Input::Heard(from, epoch));
             }
-            Input::Surveyed(via, survey) => {
-                self.tell_agreement(now, agreement::Input::Surveyed(via, survey));
+            Input::Surveyed(reply_to, survey) => {
+                self.send_to_consensus(now, consensus::Input::Surveyed(reply_to, survey));
             }
             Input::ChangeRequest(tag, change) => {
-                self.tell_agreement(now, agreement::Input::ChangeRequest(tag, change));
+                self.send_to_consensus(now, consensus::Input::ChangeRequest(tag, change));
             }
             Input::ChangeRequestWithLoss(tag, change) => {
-                self.tell_agreement(now, agreement::Input::ChangeRequestWithLoss(tag, change));
+                self.send_to_consensus(now, consensus::Input::ChangeRequestWithLoss(tag, change));
             }
             Input::DataLossSuspected(store) => {
                 self.whole.clear();
-                self.agreement.on_data_loss_suspected(now.at, store);
+                self.consensus.on_data_loss_suspected(now.at, store);
             }
             Input::CaughtUp { core, core_count } => self.on_caught_up(now, core, core_count),
-            Input::Filled(filled) => self.tell_agreement(now, agreement::Input::Filled(filled)),
+            Input::Filled(filled) => self.send_to_consensus(now, consensus::Input::Filled(filled)),
             Input::Settled { core, core_count, settled } => {
                 self.on_settled(now, core, core_count, settled);
             }
@@ -332,7 +334,7 @@ impl Member {
                 Some(held) if output.depends_on_disk() => held.push_back(output),
                 Some(_) => self.outputs.push_back(output),
                 None => {
-                    self.held = matches!(output, MemberOutput::Keep(_)).then(VecDeque::new);
+                    self.held = matches!(output, MemberOutput::Persist(_)).then(VecDeque::new);
                     self.outputs.push_back(output);
                 }
             }
@@ -341,8 +343,8 @@ impl Member {
 
     /// Releases the held outputs up to the next write. Of several queued writes, only the last is
     /// performed, because it supersedes the others.
-    fn on_kept(&mut self) {
-        let is_keep = |output: &MemberOutput| matches!(output, MemberOutput::Keep(_));
+    fn on_persisted(&mut self) {
+        let is_keep = |output: &MemberOutput| matches!(output, MemberOutput::Persist(_));
         let mut held = self.held.take().expect("outputs are held during a write");
         if let Some(first) = held.iter().position(is_keep) {
             let last = held.iter().rposition(is_keep).expect("a write is among the held outputs");
@@ -362,8 +364,8 @@ impl Member {
 
     /// Proposes to evict a member that has been unreachable for too long. Only the first live voter
     /// does this.
-    fn evict_silent(&mut self, now: Now) {
-        self.look_at = self.config.evict_after.map(|_| now.at + LOOK);
+    fn evict_unreachable(&mut self, now: Now) {
+        self.check_at = self.config.evict_after.map(|_| now.at + EVICTION_CHECK_INTERVAL);
         let Some((after, state)) = self.config.evict_after.zip(self.state.as_ref()) else { return };
         let topology = &state.topology;
         let first = topology.voters().find(|node| state.alive.contains(node));
@@ -379,7 +381,7 @@ impl Member {
         };
         let change = change.filter(is_possible);
         if let Some(change) = change {
-            self.tell_agreement(now, agreement::Input::Want(change));
+            self.send_to_consensus(now, consensus::Input::Propose(change));
         }
     }
 
@@ -395,8 +397,11 @@ impl Member {
     /// Returns the time at which [`Input::Timeout`] is due.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let agreement = self.agreement.poll_timeout();
-        [self.swim_due, agreement, self.look_at, self.unheard_until].into_iter().flatten().min()
+        let consensus = self.consensus.poll_timeout();
+        [self.swim_due, consensus, self.check_at, self.presumed_alive_until]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns the durable cluster state, or `None` without a topology. A machine whose member is
@@ -415,33 +420,33 @@ impl Member {
     /// Returns true while this node listens for an existing cluster before bootstrapping one.
     #[must_use]
     pub fn is_listening(&self) -> bool {
-        self.agreement.is_listening()
+        self.consensus.is_listening()
     }
 
     /// Returns the last reason why this node was refused admission, or `None` once it is a member.
     #[must_use]
     pub fn refusal(&self) -> Option<Refusal> {
-        self.told_refusal.filter(|_| self.agreement.must_join())
+        self.reported_refusal.filter(|_| self.consensus.must_join())
     }
 
     /// Returns true while the node accepts no writes because the topology is changing.
     #[must_use]
     pub fn is_frozen(&self) -> bool {
-        self.agreement.is_frozen()
+        self.consensus.is_frozen()
     }
 
     /// Returns true while the node keeps trying its seeds, because no majority is known to be live
     /// or it has not been admitted.
     #[must_use]
     pub fn needs_seeds(&self) -> bool {
-        self.agreement.must_join() || self.swim.is_seeking()
+        self.consensus.must_join() || self.swim.needs_contact()
     }
 
     fn on_caught_up(&mut self, now: Now, core: usize, core_count: usize) {
         assert!(core < core_count);
         self.whole.insert(core);
         if self.whole.len() == core_count {
-            self.tell_agreement(now, agreement::Input::CaughtUp);
+            self.send_to_consensus(now, consensus::Input::CaughtUp);
         }
     }
 
@@ -452,47 +457,47 @@ impl Member {
         if self.settled.len() == core_count {
             let is_alone = self.state.as_ref().is_some_and(|it| it.topology.members.len() == 1);
             let floor = Settled::of_all(self.settled.values().copied(), is_alone);
-            self.tell_agreement(now, agreement::Input::Settled(settled.round, floor));
+            self.send_to_consensus(now, consensus::Input::Settled(settled.round, floor));
         } else if self.state.as_ref().is_some_and(|state| !state.is_collecting) {
-            self.tell_again(now);
+            self.republish_state(now);
         }
     }
 
     fn handle_timeout(&mut self, now: Now) {
         if self.swim_due.is_some_and(|at| at <= now.at) {
-            self.tell_swim(now, swim::Input::Timeout);
+            self.send_to_swim(now, swim::Input::Timeout);
         }
         self.drain(now);
-        if self.agreement.poll_timeout().is_some_and(|at| at <= now.at) {
-            self.tell_agreement(now, agreement::Input::Timeout);
+        if self.consensus.poll_timeout().is_some_and(|at| at <= now.at) {
+            self.send_to_consensus(now, consensus::Input::Timeout);
         }
-        if self.unheard_until.is_some_and(|at| at <= now.at) {
-            self.tell_again(now);
+        if self.presumed_alive_until.is_some_and(|at| at <= now.at) {
+            self.republish_state(now);
         }
-        if self.look_at.is_some_and(|at| at <= now.at) {
-            self.evict_silent(now);
+        if self.check_at.is_some_and(|at| at <= now.at) {
+            self.evict_unreachable(now);
         }
     }
 
-    fn tell_swim(&mut self, now: Now, input: swim::Input<'_>) {
+    fn send_to_swim(&mut self, now: Now, input: swim::Input<'_>) {
         self.swim.handle(now.at, input);
         self.swim_due = self.swim.poll_timeout();
     }
 
-    fn tell_agreement(&mut self, now: Now, input: agreement::Input) {
-        self.agreement.handle(now.at, now.wall, input);
+    fn send_to_consensus(&mut self, now: Now, input: consensus::Input) {
+        self.consensus.handle(now.at, now.wall, input);
     }
 
     /// Passes each state machine's outputs to the other until none remain.
     fn drain(&mut self, now: Now) {
         loop {
             self.drain_swim(now);
-            self.drain_agreement(now);
+            self.drain_consensus(now);
             if let Some(epoch) = self.new_epoch.take() {
                 let member_count = self.agreed.as_ref().map_or(0, |it| it.members.len());
-                self.tell_swim(now, swim::Input::Topology { epoch, member_count });
+                self.send_to_swim(now, swim::Input::Topology { epoch, member_count });
             } else if let Some(members) = self.new_members.take() {
-                self.tell_swim(now, swim::Input::Join(&members));
+                self.send_to_swim(now, swim::Input::Join(&members));
             } else {
                 break;
             }
@@ -502,7 +507,7 @@ impl Member {
             .as_ref()
             .is_some_and(|state| state.replica_state != self.replica_state(&state.topology))
         {
-            self.tell_again(now);
+            self.republish_state(now);
         }
     }
 
@@ -514,7 +519,7 @@ impl Member {
                 SwimOutput::Exchange { to, bytes } => MemberOutput::Exchange { to, bytes },
                 SwimOutput::Changed(member) => {
                     has_changed = true;
-                    has_moved |= self.hear_of(&member);
+                    has_moved |= self.record_node(&member);
                     self.gone.remove(&member.id);
                     if member.state.is_live() {
                         self.silent.remove(&member.id);
@@ -531,54 +536,57 @@ impl Member {
                 }
                 SwimOutput::Conflict { address } => MemberOutput::Conflict(address),
                 SwimOutput::Epoch { from, epoch } => {
-                    self.tell_agreement(now, agreement::Input::Heard(from, Epoch(epoch)));
+                    self.send_to_consensus(now, consensus::Input::Heard(from, Epoch(epoch)));
                     continue;
                 }
             };
             self.outputs.push_back(output);
         }
         if has_moved {
-            self.tell_addresses(now);
+            self.publish_addresses(now);
         } else if has_changed {
-            self.tell_again(now);
+            self.republish_state(now);
         }
     }
 
-    fn drain_agreement(&mut self, now: Now) {
+    fn drain_consensus(&mut self, now: Now) {
         loop {
-            while let Some(output) = self.agreement.poll_output() {
-                self.on_agreement(now, output);
+            while let Some(output) = self.consensus.poll_output() {
+                self.on_consensus_output(now, output);
             }
             let Some(request) = self.to_own.pop_front() else { return };
-            self.tell_agreement(now, agreement::Input::Request(VIA_OWN, request));
+            self.send_to_consensus(now, consensus::Input::Request(VIA_OWN, request));
         }
     }
 
-    fn on_agreement(&mut self, now: Now, output: AgreementOutput) {
+    fn on_consensus_output(&mut self, now: Now, output: ConsensusOutput) {
         let output = match output {
-            AgreementOutput::Keep(bytes) => MemberOutput::Keep(bytes),
-            AgreementOutput::Ask(to, request) if to == self.agreement.own().member.address => {
+            ConsensusOutput::Persist(bytes) => MemberOutput::Persist(bytes),
+            ConsensusOutput::PeerRequest(to, request)
+                if to == self.consensus.own().member.address =>
+            {
                 return self.to_own.push_back(request);
             }
-            AgreementOutput::Ask(to, _) if is_nowhere(to) => return,
-            AgreementOutput::Ask(to, request) => MemberOutput::Ask(to, request),
-            AgreementOutput::Answer(VIA_OWN, answer) => {
-                let answer = agreement::Input::Answer(self.agreement.own().member.address, answer);
-                return self.tell_agreement(now, answer);
+            ConsensusOutput::PeerRequest(to, _) if is_nowhere(to) => return,
+            ConsensusOutput::PeerRequest(to, request) => MemberOutput::PeerRequest(to, request),
+            ConsensusOutput::Response(VIA_OWN, answer) => {
+                let answer =
+                    consensus::Input::Response(self.consensus.own().member.address, answer);
+                return self.send_to_consensus(now, answer);
             }
-            AgreementOutput::Answer(via, answer) => MemberOutput::Answer(via, answer),
-            AgreementOutput::Survey(via) => {
-                self.tell_again(now);
-                MemberOutput::Survey(via)
+            ConsensusOutput::Response(reply_to, answer) => MemberOutput::Response(reply_to, answer),
+            ConsensusOutput::Survey(reply_to) => {
+                self.republish_state(now);
+                MemberOutput::Survey(reply_to)
             }
             // The new replica state is published after all outputs have been handled.
-            AgreementOutput::Thaw => return,
-            AgreementOutput::Install(topology) => return self.install(now, topology),
-            AgreementOutput::Done(tag, result) => MemberOutput::Done(tag, result),
-            AgreementOutput::Left => MemberOutput::Left,
-            AgreementOutput::Rejected(from, refusal) => {
+            ConsensusOutput::Thaw => return,
+            ConsensusOutput::Install(topology) => return self.install(now, topology),
+            ConsensusOutput::Done(tag, result) => MemberOutput::Done(tag, result),
+            ConsensusOutput::Left => MemberOutput::Left,
+            ConsensusOutput::Rejected(from, refusal) => {
                 // The node retries its request, but each reason is reported only once.
-                if self.told_refusal.replace(refusal) == Some(refusal) {
+                if self.reported_refusal.replace(refusal) == Some(refusal) {
                     return;
                 }
                 MemberOutput::Rejected(from, refusal)
@@ -589,10 +597,10 @@ impl Member {
 
     fn install(&mut self, now: Now, topology: Topology) {
         self.new_epoch = Some(topology.epoch);
-        self.told_refusal = None;
+        self.reported_refusal = None;
         self.gone.retain(|id| topology.member(*id).is_some());
         self.silent.retain(|id, _| topology.member(*id).is_some());
-        let own = self.agreement.own().member.id();
+        let own = self.consensus.own().member.id();
         for member in topology.members.iter().filter(|member| member.id() != own) {
             // A member that was never heard from may have been down since before this node started.
             if self.swim.member(member.id()).is_none() {
@@ -602,22 +610,22 @@ impl Member {
         let placement = Arc::new(Placement::new(&topology));
         let topology = self.place_members(topology);
         self.outputs.extend(self.agreed.clone().map(MemberOutput::Installed));
-        self.tell(now, topology, placement);
+        self.publish_state(now, topology, placement);
         self.new_members = Some(self.others());
         if self.state.as_ref().is_some_and(|state| state.replica_state == ReplicaState::Empty) {
             self.outputs.push_back(MemberOutput::Lost);
         }
     }
 
-    /// Like [`Member::tell`], for the current topology.
-    fn tell_again(&mut self, now: Now) {
+    /// Like [`Member::publish_state`], for the current topology.
+    fn republish_state(&mut self, now: Now) {
         if let Some(state) = &self.state {
             let (topology, placement) = (Arc::clone(&state.topology), Arc::clone(&state.placement));
-            self.tell(now, topology, placement);
+            self.publish_state(now, topology, placement);
         }
     }
 
-    fn tell(&mut self, now: Now, topology: Arc<Topology>, placement: Arc<Placement>) {
+    fn publish_state(&mut self, now: Now, topology: Arc<Topology>, placement: Arc<Placement>) {
         let is_known_alive = |id| self.swim.member(id).map(|it| it.state.is_live());
         let is_given_up = |id| {
             let node = topology.member(id).map(|member| member.node);
@@ -625,9 +633,11 @@ impl Member {
         };
         let unheard = topology.members.iter().map(topology::Member::id);
         let unheard = unheard.filter(|id| self.swim.member(*id).is_none());
-        let until = unheard.filter_map(|id| self.silent.get(&id)).map(|since| *since + UNHEARD);
-        let unheard_until = until.filter(|until| *until > now.at).min();
-        let may_answer = |id| self.silent.get(&id).is_none_or(|since| *since + UNHEARD > now.at);
+        let until =
+            unheard.filter_map(|id| self.silent.get(&id)).map(|since| *since + PRESUMED_ALIVE_TIME);
+        let presumed_alive_until = until.filter(|until| *until > now.at).min();
+        let may_answer =
+            |id| self.silent.get(&id).is_none_or(|since| *since + PRESUMED_ALIVE_TIME > now.at);
         let is_alive =
             |id| is_known_alive(id).unwrap_or_else(|| !is_given_up(id) && may_answer(id));
         let is_suspected =
@@ -638,30 +648,30 @@ impl Member {
         let suspected = alive.clone().filter(|member| is_suspected(member.id()));
         let replica_state = self.replica_state(&topology);
         let state = ClusterState {
-            own: topology.member(self.agreement.own().member.id()).map(topology::Member::node),
+            own: topology.member(self.consensus.own().member.id()).map(topology::Member::node),
             suspected: suspected.map(topology::Member::node).collect(),
             alive: alive.map(topology::Member::node).collect(),
             stopping: stopping.map(topology::Member::node).collect(),
             replica_state,
-            has_restarted: self.agreement.has_restarted() || replica_state == ReplicaState::Empty,
+            has_restarted: self.consensus.has_restarted() || replica_state == ReplicaState::Empty,
             is_collecting: !topology.collection.reported.is_empty()
                 || self.settled.values().any(|it| it.round == topology.collection.round),
             topology,
             placement,
         };
-        self.unheard_until = unheard_until;
+        self.presumed_alive_until = presumed_alive_until;
         self.state = Some(state.clone());
         self.outputs.push_back(MemberOutput::State(state));
     }
 
     /// Returns this node's replica state in a topology.
     fn replica_state(&self, topology: &Topology) -> ReplicaState {
-        let own = &self.agreement.own().member;
+        let own = &self.consensus.own().member;
         let has_lost_data = |member: &topology::Member| member.store != own.store;
         let is_behind = |member: &topology::Member| topology.behind.contains(&member.node);
         if topology.member(own.id()).is_some_and(has_lost_data) {
             ReplicaState::Empty
-        } else if self.agreement.is_frozen() {
+        } else if self.consensus.is_frozen() {
             ReplicaState::Frozen
         } else if topology.member(own.id()).is_some_and(is_behind) {
             ReplicaState::Behind
@@ -672,7 +682,7 @@ impl Member {
 
     fn assert_invariants(&self) {
         assert!(self.to_own.is_empty() && self.new_epoch.is_none() && self.new_members.is_none());
-        let installed = self.agreement.current().map(|it| it.epoch);
+        let installed = self.consensus.current().map(|it| it.epoch);
         let told = self.state.as_ref().map(|it| it.topology.epoch);
         assert_eq!(installed, told, "the cores have the installed topology");
         let replica_state =

@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::*;
 use crate::identity::PublicKey;
 use crate::time::WallTime;
-use crate::topology::agreement::Forming;
-use crate::topology::agreement::news::News;
+use crate::topology::consensus::Forming;
+use crate::topology::consensus::update::TopologyUpdate;
 
 const STEP: Duration = Duration::from_millis(50);
 const FORGET: Duration = Duration::from_secs(60);
@@ -27,7 +27,7 @@ enum Packet {
     Datagram(Vec<u8>),
     Exchange(Vec<u8>),
     Request(Request),
-    Answer(Answer),
+    Response(Response),
 }
 
 struct Node {
@@ -35,7 +35,7 @@ struct Node {
     kept: Option<Vec<u8>>,
     /// The reported replica states, with `None` for each survey.
     told: Vec<Option<ReplicaState>>,
-    vias: BTreeMap<Via, SocketAddr>,
+    vias: BTreeMap<ReplyTo, SocketAddr>,
 }
 
 #[derive(Default)]
@@ -86,9 +86,9 @@ impl Net {
         (member.id, member.key) = (id.0, key.0);
         (member.address, member.store) = (address, store);
         member.clients = Some(address.into());
-        let own = agreement::Own {
+        let own = consensus::Own {
             member,
-            forming: if seeds.is_empty() { Forming::Unheard } else { Forming::Never },
+            forming: if seeds.is_empty() { Forming::AfterListening } else { Forming::Never },
             seeds,
             replaces: String::new(),
             replica_count: 3,
@@ -96,9 +96,9 @@ impl Net {
             token_secret: [7; 16],
             drift_max: Duration::from_millis(500),
         };
-        let agreement = Agreement::new(own, kept.as_deref(), id.0, u64::from(number), at).unwrap();
+        let consensus = Consensus::new(own, kept.as_deref(), id.0, u64::from(number), at).unwrap();
         let config = Config { evict_after: self.evict_after };
-        let member = Member::new(self.now(), swim, agreement, config);
+        let member = Member::new(self.now(), swim, consensus, config);
         let node = Node { member, kept, told: Vec::new(), vias: BTreeMap::new() };
         self.nodes.insert(address, node);
         self.drain(address);
@@ -117,7 +117,7 @@ impl Net {
 
     /// Returns the authenticated identity of the node at an address.
     fn sender(&self, at: SocketAddr) -> Sender {
-        let member = self.nodes.get(&at).map(|node| node.member.agreement.own().member.id());
+        let member = self.nodes.get(&at).map(|node| node.member.consensus.own().member.id());
         member.map_or(Sender::Unproven, Sender::Proven)
     }
 
@@ -134,9 +134,11 @@ impl Net {
             let (to, packet) = match output {
                 MemberOutput::Datagram { to, bytes } => (to, Packet::Datagram(bytes)),
                 MemberOutput::Exchange { to, bytes } => (to, Packet::Exchange(bytes)),
-                MemberOutput::Ask(to, request) => (to, Packet::Request(request)),
-                MemberOutput::Answer(via, answer) => (node.vias[&via], Packet::Answer(answer)),
-                MemberOutput::Keep(bytes) => {
+                MemberOutput::PeerRequest(to, request) => (to, Packet::Request(request)),
+                MemberOutput::Response(reply_to, answer) => {
+                    (node.vias[&reply_to], Packet::Response(answer))
+                }
+                MemberOutput::Persist(bytes) => {
                     node.kept = Some(bytes);
                     has_kept = true;
                     continue;
@@ -145,12 +147,12 @@ impl Net {
                     node.told.push(Some(state.replica_state));
                     continue;
                 }
-                MemberOutput::Survey(via) => {
+                MemberOutput::Survey(reply_to) => {
                     // A node that surveys itself is not a member.
-                    if via != Via::OWN_SURVEY {
+                    if reply_to != ReplyTo::OWN_SURVEY {
                         node.told.push(None);
                     }
-                    surveys.push(via);
+                    surveys.push(reply_to);
                     continue;
                 }
                 _ => continue,
@@ -159,11 +161,11 @@ impl Net {
             assert!(!is_asked || to != at, "a node asks itself without the network");
             self.packets.push_back((at, to, packet));
         }
-        for via in surveys {
-            self.handle(at, Input::Surveyed(via, Survey { is_empty: true, latest: 0 }));
+        for reply_to in surveys {
+            self.handle(at, Input::Surveyed(reply_to, Survey { is_empty: true, latest: 0 }));
         }
         if has_kept && !self.is_disk_slow {
-            self.handle(at, Input::Kept);
+            self.handle(at, Input::Persisted);
         }
     }
 
@@ -188,14 +190,14 @@ impl Net {
                         let sender = self.sender(from);
                         self.handle(to, Input::Exchange { sender, bytes: &bytes });
                     }
-                    Packet::Answer(answer) => {
-                        self.handle(to, Input::Answer(from, self.sender(from), answer));
+                    Packet::Response(answer) => {
+                        self.handle(to, Input::Response(from, self.sender(from), answer));
                     }
                     Packet::Request(request) => {
                         self.via_count += 1;
-                        let via = Via(self.via_count);
-                        node.vias.insert(via, from);
-                        self.handle(to, Input::Request(via, self.sender(from), request));
+                        let reply_to = ReplyTo(self.via_count);
+                        node.vias.insert(reply_to, from);
+                        self.handle(to, Input::Request(reply_to, self.sender(from), request));
                     }
                 }
             }
@@ -231,7 +233,7 @@ fn nodes_meet_and_agree_on_state() {
 
 /// A seed's host name may resolve to a new address while the node waits to be admitted.
 #[test]
-fn node_whose_seeds_are_found_elsewhere_asks_there() {
+fn joining_node_uses_updated_seeds() {
     let mut net = Net::default();
     net.start(2, 1, None);
     net.handle(address(2), Input::Seeds(vec![address(8), address(9)]));
@@ -283,7 +285,7 @@ fn state_follows_members_leaving_and_returning() {
 
 /// Operations prefer other members long before a suspect is declared dead.
 #[test]
-fn silent_member_is_suspected_before_dead() {
+fn unreachable_member_is_suspected_before_dead() {
     let mut net = Net::three();
     net.nodes.remove(&address(3));
     let mut waited = Duration::ZERO;
@@ -407,7 +409,7 @@ fn outputs_wait_for_the_state_on_disk() {
     assert_eq!(net.state(1).alive.len(), 3, "probes are answered");
     net.is_disk_slow = false;
     for number in 1..=3 {
-        net.handle(address(number), Input::Kept);
+        net.handle(address(number), Input::Persisted);
     }
     net.run(Duration::from_secs(4));
     assert!((1..=3).all(|number| net.state(number).topology.replica_count == 2));
@@ -417,7 +419,7 @@ fn outputs_wait_for_the_state_on_disk() {
 #[test]
 fn busy_disk_gets_only_the_latest_state() {
     let mut net = Net::three();
-    let (now, keep) = (net.now(), |number| MemberOutput::Keep(vec![number]));
+    let (now, keep) = (net.now(), |number| MemberOutput::Persist(vec![number]));
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
     let done = |number| MemberOutput::Done(Tag(number), Ok(Epoch(number)));
     member.outputs.extend([keep(1), done(1), keep(2), done(2), keep(3), done(3)]);
@@ -430,7 +432,7 @@ fn busy_disk_gets_only_the_latest_state() {
         if member.held.is_none() {
             break;
         }
-        member.handle(now, Input::Kept);
+        member.handle(now, Input::Persisted);
     }
     let expected = [vec![keep(1)], vec![done(1), keep(3)], vec![done(2), done(3)]];
     let expected = expected.map(|outputs| outputs.iter().map(|it| format!("{it:?}")).collect());
@@ -439,7 +441,7 @@ fn busy_disk_gets_only_the_latest_state() {
 
 /// Members that stay unreachable are evicted automatically, but never below the replication factor.
 #[test]
-fn eviction_removes_silent_members_but_keeps_enough() {
+fn eviction_removes_unreachable_members_but_keeps_enough() {
     let mut net = Net { evict_after: Some(Duration::from_secs(60)), ..Net::default() };
     (1..=5).for_each(|number| net.start(number, 1, None));
     net.run(Duration::from_secs(10));
@@ -469,11 +471,11 @@ fn eviction_spares_members_that_most_voters_hear() {
     (1..=4).for_each(|number| net.start(number, 1, None));
     net.run(Duration::from_secs(10));
     let base = net.state(2).topology.clone();
-    let fourth = net.nodes[&address(4)].member.agreement.own().member.id;
+    let fourth = net.nodes[&address(4)].member.consensus.own().member.id;
     // The first node believes that the member is dead and proposes to evict it.
     let now = net.now();
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
-    member.tell_agreement(now, agreement::Input::Want(Change::Evict(fourth)));
+    member.send_to_consensus(now, consensus::Input::Propose(Change::Evict(fourth)));
     member.drain(now);
     member.hold();
     net.drain(address(1));
@@ -506,11 +508,11 @@ fn topology_is_shown_only_when_durable() {
     let epoch = |member: &Member| member.state().map(|state| state.topology.epoch);
     let before = epoch(member);
     let next = member.state().unwrap().topology.after(&Change::Replicas(2, 0)).unwrap().unwrap();
-    let news = Request::Tell(News::Whole(Box::new(next)));
-    member.handle(now, Input::Request(Via(77), Sender::Unproven, news));
+    let update = Request::Learn(TopologyUpdate::Snapshot(Box::new(next)));
+    member.handle(now, Input::Request(ReplyTo(77), Sender::Unproven, update));
     while member.poll_output().is_some() {}
     assert_eq!(epoch(member), before);
-    member.handle(now, Input::Kept);
+    member.handle(now, Input::Persisted);
     while member.poll_output().is_some() {}
     assert_eq!(epoch(member), before.map(|epoch| epoch + 1));
 }
@@ -518,33 +520,38 @@ fn topology_is_shown_only_when_durable() {
 /// A vote or join request counts only for the authenticated sender, regardless of whom the message
 /// names.
 #[test]
-fn requests_in_anothers_name_are_refused() {
+fn impersonated_requests_are_refused() {
     let mut net = Net::three();
     let (now, liar) = (net.now(), net.sender(address(3)));
     let topology = net.state(1).topology.clone();
     let victim = topology.members.iter().find(|it| it.address == address(2)).unwrap().clone();
-    let base = agreement::news::Stamp::of(&topology);
-    let ballot = agreement::Ballot { timestamp: u64::MAX / 4, proposer: victim.id };
+    let base = consensus::update::Stamp::of(&topology);
+    let ballot = consensus::Ballot { timestamp: u64::MAX / 4, proposer: victim.id };
     let moved = topology::Member { address: address(9), ..victim.clone() };
     let replaces = String::new();
     let requests = [
-        Request::Prepare { news: News::Nothing, base, ballot, is_barrier: false },
-        Request::Accept { news: News::Nothing, base, ballot, change: Change::Remove(victim.id) },
+        Request::Prepare { update: TopologyUpdate::Nothing, base, ballot, is_barrier: false },
+        Request::Accept {
+            update: TopologyUpdate::Nothing,
+            base,
+            ballot,
+            change: Change::Remove(victim.id),
+        },
         Request::Join { member: moved, cluster: topology.cluster, is_empty: true, replaces },
     ];
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
-    for (via, request) in (100..).map(Via).zip(requests) {
-        member.handle(now, Input::Request(via, liar, request));
+    for (reply_to, request) in (100..).map(ReplyTo).zip(requests) {
+        member.handle(now, Input::Request(reply_to, liar, request));
         let answer = member.poll_output();
         let is_refused = matches!(
             answer,
-            Some(MemberOutput::Answer(to, Answer::Rejected(Refusal::Invalid))) if to == via
+            Some(MemberOutput::Response(to, Response::Rejected(Refusal::Invalid))) if to == reply_to
         );
         assert!(is_refused, "{answer:?}");
         assert!(member.poll_output().is_none());
     }
-    assert!(!Answer::Accepted { voter: victim.id, ballot }.may_come_from(liar));
-    assert!(Answer::Accepted { voter: victim.id, ballot }.may_come_from(net.sender(address(2))));
+    assert!(!Response::Accepted { voter: victim.id, ballot }.may_come_from(liar));
+    assert!(Response::Accepted { voter: victim.id, ballot }.may_come_from(net.sender(address(2))));
 }
 
 /// No member is at its topology address. Causes include pods deleted together, containers addressed
@@ -576,11 +583,11 @@ fn members_find_each_other_wherever_they_restart() {
         }
         net.run(Duration::from_secs(8));
         for at in &places {
-            let agreement = &net.nodes[at].member.agreement;
-            let agreed = &agreement.current().unwrap().members;
+            let consensus = &net.nodes[at].member.consensus;
+            let agreed = &consensus.current().unwrap().members;
             let agreed: Vec<_> = agreed.iter().map(|it| it.address).collect();
             assert_eq!(agreed, places, "the topology follows");
-            assert!(!agreement.must_join());
+            assert!(!consensus.must_join());
         }
     }
 }
@@ -616,7 +623,7 @@ fn claimed_address_moves_no_member() {
     let mut net = Net::three();
     let kept = net.nodes.remove(&address(3)).unwrap().kept;
     net.start(3, 1, kept);
-    let liar = net.nodes[&address(3)].member.agreement.own().member.id();
+    let liar = net.nodes[&address(3)].member.consensus.own().member.id();
     let claim = swim::Member {
         id: liar,
         address: address(2),
@@ -626,8 +633,8 @@ fn claimed_address_moves_no_member() {
     };
     let now = net.now();
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
-    assert!(member.hear_of(&claim), "it is elsewhere");
-    member.tell_addresses(now);
+    assert!(member.record_node(&claim), "it is elsewhere");
+    member.publish_addresses(now);
     net.drain(address(1));
     let present: Vec<_> = net.state(1).topology.members.iter().map(|it| it.address).collect();
     assert_eq!(present, [address(1), address(2), address(2)]);
@@ -656,7 +663,7 @@ fn minority_keeps_trying_its_seeds() {
 
 /// An epoch is reported only once, with the sender's address at that time (seed 0x83933).
 #[test]
-fn newcomer_follows_a_first_node_that_moves() {
+fn joining_node_follows_moved_first_node() {
     let mut net = Net::default();
     net.start(1, 1, None);
     net.run(Duration::from_secs(3));
@@ -665,9 +672,9 @@ fn newcomer_follows_a_first_node_that_moves() {
     net.start(2, 1, None);
     net.handle(address(2), Input::Heard(address(1), epoch));
     let now = net.now();
-    let newcomer = &mut net.nodes.get_mut(&address(2)).unwrap().member;
+    let joiner = &mut net.nodes.get_mut(&address(2)).unwrap().member;
     // From here on, its failure detector reports no later epoch.
-    newcomer.tell_swim(now, swim::Input::Topology { epoch: u64::MAX >> 1, member_count: 0 });
+    joiner.send_to_swim(now, swim::Input::Topology { epoch: u64::MAX >> 1, member_count: 0 });
     net.start_at(address(11), 1_001, 1, 1, kept, vec![address(2)]);
     net.run(Duration::from_secs(10));
     assert_eq!(net.state(11).topology.members.len(), 2);

@@ -57,29 +57,29 @@ struct Batch {
 /// The catch-up state of all peers.
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
-    feeds: BTreeMap<NodeId, PeerCatchUp>,
+    catch_ups: BTreeMap<NodeId, PeerCatchUp>,
 }
 
 impl CatchUp {
     /// Records that a peer may have missed an entry.
     pub(super) fn missed(&mut self, peer: NodeId, sequence: u64) {
-        let feed = self.feeds.entry(peer).or_insert(PeerCatchUp {
+        let progress = self.catch_ups.entry(peer).or_insert(PeerCatchUp {
             from: None,
             batch: None,
             resume_at: Instant::ZERO,
             lost_count: 0,
         });
-        probe!(feed.batch.is_some(), "mark during an excerpt");
-        let first = match &mut feed.batch {
+        probe!(progress.batch.is_some(), "mark during an excerpt");
+        let first = match &mut progress.batch {
             Some(batch) => &mut batch.missed_since,
-            None => &mut feed.from,
+            None => &mut progress.from,
         };
         *first = Some(first.map_or(sequence, |first| first.min(sequence)));
     }
 
     /// Drops the state of nodes that are no longer members.
     pub(super) fn keep(&mut self, is_member: impl Fn(NodeId) -> bool) {
-        self.feeds.retain(|peer, feed| feed.batch.is_some() || is_member(*peer));
+        self.catch_ups.retain(|peer, progress| progress.batch.is_some() || is_member(*peer));
     }
 
     /// Returns the next peer that is due for catch-up, and the entry to start from.
@@ -88,9 +88,10 @@ impl CatchUp {
         now: Instant,
         is_reachable: impl Fn(NodeId) -> bool,
     ) -> Option<(NodeId, u64)> {
-        self.feeds.iter().find_map(|(peer, feed)| {
-            let from = feed.from?;
-            let is_due = feed.batch.is_none() && feed.resume_at <= now && is_reachable(*peer);
+        self.catch_ups.iter().find_map(|(peer, progress)| {
+            let from = progress.from?;
+            let is_due =
+                progress.batch.is_none() && progress.resume_at <= now && is_reachable(*peer);
             is_due.then_some((*peer, from))
         })
     }
@@ -98,9 +99,12 @@ impl CatchUp {
     /// Returns the earliest time at which a peer's catch-up may resume. Catch-up backs off after a
     /// failure.
     pub(super) fn resume_at(&self, is_reachable: impl Fn(NodeId) -> bool) -> Option<Instant> {
-        let waiting = |feed: &&PeerCatchUp| feed.from.is_some() && feed.batch.is_none();
-        let feeds = self.feeds.iter().filter(|(peer, feed)| waiting(feed) && is_reachable(**peer));
-        feeds.map(|(_, feed)| feed.resume_at).min()
+        let waiting = |progress: &&PeerCatchUp| progress.from.is_some() && progress.batch.is_none();
+        let catch_ups = self
+            .catch_ups
+            .iter()
+            .filter(|(peer, progress)| waiting(progress) && is_reachable(**peer));
+        catch_ups.map(|(_, progress)| progress.resume_at).min()
     }
 
     /// Starts a batch from the sync log, of which `outstanding` entries were sent. The batch may
@@ -113,14 +117,15 @@ impl CatchUp {
         outstanding: usize,
     ) {
         assert!(outstanding <= BATCH_COUNT);
-        let feed = self.feeds.get_mut(&peer).expect("the peer is catching up");
+        let progress = self.catch_ups.get_mut(&peer).expect("the peer is catching up");
         assert!(
-            feed.from.is_some_and(|from| from <= next),
+            progress.from.is_some_and(|from| from <= next),
             "a batch continues where the previous one ended"
         );
-        feed.lost_count += lost_count;
-        let missed_since = feed.batch.take().and_then(|asked| asked.missed_since);
-        feed.batch = Some(Batch { next, outstanding, has_failed: false, is_last, missed_since });
+        progress.lost_count += lost_count;
+        let missed_since = progress.batch.take().and_then(|asked| asked.missed_since);
+        progress.batch =
+            Some(Batch { next, outstanding, has_failed: false, is_last, missed_since });
         if outstanding == 0 {
             self.finish(now, peer);
         }
@@ -128,7 +133,9 @@ impl CatchUp {
 
     /// Records whether the peer confirmed one entry of its batch.
     pub(super) fn on_answer(&mut self, now: Instant, peer: NodeId, is_confirmed: bool) {
-        let Some(batch) = self.feeds.get_mut(&peer).and_then(|feed| feed.batch.as_mut()) else {
+        let Some(batch) =
+            self.catch_ups.get_mut(&peer).and_then(|progress| progress.batch.as_mut())
+        else {
             return;
         };
         assert!(batch.outstanding > 0, "an entry is confirmed once");
@@ -140,29 +147,29 @@ impl CatchUp {
     }
 
     fn finish(&mut self, now: Instant, peer: NodeId) {
-        let feed = self.feeds.get_mut(&peer).expect("the peer is catching up");
-        let batch = feed.batch.take().expect("the peer has a batch");
+        let progress = self.catch_ups.get_mut(&peer).expect("the peer is catching up");
+        let batch = progress.batch.take().expect("the peer has a batch");
         assert_eq!(batch.outstanding, 0, "every entry of the batch has a result");
         if batch.has_failed {
-            feed.resume_at = now + PAUSE;
+            progress.resume_at = now + PAUSE;
         } else {
-            feed.from = (!batch.is_last).then_some(batch.next);
+            progress.from = (!batch.is_last).then_some(batch.next);
         }
-        let first = [feed.from, batch.missed_since].into_iter().flatten().min();
-        feed.from = first;
+        let first = [progress.from, batch.missed_since].into_iter().flatten().min();
+        progress.from = first;
     }
 
     /// Returns the missed writes of each lagging peer.
     pub(super) fn lags(&self) -> impl Iterator<Item = (NodeId, Missed)> {
-        self.feeds.iter().filter_map(|(peer, feed)| {
-            let from = feed.from?;
-            Some((*peer, Missed { from, lost_count: feed.lost_count }))
+        self.catch_ups.iter().filter_map(|(peer, progress)| {
+            let from = progress.from?;
+            Some((*peer, Missed { from, lost_count: progress.lost_count }))
         })
     }
 
     /// Returns the number of entries that were overwritten before every peer had received them.
     pub(super) fn lost_count(&self) -> u64 {
-        self.feeds.values().map(|feed| feed.lost_count).sum()
+        self.catch_ups.values().map(|progress| progress.lost_count).sum()
     }
 }
 
@@ -208,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn first_that_was_missed_counts() {
+    fn catch_up_starts_at_earliest_missed_entry() {
         let mut catch_up = CatchUp::default();
         for sequence in [7, 5, 9] {
             catch_up.missed(PEER, sequence);

@@ -55,7 +55,7 @@ use crate::probe;
 use crate::time::{Instant, Now, WallTime};
 use crate::token::{Slot, Token};
 use crate::wire::VERSION_LEASES;
-use crate::wire::message::{AskKind, Lease, Reason, ReplyKind};
+use crate::wire::message::{Lease, PeerRequestKind, Reason, ReplyKind};
 
 /// Most bytes of the leases that one core holds. Beyond that, reads ask for none.
 const HELD_BYTES_MAX: usize = 16 << 20;
@@ -115,12 +115,12 @@ impl Grants {
         now: Instant,
         view: &View,
         from: NodeId,
-        kind: AskKind,
+        kind: PeerRequestKind,
         token: Token,
     ) -> Result<(), Reason> {
         let Some(term) = self.term else { return Ok(()) };
         match kind {
-            AskKind::ReadForLease => {
+            PeerRequestKind::ReadForLease => {
                 let is_taken = self.running(now, token).is_some_and(|(holder, _)| holder != from);
                 if is_taken || !may_hold(view, from, token) {
                     // A plain answer could name an earlier lease of the asker, and be taken for a new one.
@@ -130,7 +130,7 @@ impl Grants {
                 self.by_slot.insert(token.slot(), (from, self.last_end));
                 Ok(())
             }
-            AskKind::Compare if now < self.last_end && view.placement.is_moving() => {
+            PeerRequestKind::Compare if now < self.last_end && view.placement.is_moving() => {
                 probe!(true, "a move waits for leases");
                 Err(Reason::Frozen)
             }

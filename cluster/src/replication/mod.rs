@@ -55,7 +55,7 @@ pub use self::lease::Grants;
 pub use self::op::{ClientId, Computed, Level, OpId, Outcome, Why, Work};
 pub use self::quorum::Quorums;
 pub use self::replica::{
-    Answer, Applied, Busy, Context, Hold, LEASE, PROMISE_COUNT_MAX, Records, Replica, ReplicaState,
-    Unready, comparable,
+    Applied, Busy, Context, Hold, PROMISE_BOUND_MARGIN, PROMISE_COUNT_MAX, Records, Replica,
+    ReplicaState, Response, Unready, comparable,
 };
 pub use self::view::View;

@@ -147,11 +147,11 @@ pub(super) enum Status {
     /// The request has not been sent, because the replica has not been reachable.
     Unsent,
     /// The request must be retried later, because the replica's topology differs or is changing.
-    Again(Reason),
+    RetryPending(Reason),
     Asked,
     Yes,
     No(Reason),
-    Outbid,
+    Preempted,
     /// The replica discarded a plain write in favor of a newer record, which may have been
     /// acknowledged before the write started.
     Superseded,
@@ -161,13 +161,13 @@ pub(super) enum Status {
 
 impl Status {
     /// Returns true if the replica has acknowledged the request or still may.
-    pub(super) const fn is_hopeful(self) -> bool {
-        matches!(self, Self::Yes | Self::Asked | Self::Again(_))
+    pub(super) const fn may_acknowledge(self) -> bool {
+        matches!(self, Self::Yes | Self::Asked | Self::RetryPending(_))
     }
 
     /// Returns true if the replica would accept a higher version.
     pub(super) const fn is_conflict(self) -> bool {
-        matches!(self, Self::Outbid | Self::Superseded)
+        matches!(self, Self::Preempted | Self::Superseded)
     }
 }
 
@@ -221,7 +221,7 @@ impl Targets {
     /// Checks whether the replicas matching `is` form a quorum in both sets. Returns `None` if they
     /// do, and otherwise the matching and required counts of the first set that falls short.
     #[inline]
-    pub(super) fn lack(
+    pub(super) fn shortfall(
         &self,
         quorum: Quorum,
         is: impl Fn(Status) -> bool,
@@ -241,7 +241,7 @@ impl Targets {
 
     /// Returns the failure reason for an operation that has timed out.
     pub(super) fn timed_out(&self, quorum: Quorum) -> Why {
-        match (self.refusal(), self.lack(quorum, |it| it == Status::Yes)) {
+        match (self.refusal(), self.shortfall(quorum, |it| it == Status::Yes)) {
             (Some(reason), _) => Why::Refused(reason),
             (None, Some((answered, needed))) => Why::TimedOut { answered, needed },
             // Enough replicas replied, so the deadline passed between two attempts.
@@ -261,17 +261,17 @@ impl Targets {
     /// Returns the last rejection, if any.
     pub(super) fn refusal(&self) -> Option<Reason> {
         self.nodes.iter().rev().find_map(|it| match it.1 {
-            Status::No(reason) | Status::Again(reason) => Some(reason),
+            Status::No(reason) | Status::RetryPending(reason) => Some(reason),
             _ => None,
         })
     }
 
-    pub(super) fn wants_again(&self) -> bool {
-        self.count(|it| matches!(it, Status::Again(_))) > 0
+    pub(super) fn needs_retry(&self) -> bool {
+        self.count(|it| matches!(it, Status::RetryPending(_))) > 0
     }
 
     pub(super) fn is_settled(&self) -> bool {
-        self.count(|it| matches!(it, Status::Asked | Status::Again(_))) == 0
+        self.count(|it| matches!(it, Status::Asked | Status::RetryPending(_))) == 0
     }
 }
 
@@ -292,7 +292,7 @@ pub(super) struct Common {
 pub(super) struct ReplicaCopy {
     pub(super) from: NodeId,
     pub(super) rank: Rank,
-    pub(super) is_sure: bool,
+    pub(super) is_in_order: bool,
     pub(super) record: Option<Archive>,
     pub(super) charge: Option<Rc<Charge>>,
 }
@@ -316,7 +316,7 @@ mod tests {
     use super::*;
 
     const FULL: Status = Status::No(Reason::DiskFull);
-    const MOVED: Status = Status::Again(Reason::Epoch);
+    const MOVED: Status = Status::RetryPending(Reason::Epoch);
 
     fn set(nodes: &[u16]) -> ReplicaSet {
         ReplicaSet::stable(nodes.iter().map(|node| NodeId(*node)).collect(), 1)
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn replica_counts_by_what_is_known_of_it() {
+    fn replica_status_determines_counts() {
         // Columns: acknowledged, may acknowledge, may have applied, is settled, needs a retry.
         let table = [
             (Status::Unsent, [false, false, false, true, false]),
@@ -340,37 +340,41 @@ mod tests {
             (Status::Asked, [false, true, true, false, false]),
             (Status::Yes, [true, true, true, true, false]),
             (FULL, [false, false, false, true, false]),
-            (Status::Outbid, [false, false, false, true, false]),
+            (Status::Preempted, [false, false, false, true, false]),
             (Status::Lost, [false, false, true, true, false]),
         ];
-        for (status, [yes, hope, may_be_done, is_settled, wants_again]) in table {
+        for (status, [yes, hope, may_be_done, is_settled, needs_retry]) in table {
             let one = targets(&[(1, Status::Unsent), (2, status)]);
-            let hopes = one.count(Status::is_hopeful);
-            assert_eq!((one.yes(), hopes), (yes.into(), hope.into()), "{status:?}");
+            let possible_acks = one.count(Status::may_acknowledge);
+            assert_eq!((one.yes(), possible_acks), (yes.into(), hope.into()), "{status:?}");
             assert_eq!(one.may_be_done(), may_be_done, "{status:?}");
             assert_eq!(one.is_settled(), is_settled, "{status:?}");
-            assert_eq!(one.wants_again(), wants_again, "{status:?}");
+            assert_eq!(one.needs_retry(), needs_retry, "{status:?}");
         }
     }
 
     /// A joint quorum needs both sets, and the result names the set that falls short.
     #[test]
-    fn joint_quorum_names_the_lacking_set() {
+    fn joint_quorum_reports_the_short_set() {
         let nodes = |numbers: [u16; 3]| numbers.map(NodeId);
         let mut moving = Targets::new(&ReplicaSet::moving(&nodes([1, 2, 3]), &nodes([2, 3, 4]), 1));
         let quorum = Quorum { present: 2, next: 2 };
-        let mut lack_with = |node, lack| {
+        let mut shortfall_with = |node, shortfall| {
             moving.set(NodeId(node), Status::Yes);
-            assert_eq!(moving.lack(quorum, |it| it == Status::Yes), lack);
+            assert_eq!(moving.shortfall(quorum, |it| it == Status::Yes), shortfall);
         };
-        lack_with(1, Some((1, 2)));
-        lack_with(2, Some((1, 2)));
-        lack_with(4, None);
+        shortfall_with(1, Some((1, 2)));
+        shortfall_with(2, Some((1, 2)));
+        shortfall_with(4, None);
         moving.set(NodeId(4), Status::Asked);
-        assert_eq!(moving.lack(quorum, |it| it == Status::Yes), Some((1, 2)), "of the next set");
+        assert_eq!(
+            moving.shortfall(quorum, |it| it == Status::Yes),
+            Some((1, 2)),
+            "of the next set"
+        );
         moving.set(NodeId(1), Status::Lost);
         moving.set(NodeId(3), Status::Yes);
-        assert_eq!(moving.lack(quorum, |it| it == Status::Yes), None, "those two are in both");
+        assert_eq!(moving.shortfall(quorum, |it| it == Status::Yes), None, "those two are in both");
     }
 
     /// A timeout reports the counts of the set that was too slow.
@@ -392,8 +396,8 @@ mod tests {
     }
 
     #[test]
-    fn last_refusal_is_told_in_words() {
-        assert_eq!(targets(&[(1, Status::Yes), (2, Status::Outbid)]).refusal(), None);
+    fn last_refusal_determines_the_message() {
+        assert_eq!(targets(&[(1, Status::Yes), (2, Status::Preempted)]).refusal(), None);
         let refused = targets(&[(1, MOVED), (2, FULL), (3, Status::Yes)]);
         assert_eq!(refused.refusal(), Some(Reason::DiskFull));
         assert_eq!(targets(&[(1, FULL), (2, MOVED)]).refusal(), Some(Reason::Epoch));
@@ -402,11 +406,11 @@ mod tests {
     }
 
     #[test]
-    fn first_equal_copy_counts_as_newest() {
+    fn first_equal_record_counts_as_newest() {
         let told = |from, number| {
             let version = Version { timestamp: crate::model::Timestamp(number), node: NodeId(1) };
             let rank = Rank { version, has_value: true };
-            ReplicaCopy { from: NodeId(from), rank, is_sure: true, record: None, charge: None }
+            ReplicaCopy { from: NodeId(from), rank, is_in_order: true, record: None, charge: None }
         };
         let told = [told(1, 4), told(2, 5), told(3, 5)];
         assert_eq!(newest(&told).map(|it| it.from), Some(NodeId(2)));

@@ -137,7 +137,7 @@ mod tests {
 
     /// A cluster that is still growing acknowledges no write with fewer replicas than the minimum.
     #[test]
-    fn young_cluster_keeps_its_minimum_of_copies() {
+    fn growing_cluster_enforces_write_minimum() {
         let young = set(&[1], &[1]);
         for level in [Level::Quorum, Level::All, Level::Linearizable] {
             assert_eq!(Quorum::to_write(level, &young, RULE), Quorum::of(2), "{level:?}");

@@ -38,7 +38,7 @@ pub(super) enum Leasing {
     No,
     /// The read requests a lease, and every remote replica that has replied so far granted at least
     /// `term`.
-    Asks {
+    Requesting {
         sent: Now,
         term: Duration,
     },
@@ -52,7 +52,7 @@ pub(super) struct QuorumRead {
     pub(super) targets: Targets,
     pub(super) quorum: Quorum,
     must_agree: bool,
-    told: SmallVec<[ReplicaCopy; 5]>,
+    received: SmallVec<[ReplicaCopy; 5]>,
     /// The attempt number. Replies to earlier attempts are ignored.
     pub(super) attempt: u8,
     pub(super) is_decided: bool,
@@ -63,24 +63,34 @@ pub(super) struct QuorumRead {
 
 impl QuorumRead {
     pub(super) fn new(common: Common, targets: Targets, quorum: Quorum, must_agree: bool) -> Self {
-        let (told, leasing) = (SmallVec::new(), Leasing::No);
+        let (received, leasing) = (SmallVec::new(), Leasing::No);
         let (attempt, is_decided, is_blocked) = (0, false, false);
-        Self { common, targets, quorum, must_agree, told, attempt, is_decided, is_blocked, leasing }
+        Self {
+            common,
+            targets,
+            quorum,
+            must_agree,
+            received,
+            attempt,
+            is_decided,
+            is_blocked,
+            leasing,
+        }
     }
 
     /// Returns true if a record of this rank may be the result and must be retained.
     pub(super) fn wants(&self, rank: Rank) -> bool {
-        newest(&self.told).is_none_or(|newest| newest.rank < rank)
+        newest(&self.received).is_none_or(|newest| newest.rank < rank)
     }
 
     /// Handles a replica's record.
-    pub(super) fn on_told(&mut self, told: ReplicaCopy) -> ReadProgress {
-        let asked = matches!(self.targets.status(told.from), Some(Status::Asked));
+    pub(super) fn on_replica_record(&mut self, received: ReplicaCopy) -> ReadProgress {
+        let asked = matches!(self.targets.status(received.from), Some(Status::Asked));
         if !asked {
             return ReadProgress::Pending;
         }
-        self.targets.set(told.from, Status::Yes);
-        self.told.push(told);
+        self.targets.set(received.from, Status::Yes);
+        self.received.push(received);
         self.evaluate()
     }
 
@@ -88,7 +98,7 @@ impl QuorumRead {
     /// again, because a replica that counts only now may have replied before it was backfilled.
     pub(super) fn move_to(&mut self, set: &ReplicaSet) {
         if set.since() != self.targets.since() {
-            self.told.clear();
+            self.received.clear();
             self.targets = Targets::new(set);
             self.attempt = self.attempt.wrapping_add(1);
         }
@@ -96,15 +106,15 @@ impl QuorumRead {
 
     /// Discards all replies so that the request is resent.
     pub(super) fn restart(&mut self) {
-        self.told.clear();
+        self.received.clear();
         self.targets.nodes.iter_mut().for_each(|it| it.1 = Status::Unsent);
         self.attempt = self.attempt.wrapping_add(1);
     }
 
     /// Discards all replies if one came from a store that the replica has since lost.
     pub(super) fn forget(&mut self, node: NodeId) {
-        if self.told.iter().any(|told| told.from == node) {
-            self.told.clear();
+        if self.received.iter().any(|received| received.from == node) {
+            self.received.clear();
             self.targets.nodes.iter_mut().for_each(|it| it.1 = Status::Unsent);
         }
     }
@@ -119,8 +129,9 @@ impl QuorumRead {
         if self.is_decided || self.is_blocked {
             return ReadProgress::Pending;
         }
-        if self.targets.lack(self.quorum, |it| it == Status::Yes).is_some() {
-            let Some((reachable, needed)) = self.targets.lack(self.quorum, Status::is_hopeful)
+        if self.targets.shortfall(self.quorum, |it| it == Status::Yes).is_some() {
+            let Some((reachable, needed)) =
+                self.targets.shortfall(self.quorum, Status::may_acknowledge)
             else {
                 return ReadProgress::Pending;
             };
@@ -133,13 +144,15 @@ impl QuorumRead {
             return ReadProgress::Disagreed;
         }
         self.is_decided = true;
-        assert!(self.told.len() >= self.quorum.present.max(self.quorum.next));
-        let newest = newest(&self.told).expect("at least one is needed");
+        assert!(self.received.len() >= self.quorum.present.max(self.quorum.next));
+        let newest = newest(&self.received).expect("at least one is needed");
         ReadProgress::Decided(newest.record.clone())
     }
 
     fn do_agree(&self) -> bool {
-        self.told.iter().all(|it| it.is_sure && it.rank.version == self.told[0].rank.version)
+        self.received
+            .iter()
+            .all(|it| it.is_in_order && it.rank.version == self.received[0].rank.version)
     }
 
     /// Fails the read at its deadline.
@@ -155,12 +168,12 @@ impl QuorumRead {
     pub(super) fn release_charges(&mut self) {
         assert!(self.is_decided);
         self.common.charge = None;
-        self.told.iter_mut().for_each(|told| told.charge = None);
+        self.received.iter_mut().for_each(|received| received.charge = None);
     }
 
     /// Returns the total size of the retained records.
     pub(super) fn record_bytes(&self) -> usize {
-        let records = self.told.iter().filter_map(|told| told.record.as_ref());
+        let records = self.received.iter().filter_map(|received| received.record.as_ref());
         records.map(|record| record.len()).sum()
     }
 
@@ -168,13 +181,13 @@ impl QuorumRead {
     /// returned only once.
     pub(super) fn take_stale(&mut self) -> Option<(Archive, SmallVec<[NodeId; 5]>)> {
         assert!(self.is_decided, "read repair starts after the read is decided");
-        let newest = newest(&self.told)?.clone();
+        let newest = newest(&self.received)?.clone();
         let record = newest.record?;
         let mut stale = SmallVec::new();
-        for told in &mut self.told {
-            if told.rank.version < newest.rank.version {
-                told.rank = newest.rank;
-                stale.push(told.from);
+        for received in &mut self.received {
+            if received.rank.version < newest.rank.version {
+                received.rank = newest.rank;
+                stale.push(received.from);
             }
         }
         if stale.is_empty() { None } else { Some((record, stale)) }
@@ -215,12 +228,12 @@ mod tests {
     }
 
     /// Returns a replica's reply: a version, with or without a value.
-    fn told(from: u16, number: u64, value: Option<&[u8]>) -> ReplicaCopy {
+    fn received(from: u16, number: u64, value: Option<&[u8]>) -> ReplicaCopy {
         let version = Version { timestamp: Timestamp(number), node: NodeId(1) };
         let record = Mutation::new(b"k", value, version);
         let record = (number > 0).then(|| Rc::new(mutation::encode(&record)));
         let rank = Rank { version, has_value: value.is_some() };
-        ReplicaCopy { from: NodeId(from), rank, is_sure: true, record, charge: None }
+        ReplicaCopy { from: NodeId(from), rank, is_in_order: true, record, charge: None }
     }
 
     /// Summarizes the progress of a read as one word and the value found.
@@ -246,11 +259,19 @@ mod tests {
     #[test]
     fn read_finds_newest_of_distinct_replicas() {
         let mut read = read(2, false);
-        assert_eq!(outcome(&read.on_told(told(1, 5, Some(b"old")))), PENDING);
-        assert_eq!(outcome(&read.on_told(told(1, 5, Some(b"old")))), PENDING, "once");
-        assert_eq!(outcome(&read.on_told(told(9, 8, Some(b"foreign")))), PENDING, "not a replica");
-        assert_eq!(outcome(&read.on_told(told(3, 7, Some(b"new")))), found(b"new"));
-        assert_eq!(outcome(&read.on_told(told(2, 9, Some(b"late")))), PENDING, "it is decided");
+        assert_eq!(outcome(&read.on_replica_record(received(1, 5, Some(b"old")))), PENDING);
+        assert_eq!(outcome(&read.on_replica_record(received(1, 5, Some(b"old")))), PENDING, "once");
+        assert_eq!(
+            outcome(&read.on_replica_record(received(9, 8, Some(b"foreign")))),
+            PENDING,
+            "not a replica"
+        );
+        assert_eq!(outcome(&read.on_replica_record(received(3, 7, Some(b"new")))), found(b"new"));
+        assert_eq!(
+            outcome(&read.on_replica_record(received(2, 9, Some(b"late")))),
+            PENDING,
+            "it is decided"
+        );
         assert_eq!(outcome(&read.on_timeout()), PENDING);
     }
 
@@ -259,27 +280,34 @@ mod tests {
     #[test]
     fn read_prefers_values_and_newer_versions() {
         let mut read = read(2, false);
-        read.on_told(told(1, 5, None));
-        assert!(read.wants(told(2, 5, Some(b"v")).rank));
-        assert!(!read.wants(told(2, 5, None).rank), "it is known");
-        assert!(!read.wants(told(2, 4, Some(b"u")).rank));
-        assert!(read.wants(told(2, 6, None).rank));
-        assert_eq!(outcome(&read.on_told(told(2, 5, Some(b"v")))), found(b"v"));
+        read.on_replica_record(received(1, 5, None));
+        assert!(read.wants(received(2, 5, Some(b"v")).rank));
+        assert!(!read.wants(received(2, 5, None).rank), "it is known");
+        assert!(!read.wants(received(2, 4, Some(b"u")).rank));
+        assert!(read.wants(received(2, 6, None).rank));
+        assert_eq!(outcome(&read.on_replica_record(received(2, 5, Some(b"v")))), found(b"v"));
     }
 
     #[test]
-    fn replicas_agree_when_sure_of_one_version() {
+    fn replicas_agree_when_all_accepted_one_version() {
         let agree = |second: ReplicaCopy| {
             let mut read = read(2, true);
-            assert_eq!(outcome(&read.on_told(told(1, 5, Some(b"v")))), PENDING);
-            let first = outcome(&read.on_told(second));
-            assert_eq!(outcome(&read.on_told(told(3, 5, Some(b"v")))), PENDING, "it ends once");
+            assert_eq!(outcome(&read.on_replica_record(received(1, 5, Some(b"v")))), PENDING);
+            let first = outcome(&read.on_replica_record(second));
+            assert_eq!(
+                outcome(&read.on_replica_record(received(3, 5, Some(b"v")))),
+                PENDING,
+                "it ends once"
+            );
             first
         };
-        assert_eq!(agree(told(2, 5, Some(b"v"))), found(b"v"));
-        assert_eq!(agree(told(2, 6, Some(b"w"))).0, "disagreed");
-        assert_eq!(agree(told(2, 4, Some(b"u"))).0, "disagreed");
-        assert_eq!(agree(ReplicaCopy { is_sure: false, ..told(2, 5, Some(b"v")) }).0, "disagreed");
+        assert_eq!(agree(received(2, 5, Some(b"v"))), found(b"v"));
+        assert_eq!(agree(received(2, 6, Some(b"w"))).0, "disagreed");
+        assert_eq!(agree(received(2, 4, Some(b"u"))).0, "disagreed");
+        assert_eq!(
+            agree(ReplicaCopy { is_in_order: false, ..received(2, 5, Some(b"v")) }).0,
+            "disagreed"
+        );
     }
 
     #[test]
@@ -305,14 +333,18 @@ mod tests {
     #[test]
     fn read_timeout_counts_the_answers() {
         let mut silent = read(2, false);
-        silent.on_told(told(1, 5, None));
+        silent.on_replica_record(received(1, 5, None));
         let timed_out = Why::TimedOut { answered: 1, needed: 2 };
         let progress = silent.on_timeout();
         assert!(matches!(progress, ReadProgress::Failed(why) if why == timed_out), "{progress:?}");
-        assert_eq!(outcome(&silent.on_told(told(2, 5, None))), PENDING, "it is too late");
+        assert_eq!(
+            outcome(&silent.on_replica_record(received(2, 5, None))),
+            PENDING,
+            "it is too late"
+        );
 
         let mut refused = read(2, false);
-        refused.on_failure(NodeId(3), Status::Again(Reason::Epoch));
+        refused.on_failure(NodeId(3), Status::RetryPending(Reason::Epoch));
         let progress = refused.on_timeout();
         assert!(
             matches!(progress, ReadProgress::Failed(Why::Refused(Reason::Epoch))),
@@ -327,9 +359,9 @@ mod tests {
         silent.on_timeout();
         assert!(silent.take_stale().is_none(), "nobody has told anything");
         let mut read = read(2, false);
-        read.on_told(told(1, 5, Some(b"old")));
-        read.on_told(told(2, 7, Some(b"new")));
-        read.on_told(told(3, 0, None));
+        read.on_replica_record(received(1, 5, Some(b"old")));
+        read.on_replica_record(received(2, 7, Some(b"new")));
+        read.on_replica_record(received(3, 0, None));
         let (record, stale) = read.take_stale().unwrap();
         assert_eq!(mutation::access(&record).unwrap().value, Some(&b"new"[..]));
         assert_eq!(stale[..], [NodeId(1), NodeId(3)]);
@@ -340,7 +372,7 @@ mod tests {
     #[test]
     fn replica_change_voids_earlier_answers() {
         let mut read = read(2, false);
-        read.on_told(told(1, 5, Some(b"v")));
+        read.on_replica_record(received(1, 5, Some(b"v")));
         read.move_to(&set([1, 2, 3]));
         assert_eq!(read.targets.status(NodeId(1)), Some(Status::Yes), "nothing has changed");
         let nodes = [1, 2, 3].map(NodeId);

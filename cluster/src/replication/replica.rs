@@ -11,18 +11,18 @@
 //! # Why promises are not persisted individually
 //!
 //! A promise lives only as long as its round, and ballots follow the clock. The store therefore
-//! persists an upper bound on all promises once per [`LEASE`], which is one small write for
+//! persists an upper bound on all promises once per [`PROMISE_BOUND_MARGIN`], which is one small write for
 //! thousands of rounds. After a restart, every ballot up to that bound counts as promised. The
-//! clock has passed the bound by then, or will within [`LEASE`].
+//! clock has passed the bound by then, or will within [`PROMISE_BOUND_MARGIN`].
 //!
 //! # Accepted and merged records
 //!
 //! A reader may return the version that a majority agrees on only if each of those replicas has
 //! accepted it. A repair also merges records below a promise, because the promised proposer may
 //! never return. If it does return, it does not know of the merged record and continues from the
-//! previous one. The replica therefore returns such a record with `is_sure` unset, and the reader
+//! previous one. The replica therefore returns such a record with `is_in_order` unset, and the reader
 //! must run a round. The same applies below the floor, where promises may have been lost. An absent
-//! record always has `is_sure` set.
+//! record always has `is_in_order` set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -37,11 +37,13 @@ use crate::mutation::{self, Mutation};
 use crate::probe;
 use crate::time::WallTime;
 use crate::token::Token;
-use crate::wire::message::{Ask, AskKind, Reason, Reply, ReplyKind, RequestId, encode_key};
+use crate::wire::message::{
+    PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, RequestId, encode_key,
+};
 
 /// How far beyond a new ballot the promise bound is persisted, so that later promises need no
 /// write.
-pub const LEASE: Duration = Duration::from_millis(250);
+pub const PROMISE_BOUND_MARGIN: Duration = Duration::from_millis(250);
 
 /// Maximum number of per-key promises. Beyond it, the oldest are folded into the floor.
 pub const PROMISE_COUNT_MAX: usize = 16 << 10;
@@ -133,7 +135,7 @@ pub enum ReplicaState {
     Behind,
     /// The node is checking with its peers whether it is missing writes. It accepts writes, but
     /// reads and consensus requests must wait.
-    Doubtful,
+    Verifying,
 }
 
 /// The node state that a replica needs, passed with each message.
@@ -176,7 +178,7 @@ pub enum Hold {
 
 /// A replica's response to a coordinator's request.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct Response {
     /// The reply; `None` if the coordinator requested none.
     pub reply: Option<Reply>,
     /// The serialized record that accompanies the reply.
@@ -227,24 +229,24 @@ impl Replica {
         records: &mut impl Records,
         clock: &mut HybridClock,
         context: &Context<'_>,
-        ask: Ask,
+        ask: PeerRequest,
         token: Token,
         mutation: &Mutation<'_>,
-    ) -> Result<Answer, Busy> {
+    ) -> Result<Response, Busy> {
         let (request, kind, is_brief) =
-            (ask.request, ask.kind.in_full(), ask.kind != ask.kind.in_full());
-        if kind == AskKind::Clock {
-            return Ok(Answer::plain(request, ReplyKind::Clock));
+            (ask.request, ask.kind.base_kind(), ask.kind != ask.kind.base_kind());
+        if kind == PeerRequestKind::Clock {
+            return Ok(Response::plain(request, ReplyKind::Clock));
         }
         let refused = |reason| {
             let epoch = context.view.epoch();
-            Answer::plain(request, ReplyKind::Refused { epoch, reason })
+            Response::plain(request, ReplyKind::Refused { epoch, reason })
         };
-        if let Some(reason) = unfit(context, Ask { kind, ..ask }, token) {
+        if let Some(reason) = refusal_reason(context, PeerRequest { kind, ..ask }, token) {
             return Ok(refused(reason));
         }
         let version = match kind {
-            AskKind::Read => Version::ZERO,
+            PeerRequestKind::Read => Version::ZERO,
             _ => mutation.version,
         };
         if clock.observe(version.timestamp, context.wall).is_err() {
@@ -252,17 +254,19 @@ impl Replica {
         }
         let fence = context.view.topology.collection.fence();
         let result = match kind {
-            AskKind::Read | AskKind::ReadForLease => {
+            PeerRequestKind::Read | PeerRequestKind::ReadForLease => {
                 self.read(records, request, token, mutation.key)
             }
             // Acknowledged writes below the fence are already here or will arrive through
             // anti-entropy.
-            AskKind::Repair | AskKind::Write | AskKind::Prepare if version <= fence => {
-                probe!(kind == AskKind::Repair, "late for the fence");
-                let outbid = Answer::plain(request, ReplyKind::Outbid { by: fence.into() });
-                Ok(Answer { reply: outbid.reply.filter(|_| request != 0), ..outbid })
+            PeerRequestKind::Repair | PeerRequestKind::Write | PeerRequestKind::Prepare
+                if version <= fence =>
+            {
+                probe!(kind == PeerRequestKind::Repair, "late for the fence");
+                let preempted = Response::plain(request, ReplyKind::Preempted { by: fence.into() });
+                Ok(Response { reply: preempted.reply.filter(|_| request != 0), ..preempted })
             }
-            AskKind::Write => {
+            PeerRequestKind::Write => {
                 if let Some(reason) = may_have_lost_newer(context, clock, token, version) {
                     return Ok(refused(reason));
                 }
@@ -270,17 +274,24 @@ impl Replica {
                     |newest: Version| clock.check(newest.timestamp, context.wall).is_ok();
                 self.write(records, request, token, mutation, is_possible)
             }
-            AskKind::Repair | AskKind::Merge => self.repair(records, ask, token, mutation),
-            AskKind::Accept if !is_brief => self.accept(records, request, token, fence, mutation),
-            AskKind::Accept | AskKind::AcceptDelta => {
+            PeerRequestKind::Repair | PeerRequestKind::Merge => {
+                self.repair(records, ask, token, mutation)
+            }
+            PeerRequestKind::Accept if !is_brief => {
+                self.accept(records, request, token, fence, mutation)
+            }
+            PeerRequestKind::Accept | PeerRequestKind::AcceptDelta => {
                 self.accept_delta(records, request, token, fence, mutation)
             }
-            AskKind::Prepare | AskKind::PrepareBrief => {
+            PeerRequestKind::Prepare | PeerRequestKind::PrepareBrief => {
                 self.prepare(records, ask, token, mutation.key, version)
             }
             // Range requests are handled by the owner of the store (see `comparable`), and
             // watermarks by its driver.
-            AskKind::Clock | AskKind::Compare | AskKind::Mark | AskKind::ReadWatermark => {
+            PeerRequestKind::Clock
+            | PeerRequestKind::Compare
+            | PeerRequestKind::Mark
+            | PeerRequestKind::ReadWatermark => {
                 return Ok(refused(Reason::NotMine));
             }
         };
@@ -298,13 +309,13 @@ impl Replica {
         request: u64,
         token: Token,
         key: &[u8],
-    ) -> Result<Answer, Unready> {
+    ) -> Result<Response, Unready> {
         let found = records.latest(token, key)?;
-        let is_sure = self.is_sure(key, found.as_ref());
+        let is_in_order = self.is_in_order(key, found.as_ref());
         probe!(self.is_overtaken(key), "overtaken read");
         let record = found.as_ref().map(mutation::encode);
-        let reply = Some(Reply::new(request, ReplyKind::Found { is_sure }));
-        Ok(Answer { reply, record, hold: Hold::Record })
+        let reply = Some(Reply::new(request, ReplyKind::Found { is_in_order }));
+        Ok(Response { reply, record, hold: Hold::Record })
     }
 
     fn write(
@@ -314,12 +325,12 @@ impl Replica {
         token: Token,
         mutation: &Mutation<'_>,
         is_possible: impl Fn(Version) -> bool,
-    ) -> Result<Answer, Unready> {
+    ) -> Result<Response, Unready> {
         // A write that a flush covers is not acknowledged. The coordinator retries it with a higher
         // version.
         let bound = self.bound(mutation.key).max(records.floor());
         if mutation.version <= bound {
-            return Ok(Answer::plain(request, ReplyKind::Outbid { by: bound.into() }));
+            return Ok(Response::plain(request, ReplyKind::Preempted { by: bound.into() }));
         }
         let applied = records.apply(token, mutation)?;
         let (replaced, hold, record) = match applied {
@@ -330,7 +341,10 @@ impl Replica {
                     // The record was written while most clocks were wrong. It is not a concurrent
                     // write that may legitimately win, and no node can issue a higher version yet.
                     probe!(true, "a record from the future");
-                    return Ok(Answer::plain(request, ReplyKind::Outbid { by: newest.into() }));
+                    return Ok(Response::plain(
+                        request,
+                        ReplyKind::Preempted { by: newest.into() },
+                    ));
                 }
                 // Only the coordinator can tell whether that record is concurrent or was acknowledged earlier.
                 let newer = (newest > mutation.version).then(|| encode_key(&[], newest));
@@ -340,20 +354,20 @@ impl Replica {
         };
         self.release(mutation);
         let reply = Some(Reply::new(request, ReplyKind::Written { replaced }));
-        Ok(Answer { reply, record, hold })
+        Ok(Response { reply, record, hold })
     }
 
     fn repair(
         &mut self,
         records: &mut impl Records,
-        Ask { request, kind, .. }: Ask,
+        PeerRequest { request, kind, .. }: PeerRequest,
         token: Token,
         mutation: &Mutation<'_>,
-    ) -> Result<Answer, Unready> {
+    ) -> Result<Response, Unready> {
         // Only anti-entropy may use the reserve. Catch-up would fill it with writes that have since
         // expired or been overwritten.
         let applied = match kind {
-            AskKind::Merge => records.repair(token, mutation)?,
+            PeerRequestKind::Merge => records.repair(token, mutation)?,
             _ => records.apply(token, mutation)?,
         };
         match self.by_key.get_mut(mutation.key) {
@@ -364,7 +378,7 @@ impl Replica {
         }
         let kind = ReplyKind::Written { replaced: false };
         let reply = (request != 0).then_some(Reply::new(request, kind));
-        Ok(Answer { reply, record: None, hold: Hold::Appended })
+        Ok(Response { reply, record: None, hold: Hold::Appended })
     }
 
     fn accept(
@@ -374,7 +388,7 @@ impl Replica {
         token: Token,
         fence: Version,
         mutation: &Mutation<'_>,
-    ) -> Result<Answer, Unready> {
+    ) -> Result<Response, Unready> {
         let ballot = mutation.version;
         let promise = self.promise_of(mutation.key);
         let accepted = records.version(token, mutation.key)?;
@@ -387,7 +401,7 @@ impl Replica {
         let is_repeated = accepted == ballot && ballot > self.floor && !is_overtaken;
         let may = promise == Some(ballot) || ballot > bound;
         if !is_repeated && (!may || accepted > ballot || removed >= ballot) {
-            return Ok(Answer::plain(request, ReplyKind::Outbid { by: bound.into() }));
+            return Ok(Response::plain(request, ReplyKind::Preempted { by: bound.into() }));
         }
         let applied = records.apply(token, mutation)?;
         // Otherwise the proposer would count a replica that does not hold the value.
@@ -396,7 +410,7 @@ impl Replica {
         probe!(promise.is_none() && !is_repeated, "accept without a promise");
         self.release(mutation);
         let reply = Some(Reply::new(request, ReplyKind::Accepted));
-        Ok(Answer { reply, record: None, hold: Hold::Appended })
+        Ok(Response { reply, record: None, hold: Hold::Appended })
     }
 
     fn accept_delta(
@@ -406,48 +420,50 @@ impl Replica {
         token: Token,
         fence: Version,
         mutation: &Mutation<'_>,
-    ) -> Result<Answer, Unready> {
+    ) -> Result<Response, Unready> {
         let base = records.latest(token, mutation.key)?;
         let value = base.and_then(|base| delta::apply(&base, mutation.value?));
         probe!(value.is_some(), "delta applied");
         probe!(value.is_none(), "delta without its base");
-        let Some(value) = value else { return Ok(Answer::plain(request, ReplyKind::BaseMissing)) };
+        let Some(value) = value else {
+            return Ok(Response::plain(request, ReplyKind::BaseMissing));
+        };
         self.accept(records, request, token, fence, &Mutation { value: Some(&value), ..*mutation })
     }
 
     fn prepare(
         &mut self,
         records: &mut impl Records,
-        Ask { request, kind, .. }: Ask,
+        PeerRequest { request, kind, .. }: PeerRequest,
         token: Token,
         key: &[u8],
         ballot: Version,
-    ) -> Result<Answer, Unready> {
+    ) -> Result<Response, Unready> {
         let accepted = records.version(token, key)?;
         let bound = self.bound(key).max(accepted).max(records.floor());
         probe!(ballot <= self.floor, "raised floor");
         if ballot <= bound {
-            return Ok(Answer::plain(request, ReplyKind::Outbid { by: bound.into() }));
+            return Ok(Response::plain(request, ReplyKind::Preempted { by: bound.into() }));
         }
         let found = records.latest(token, key)?;
-        let is_sure = self.is_sure(key, found.as_ref());
-        let is_brief =
-            kind == AskKind::PrepareBrief && found.as_ref().and_then(delta::large_hash).is_some();
+        let is_in_order = self.is_in_order(key, found.as_ref());
+        let is_brief = kind == PeerRequestKind::PrepareBrief
+            && found.as_ref().and_then(delta::large_hash).is_some();
         let record = found
             .map(|it| mutation::encode(&Mutation { value: it.value.filter(|_| !is_brief), ..it }));
         if ballot > records.promised() {
-            let until = ballot.timestamp.wall() + LEASE;
+            let until = ballot.timestamp.wall() + PROMISE_BOUND_MARGIN;
             let through = Version { timestamp: Timestamp::last_of(until), node: NodeId(u16::MAX) };
             records.promise(through)?;
         }
         assert!(ballot <= records.promised(), "a promise is kept over a restart");
         self.note(key, ballot);
         let kind = if is_brief {
-            ReplyKind::PromisedBrief { is_sure }
+            ReplyKind::PromisedBrief { is_in_order }
         } else {
-            ReplyKind::Promised { is_sure }
+            ReplyKind::Promised { is_in_order }
         };
-        Ok(Answer { reply: Some(Reply::new(request, kind)), record, hold: Hold::Promise })
+        Ok(Response { reply: Some(Reply::new(request, kind)), record, hold: Hold::Promise })
     }
 
     /// Returns the version that a plain write to the key must exceed.
@@ -460,7 +476,7 @@ impl Replica {
     }
 
     /// Returns true if the key's record was accepted, not merged by a repair.
-    fn is_sure(&self, key: &[u8], found: Option<&Mutation<'_>>) -> bool {
+    fn is_in_order(&self, key: &[u8], found: Option<&Mutation<'_>>) -> bool {
         let Some(found) = found else { return true };
         probe!(found.version <= self.floor, "unsure below the floor");
         found.version > self.floor && !self.is_overtaken(key)
@@ -512,8 +528,12 @@ impl Replica {
 /// # Errors
 ///
 /// Returns the rejection to send if the replica cannot serve the request.
-pub fn comparable(context: &Context<'_>, ask: Ask, token: Token) -> Result<bool, ReplyKind> {
-    match unfit(context, ask, token) {
+pub fn comparable(
+    context: &Context<'_>,
+    ask: PeerRequest,
+    token: Token,
+) -> Result<bool, ReplyKind> {
+    match refusal_reason(context, ask, token) {
         None => Ok(context.state_of(token) == ReplicaState::Serving),
         Some(reason) => Err(ReplyKind::Refused { epoch: context.view.epoch(), reason }),
     }
@@ -524,7 +544,7 @@ pub fn comparable(context: &Context<'_>, ask: Ask, token: Token) -> Result<bool,
 pub struct Busy;
 
 /// Returns the reason why this node cannot serve the request, regardless of its store's contents.
-fn unfit(context: &Context<'_>, ask: Ask, token: Token) -> Option<Reason> {
+fn refusal_reason(context: &Context<'_>, ask: PeerRequest, token: Token) -> Option<Reason> {
     if ask.epoch != context.view.since(token) {
         return Some(Reason::Epoch);
     }
@@ -532,16 +552,22 @@ fn unfit(context: &Context<'_>, ask: Ask, token: Token) -> Option<Reason> {
         ReplicaState::Empty => Some(Reason::Empty),
         ReplicaState::Frozen => Some(Reason::Frozen),
         ReplicaState::Behind
-            if matches!(ask.kind, AskKind::Read | AskKind::Prepare | AskKind::Accept) =>
+            if matches!(
+                ask.kind,
+                PeerRequestKind::Read | PeerRequestKind::Prepare | PeerRequestKind::Accept
+            ) =>
         {
             Some(Reason::Behind)
         }
-        ReplicaState::Doubtful
-            if matches!(ask.kind, AskKind::Read | AskKind::Prepare | AskKind::Accept) =>
+        ReplicaState::Verifying
+            if matches!(
+                ask.kind,
+                PeerRequestKind::Read | PeerRequestKind::Prepare | PeerRequestKind::Accept
+            ) =>
         {
             Some(Reason::Frozen)
         }
-        ReplicaState::Serving | ReplicaState::Behind | ReplicaState::Doubtful => {
+        ReplicaState::Serving | ReplicaState::Behind | ReplicaState::Verifying => {
             (!context.view.is_mine(token)).then_some(Reason::NotMine)
         }
     }
@@ -558,13 +584,13 @@ fn may_have_lost_newer(
 ) -> Option<Reason> {
     let reason = match context.state_of(token) {
         ReplicaState::Behind => Reason::Behind,
-        ReplicaState::Doubtful => Reason::Frozen,
+        ReplicaState::Verifying => Reason::Frozen,
         _ => return None,
     };
     clock.check(version.timestamp, context.started).is_ok().then_some(reason)
 }
 
-impl Answer {
+impl Response {
     const fn plain(request: RequestId, kind: ReplyKind) -> Self {
         Self { reply: Some(Reply::new(request, kind)), record: None, hold: Hold::Nothing }
     }

@@ -80,13 +80,13 @@ pub(super) enum RoundProgress {
     /// A majority has promised: compute the changes from this record.
     Compute(Option<Archive>, Version),
     /// A majority has promised, and the value of the newest record was left out.
-    LacksValue,
+    ValueMissing,
     /// Propose this record unchanged: that of an earlier try, or one that a deletion could not confirm.
     Adopt(Archive),
     /// A majority has accepted.
     Done,
     /// Another proposer has a larger ballot: try again.
-    Outbid,
+    Preempted,
     Failed(Why),
 }
 
@@ -106,7 +106,7 @@ pub(super) struct Round {
     /// The replicas of the key have changed while the driver computes the new value.
     pub(super) is_moved: bool,
     /// The first phase waits for nothing but the value of the newest record.
-    pub(super) lacks_value: bool,
+    pub(super) is_value_missing: bool,
     told: SmallVec<[ReplicaCopy; 5]>,
     /// The proposed record, in the second phase.
     pub(super) proposed: Option<Archive>,
@@ -130,7 +130,7 @@ impl Round {
             attempt: 0,
             tries: 0,
             is_moved: false,
-            lacks_value: false,
+            is_value_missing: false,
             told: SmallVec::new(),
             proposed: None,
             uncertain: SmallVec::new(),
@@ -150,7 +150,7 @@ impl Round {
         self.told.clear();
         self.proposed = None;
         self.is_moved = false;
-        self.lacks_value = false;
+        self.is_value_missing = false;
         self.phase = Phase::Preparing;
     }
 
@@ -189,22 +189,22 @@ impl Round {
         self.targets.set(told.from, Status::Yes);
         self.told.push(told);
         if self.phase == Phase::Confirming
-            || self.targets.lack(self.quorum, |it| it == Status::Yes).is_some()
+            || self.targets.shortfall(self.quorum, |it| it == Status::Yes).is_some()
         {
             return self.evaluate();
         }
         assert!(self.told.len() >= self.targets.yes(), "each promise came with a copy");
         let newest = newest(&self.told).expect("at least one is needed").clone();
-        self.lacks_value = newest.rank.has_value && newest.record.is_none();
-        if self.lacks_value {
-            return RoundProgress::LacksValue;
+        self.is_value_missing = newest.rank.has_value && newest.record.is_none();
+        if self.is_value_missing {
+            return RoundProgress::ValueMissing;
         }
         if self.uncertain.is_empty() {
             self.base = newest.rank.version;
             if self.ops.len() > 1 && self.base >= self.version_before(self.ops.len() - 1) {
                 // The first result would be older than the record that it replaces.
                 self.phase = Phase::Pausing;
-                return RoundProgress::Outbid;
+                return RoundProgress::Preempted;
             }
         } else {
             let version = newest.rank.version;
@@ -225,7 +225,7 @@ impl Round {
     /// proposal is needed.
     pub(super) fn is_agreed(&self) -> bool {
         assert_eq!(self.phase, Phase::Computing, "a majority has promised");
-        self.told.iter().all(|it| it.is_sure && it.rank.version == self.told[0].rank.version)
+        self.told.iter().all(|it| it.is_in_order && it.rank.version == self.told[0].rank.version)
     }
 
     /// Waits for all replicas to confirm that they have nothing newer than the majority. `record` is proposed
@@ -280,13 +280,16 @@ impl Round {
             return RoundProgress::Pending;
         }
         let has_accepted = |it| it == Status::Yes;
-        if self.phase == Phase::Accepting && self.targets.lack(self.quorum, has_accepted).is_none()
+        if self.phase == Phase::Accepting
+            && self.targets.shortfall(self.quorum, has_accepted).is_none()
         {
             assert!(self.proposed.is_some(), "an accepted round has a proposal");
             self.phase = Phase::Ended;
             return RoundProgress::Done;
         }
-        let Some((reachable, needed)) = self.targets.lack(self.quorum, Status::is_hopeful) else {
+        let Some((reachable, needed)) =
+            self.targets.shortfall(self.quorum, Status::may_acknowledge)
+        else {
             return RoundProgress::Pending;
         };
         // The answer of the last replica decides whether the try may be repeated, so it is worth waiting for.
@@ -296,9 +299,9 @@ impl Round {
         }
         self.note_uncertain();
         self.phase = Phase::Pausing;
-        let may_try_again = |it: Status| it.is_hopeful() || it == Status::Outbid;
-        if self.targets.lack(self.quorum, may_try_again).is_none() {
-            return RoundProgress::Outbid;
+        let may_try_again = |it: Status| it.may_acknowledge() || it == Status::Preempted;
+        if self.targets.shortfall(self.quorum, may_try_again).is_none() {
+            return RoundProgress::Preempted;
         }
         let too_few = Why::TooFew { reachable, needed };
         RoundProgress::Failed(self.targets.refusal().map_or(too_few, Why::Refused))
@@ -363,7 +366,7 @@ mod tests {
     fn told(from: u16, number: u64) -> ReplicaCopy {
         let rank = Rank { version: version(number), has_value: true };
         let record = Some(archive(&[u8::try_from(number).unwrap()], number));
-        ReplicaCopy { from: NodeId(from), rank, is_sure: true, record, charge: None }
+        ReplicaCopy { from: NodeId(from), rank, is_in_order: true, record, charge: None }
     }
 
     fn asked() -> Targets {
@@ -403,7 +406,7 @@ mod tests {
     fn says(progress: &RoundProgress) -> String {
         let value = |record: &Archive| mutation::access(record).unwrap().value.unwrap().to_vec();
         match progress {
-            RoundProgress::LacksValue => "lacks value".into(),
+            RoundProgress::ValueMissing => "lacks value".into(),
             RoundProgress::Pending => "pending".into(),
             RoundProgress::Compute(record, version) => {
                 let of = record.as_ref().map_or(0, |record| value(record)[0]);
@@ -413,7 +416,7 @@ mod tests {
                 format!("adopt {}", String::from_utf8(value(record)).unwrap())
             }
             RoundProgress::Done => "done".into(),
-            RoundProgress::Outbid => "outbid".into(),
+            RoundProgress::Preempted => "outbid".into(),
             RoundProgress::Failed(why) => format!("failed: {why}"),
         }
     }
@@ -443,7 +446,7 @@ mod tests {
         assert!(is_agreed(told(2, 5)));
         assert!(!is_agreed(told(2, 6)));
         assert!(!is_agreed(told(2, 4)));
-        assert!(!is_agreed(ReplicaCopy { is_sure: false, ..told(2, 5) }));
+        assert!(!is_agreed(ReplicaCopy { is_in_order: false, ..told(2, 5) }));
     }
 
     #[test]
@@ -458,11 +461,11 @@ mod tests {
     }
 
     #[test]
-    fn round_retries_only_when_outbid() {
-        let mut outbid = preparing();
-        assert_eq!(says(&outbid.on_failure(NodeId(1), Status::Outbid)), "pending");
-        assert_eq!(says(&outbid.on_failure(NodeId(2), Status::Outbid)), "outbid");
-        assert_eq!(says(&outbid.on_failure(NodeId(3), FULL)), "pending", "until it is");
+    fn round_retries_only_when_preempted() {
+        let mut preempted = preparing();
+        assert_eq!(says(&preempted.on_failure(NodeId(1), Status::Preempted)), "pending");
+        assert_eq!(says(&preempted.on_failure(NodeId(2), Status::Preempted)), "outbid");
+        assert_eq!(says(&preempted.on_failure(NodeId(3), FULL)), "pending", "until it is");
 
         let mut refused = preparing();
         assert_eq!(says(&refused.on_failure(NodeId(1), Status::Lost)), "pending");
@@ -477,9 +480,9 @@ mod tests {
         // A replica that may be asked again and one that was outbid form a majority; one of each kind does not.
         let mut mixed = preparing();
         mixed.on_failure(NodeId(1), FULL);
-        assert_eq!(says(&mixed.on_failure(NodeId(2), Status::Outbid)), "outbid");
+        assert_eq!(says(&mixed.on_failure(NodeId(2), Status::Preempted)), "outbid");
         let mut gone = preparing();
-        gone.on_failure(NodeId(1), Status::Outbid);
+        gone.on_failure(NodeId(1), Status::Preempted);
         gone.on_failure(NodeId(2), Status::Lost);
         assert_eq!(says(&gone.on_failure(NodeId(3), FULL)), "pending", "it was decided before");
     }
@@ -488,9 +491,9 @@ mod tests {
     #[test]
     fn round_waits_for_replicas_that_may_accept() {
         let mut round = accepting();
-        assert_eq!(says(&round.on_failure(NodeId(1), Status::Outbid)), "pending");
-        assert_eq!(says(&round.on_failure(NodeId(2), Status::Outbid)), "pending", "the third");
-        assert_eq!(says(&round.on_failure(NodeId(3), Status::Outbid)), "outbid");
+        assert_eq!(says(&round.on_failure(NodeId(1), Status::Preempted)), "pending");
+        assert_eq!(says(&round.on_failure(NodeId(2), Status::Preempted)), "pending", "the third");
+        assert_eq!(says(&round.on_failure(NodeId(3), Status::Preempted)), "outbid");
         assert!(!round.may_be_done(), "nobody has accepted it");
         // So the next try is computed from any record found.
         round.prepare(asked(), version(200));
@@ -507,8 +510,8 @@ mod tests {
             for (found, then) in [(5, "adopt new"), (100, "adopt new"), (101, contended)] {
                 let mut round = accepting();
                 assert!(round.may_be_done(), "all were asked");
-                round.on_failure(NodeId(1), Status::Outbid);
-                round.on_failure(NodeId(2), Status::Outbid);
+                round.on_failure(NodeId(1), Status::Preempted);
+                round.on_failure(NodeId(2), Status::Preempted);
                 assert_eq!(says(&round.on_failure(NodeId(3), status)), "outbid");
                 assert!(round.may_be_done(), "the third {status:?}");
                 round.prepare(asked(), version(200));

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_come_and_go_in_any_order() {
+    fn entries_are_added_and_removed_in_any_order() {
         let mut unconfirmed = Unconfirmed::default();
         for request in [5, 2, 9, 7] {
             assert_eq!(unconfirmed.expect(PEER, request, 10 + request, at(request)), None);

@@ -59,7 +59,7 @@ impl View {
 
     /// Returns this node's number if it is a current replica of the token and serves reads.
     #[must_use]
-    pub fn own_copy(&self, token: Token) -> Option<NodeId> {
+    pub fn local_replica(&self, token: Token) -> Option<NodeId> {
         let is_replica = |own: &NodeId| self.placement.replicas(token).contains(own);
         self.own.filter(|_| self.serves).filter(is_replica)
     }
@@ -74,12 +74,12 @@ impl View {
     /// replica is chosen only if all are suspected.
     #[must_use]
     pub fn preferred(&self, token: Token) -> Option<NodeId> {
-        self.preferred_beside(token, None)
+        self.preferred_except(token, None)
     }
 
     /// Like [`View::preferred`], but excludes the node `other`.
     #[must_use]
-    pub fn preferred_beside(&self, token: Token, other: Option<NodeId>) -> Option<NodeId> {
+    pub fn preferred_except(&self, token: Token, other: Option<NodeId>) -> Option<NodeId> {
         let replicas = self.placement.replicas(token).iter().filter(|node| Some(**node) != other);
         let mut reachable = replicas.filter(|node| self.reachable.contains(node)).copied();
         let first = reachable.clone().next();

@@ -36,7 +36,7 @@ pub(super) enum WriteProgress {
     /// The write has completed.
     Decided(Outcome),
     /// Too many replicas have a higher version. A retry with a higher version may succeed.
-    Outbid,
+    Preempted,
     /// A retry would succeed, but so may this attempt, if the remaining replicas reply soon.
     Contended,
 }
@@ -123,16 +123,22 @@ impl QuorumWrite {
         if self.is_decided || self.is_blocked {
             return WriteProgress::Pending;
         }
-        if self.targets.lack(self.quorum, |it| it == Status::Yes).is_none() {
+        if self.targets.shortfall(self.quorum, |it| it == Status::Yes).is_none() {
             return self
                 .decide(Outcome::Acknowledged { replaced: self.replaced, version: self.version });
         }
-        let Some((reachable, needed)) = self.targets.lack(self.quorum, Status::is_hopeful) else {
+        let Some((reachable, needed)) =
+            self.targets.shortfall(self.quorum, Status::may_acknowledge)
+        else {
             let is_contended = self.is_contended();
             return if is_contended { WriteProgress::Contended } else { WriteProgress::Pending };
         };
-        if self.targets.lack(self.quorum, |it| it.is_hopeful() || it.is_conflict()).is_none() {
-            return WriteProgress::Outbid;
+        if self
+            .targets
+            .shortfall(self.quorum, |it| it.may_acknowledge() || it.is_conflict())
+            .is_none()
+        {
+            return WriteProgress::Preempted;
         }
         let has_no_copy = !self.is_tainted
             && self.targets.count(|it| matches!(it, Status::Yes | Status::Lost)) == 0;
@@ -148,7 +154,7 @@ impl QuorumWrite {
     /// Returns true if the replicas that have replied would form a quorum for a higher version.
     pub(super) fn is_contended(&self) -> bool {
         let has_replied = |it: Status| it == Status::Yes || it.is_conflict();
-        !self.is_blocked && self.targets.lack(self.quorum, has_replied).is_none()
+        !self.is_blocked && self.targets.shortfall(self.quorum, has_replied).is_none()
     }
 
     /// Fails the write at its deadline.
@@ -259,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_a_repeated_answer_once() {
+    fn repeated_ack_counts_once() {
         let mut write = write(2);
         assert_eq!(write.on_answer(NodeId(1), Status::Yes, false), WriteProgress::Pending);
         assert_eq!(write.on_answer(NodeId(1), Status::Yes, false), WriteProgress::Pending);
@@ -278,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn stranger_does_not_count() {
+    fn non_replica_ack_does_not_count() {
         let mut write = write(1);
         assert_eq!(write.on_answer(NodeId(9), Status::Yes, false), WriteProgress::Pending);
     }
@@ -310,12 +316,12 @@ mod tests {
     #[test]
     fn larger_promise_leads_to_another_try() {
         let mut write = write(2);
-        assert_eq!(write.on_answer(NodeId(1), Status::Outbid, false), WriteProgress::Pending);
-        assert_eq!(write.on_answer(NodeId(2), Status::Outbid, false), WriteProgress::Outbid);
+        assert_eq!(write.on_answer(NodeId(1), Status::Preempted, false), WriteProgress::Pending);
+        assert_eq!(write.on_answer(NodeId(2), Status::Preempted, false), WriteProgress::Preempted);
     }
 
     #[test]
-    fn says_whether_any_replica_has_replaced_a_value() {
+    fn outcome_reports_replacement_on_any_replica() {
         for first in [true, false] {
             let mut write = write(2);
             write.on_answer(NodeId(1), Status::Yes, first);
@@ -327,10 +333,10 @@ mod tests {
 
     /// One outstanding replica and one that preempted the write are enough to justify a retry.
     #[test]
-    fn busy_and_outbid_replicas_justify_a_retry() {
+    fn pending_and_preempting_replicas_justify_retry() {
         let mut write = write(2);
         assert_eq!(write.on_answer(NodeId(1), Status::Lost, false), WriteProgress::Pending);
-        assert_eq!(write.on_answer(NodeId(2), Status::Outbid, false), WriteProgress::Outbid);
+        assert_eq!(write.on_answer(NodeId(2), Status::Preempted, false), WriteProgress::Preempted);
     }
 
     /// A timeout reports how many replicas replied and whether the write may have been applied.
@@ -346,7 +352,7 @@ mod tests {
 
         let mut refused = write(2);
         for node in 1..=3 {
-            refused.targets.set(NodeId(node), Status::Again(Reason::Frozen));
+            refused.targets.set(NodeId(node), Status::RetryPending(Reason::Frozen));
         }
         let nothing = Outcome::NotApplied(Why::Refused(Reason::Frozen));
         assert_eq!(refused.on_timeout(), WriteProgress::Decided(nothing));
@@ -354,13 +360,16 @@ mod tests {
 
     /// Once an attempt may have been stored, every later failure has an unknown outcome.
     #[test]
-    fn possible_copy_makes_later_tries_unknown() {
+    fn possibly_stored_attempt_makes_outcome_unknown() {
         let full = Status::No(Reason::DiskFull);
         for (third, is_unknown) in [(Status::Yes, true), (Status::Lost, true), (full, false)] {
             let mut write = write(2);
             write.on_answer(NodeId(3), third, false);
-            write.on_answer(NodeId(1), Status::Outbid, false);
-            assert_eq!(write.on_answer(NodeId(2), Status::Outbid, false), WriteProgress::Outbid);
+            write.on_answer(NodeId(1), Status::Preempted, false);
+            assert_eq!(
+                write.on_answer(NodeId(2), Status::Preempted, false),
+                WriteProgress::Preempted
+            );
             // Later attempts that store nothing do not change the outcome.
             for number in 1..=2 {
                 write
@@ -377,7 +386,7 @@ mod tests {
 
     /// The outcome is unknown if a former replica may have stored the write.
     #[test]
-    fn former_replicas_copy_makes_the_write_unknown() {
+    fn write_on_former_replica_makes_outcome_unknown() {
         let full = Status::No(Reason::DiskFull);
         let why = Why::Refused(Reason::DiskFull);
         for (left, is_unknown) in [(Status::Asked, true), (Status::Lost, true), (full, false)] {

@@ -145,7 +145,7 @@ impl Config {
     /// as a whole does so about once per protocol period. A healed partition therefore merges
     /// within a second or two, and an abandoned address receives no more datagrams from a large
     /// cluster than from a small one.
-    pub(super) fn recall_wait(&self, live_count: usize) -> Duration {
+    pub(super) fn dead_probe_interval(&self, live_count: usize) -> Duration {
         let count = u32::try_from(live_count).unwrap_or(u32::MAX).max(3);
         self.probe_interval.saturating_mul(count).min(self.exchange_interval)
     }
@@ -199,9 +199,9 @@ mod tests {
         assert!(config.suspicion_min(1_000) < config.probe_interval * 9);
         assert_eq!(config.exchange_wait(3), config.exchange_interval);
         assert_eq!(config.exchange_wait(1_000), config.exchange_interval * 5);
-        assert_eq!(config.recall_wait(1), config.probe_interval * 3);
-        assert_eq!(config.recall_wait(10), config.probe_interval * 10);
-        assert_eq!(config.recall_wait(1_000), config.exchange_interval);
+        assert_eq!(config.dead_probe_interval(1), config.probe_interval * 3);
+        assert_eq!(config.dead_probe_interval(10), config.probe_interval * 10);
+        assert_eq!(config.dead_probe_interval(1_000), config.exchange_interval);
         assert_eq!(config.retransmit_max(3), 4);
         assert_eq!(config.retransmit_max(1_000), 20);
     }

@@ -17,14 +17,14 @@ use std::time::Duration;
 
 use super::config::Config;
 use super::packet::Body;
-use super::roster::Living;
+use super::roster::LiveDigest;
 use super::{Swim, fraction};
 use crate::time::Instant;
 
 /// Maximum number of seeds. Further seeds are ignored.
 const SEEDS_MAX: usize = 1_000;
 /// Maximum difference in live member count that is left to gossip to resolve.
-const NEWS_MAX: u32 = 8;
+const LIVE_COUNT_DIFFERENCE_MAX: u32 = 8;
 /// Number of seeds tried per attempt.
 const SEEDS_AT_ONCE: usize = 8;
 
@@ -34,14 +34,14 @@ pub(super) struct Contact {
     seed_at: Instant,
     seed_wait: Duration,
     was_alone: bool,
-    was_seeking: bool,
+    needed_contact: bool,
     /// Number of members in the topology; 0 without one.
     pub(super) member_count: usize,
     exchange_at: Instant,
     exchanged_at: Instant,
     /// Time since which other members' live sets have differed from this node's.
     differs_since: Option<Instant>,
-    recall_at: Instant,
+    dead_probe_at: Instant,
 }
 
 impl Contact {
@@ -51,20 +51,20 @@ impl Contact {
             seed_at: now,
             seed_wait: config.seed_retry_min,
             was_alone: true,
-            was_seeking: true,
+            needed_contact: true,
             member_count: 0,
             exchange_at: now + fraction(config.exchange_interval, rng),
             exchanged_at: now,
             differs_since: None,
-            recall_at: now + fraction(config.exchange_interval, rng),
+            dead_probe_at: now + fraction(config.exchange_interval, rng),
         }
     }
 
-    pub(super) fn timeout(&self, is_accompanied: bool, has_dead: bool) -> Option<Instant> {
+    pub(super) fn timeout(&self, has_live_peer: bool, has_dead: bool) -> Option<Instant> {
         let seed_at = (!self.seeds.is_empty()).then_some(self.seed_at);
-        let exchange_at = is_accompanied.then_some(self.exchange_at);
-        let recall_at = (has_dead || !is_accompanied).then_some(self.recall_at);
-        [seed_at, exchange_at, recall_at].into_iter().flatten().min()
+        let exchange_at = has_live_peer.then_some(self.exchange_at);
+        let dead_probe_at = (has_dead || !has_live_peer).then_some(self.dead_probe_at);
+        [seed_at, exchange_at, dead_probe_at].into_iter().flatten().min()
     }
 
     pub(super) fn exchange_soon(&mut self, now: Instant) {
@@ -85,13 +85,13 @@ impl Swim {
     /// Returns true while this node knows no other live member, or at most half of the cluster is
     /// live.
     #[must_use]
-    pub fn is_seeking(&self) -> bool {
+    pub fn needs_contact(&self) -> bool {
         let others = self.roster.live_count();
         others == 0 || (others + 1) * 2 <= self.contact.member_count
     }
 
     pub(super) fn run_contact(&mut self) {
-        self.notice_company();
+        self.on_peer_presence();
         self.try_seeds();
         if self.contact.exchange_at <= self.now {
             let interval = self.config.exchange_wait(self.roster.live_count() + 1);
@@ -103,29 +103,30 @@ impl Swim {
                 self.send_exchange(member.address, Body::ExchangeRequest, &[]);
             }
         }
-        if self.contact.recall_at <= self.now {
-            let interval = self.config.recall_wait(self.roster.live_count() + 1);
-            self.contact.recall_at = self.now + interval / 2 + fraction(interval, &mut self.rng);
+        if self.contact.dead_probe_at <= self.now {
+            let interval = self.config.dead_probe_interval(self.roster.live_count() + 1);
+            self.contact.dead_probe_at =
+                self.now + interval / 2 + fraction(interval, &mut self.rng);
             let is_alone = self.roster.live_count() == 0;
             let dead = self.roster.next_dead();
             // An isolated node without seeds can still try the addresses of forgotten members.
-            let member = dead.or_else(|| is_alone.then(|| self.roster.buried(&mut self.rng))?);
+            let member = dead.or_else(|| is_alone.then(|| self.roster.forgotten(&mut self.rng))?);
             if let Some(member) = member {
-                self.recall(&member);
+                self.dead_probe(&member);
             }
         }
     }
 
     /// Compares the sender's live set with the local one and schedules an earlier exchange if they
     /// differ.
-    pub(super) fn compare_living(&mut self, theirs: Living) {
-        let own = self.roster.living().with(self.own.id);
+    pub(super) fn compare_live_digest(&mut self, theirs: LiveDigest) {
+        let own = self.roster.live_digest().with(self.own.id);
         if theirs == own {
             self.contact.differs_since = None;
             return;
         }
         let since = *self.contact.differs_since.get_or_insert(self.now);
-        let at = if theirs.count.abs_diff(own.count) > NEWS_MAX {
+        let at = if theirs.count.abs_diff(own.count) > LIVE_COUNT_DIFFERENCE_MAX {
             self.contact.exchanged_at + self.config.probe_interval * 2
         } else {
             since + self.config.exchange_interval / 2
@@ -133,10 +134,10 @@ impl Swim {
         self.contact.exchange_at = self.contact.exchange_at.min(at.max(self.now));
     }
 
-    fn notice_company(&mut self) {
+    fn on_peer_presence(&mut self) {
         let is_alone = self.roster.live_count() == 0;
-        let is_seeking = self.is_seeking();
-        if is_seeking && !self.contact.was_seeking {
+        let needs_contact = self.needs_contact();
+        if needs_contact && !self.contact.needed_contact {
             // Most other members are unreachable, so reset the seed backoff.
             self.contact.seed_wait = self.config.seed_retry_min;
             self.contact.seed_at = self.contact.seed_at.min(self.now + self.contact.seed_wait);
@@ -146,14 +147,14 @@ impl Swim {
             let interval = self.config.exchange_wait(self.roster.live_count() + 1);
             self.contact.exchange_at = self.now + interval / 2 + fraction(interval, &mut self.rng);
         }
-        (self.contact.was_alone, self.contact.was_seeking) = (is_alone, is_seeking);
+        (self.contact.was_alone, self.contact.needed_contact) = (is_alone, needs_contact);
     }
 
     fn try_seeds(&mut self) {
         if self.contact.seeds.is_empty() || self.contact.seed_at > self.now {
             return;
         }
-        let wait = if self.is_seeking() {
+        let wait = if self.needs_contact() {
             let next = (self.contact.seed_wait * 2).min(self.config.seed_retry_max);
             std::mem::replace(&mut self.contact.seed_wait, next)
         } else {

@@ -43,7 +43,7 @@ impl Check {
 
 impl Swim {
     /// Checks whether the other process is alive, unless a check is already in progress.
-    pub(super) fn doubt_duplicate(&mut self, other: &Member) {
+    pub(super) fn check_duplicate(&mut self, other: &Member) {
         assert_eq!(other.id, self.own.id);
         assert_ne!(other.address, self.own.address);
         if let Some(check) = &mut self.duplicate
@@ -62,12 +62,12 @@ impl Swim {
         }
     }
 
-    /// Like [`Swim::doubt_duplicate`], for a process of which only the address is known.
+    /// Like [`Swim::check_duplicate`], for a process of which only the address is known.
     pub(super) fn suspect_duplicate(&mut self, address: SocketAddr) {
         if address != self.own.address && self.me.state == State::Alive {
             let (id, state) = (self.own.id, State::Alive);
             // Run 0 is below every real run, so this node never has to supersede it.
-            self.doubt_duplicate(&Member { id, address, state, incarnation: 0, run: 0 });
+            self.check_duplicate(&Member { id, address, state, incarnation: 0, run: 0 });
         }
     }
 
@@ -90,7 +90,7 @@ impl Swim {
         let other = check.other;
         check.next_at = self.now + self.config.seed_retry_max;
         if other.rank().process > self.me.rank().process {
-            self.outdo(&other);
+            self.refute(&other);
         }
     }
 
@@ -125,7 +125,7 @@ impl Swim {
             _ => {}
         }
         if header.sender.address != self.own.address {
-            self.doubt_duplicate(&header.sender);
+            self.check_duplicate(&header.sender);
         }
     }
 }

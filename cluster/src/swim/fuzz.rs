@@ -1,7 +1,7 @@
 //! Fuzzes the membership protocol and its packet parser: see [`crate::fuzz`].
 
 use super::packet;
-use super::roster::Living;
+use super::roster::LiveDigest;
 use super::*;
 use crate::fuzz::{self, Source};
 
@@ -29,7 +29,7 @@ fn body(source: &mut Source<'_>) -> Body {
     let (target, nonce) = (id(source), source.number());
     match source.below(9) {
         0 | 1 => Body::Ping { target, nonce },
-        2 => Body::PingRequest { target, nonce, address: address(source) },
+        2 => Body::PingReq { target, nonce, address: address(source) },
         3 => Body::Ack { nonce },
         4 => [Body::RelayedAck { nonce }, Body::Nack { nonce }][source.below(2)],
         5 => Body::Gossip,
@@ -50,8 +50,8 @@ pub(crate) fn packet_of(source: &mut Source<'_>) -> Vec<u8> {
     }
     let epoch = if source.is_rare(4) { source.number() } else { 0 };
     let cluster = if source.is_rare(16) { source.number() } else { CLUSTER };
-    let living = Living { count: source.byte().into(), sum: source.number() };
-    let header = Header { cluster, sender, started: sender.run, epoch, living };
+    let live_digest = LiveDigest { count: source.byte().into(), sum: source.number() };
+    let header = Header { cluster, sender, started: sender.run, epoch, live_digest };
     let mut writer = Writer::new(&header, body(source), DATAGRAM_BYTES_MAX);
     for _ in 0..source.below(6) {
         writer.push(&Claim { member: member(source), by: id(source) });

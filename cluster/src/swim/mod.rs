@@ -55,16 +55,16 @@
 
 mod config;
 mod contact;
+mod dissemination;
 mod duplicate;
 mod event;
 #[cfg(test)]
 pub(crate) mod fuzz;
-mod hear;
 mod member;
 mod packet;
 mod probe;
+mod receive;
 mod roster;
-mod rumors;
 mod suspicion;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -75,10 +75,10 @@ pub use config::{Config, MEMBERS_MAX, Own};
 pub use event::{Input, Stats, SwimOutput};
 pub use member::{Member, State};
 
+use self::dissemination::GossipQueue;
 use self::member::Claim;
 use self::packet::{Body, Header, Packet, Writer};
 use self::roster::Roster;
-use self::rumors::Rumors;
 use self::suspicion::Suspicion;
 use crate::identity::Sender;
 use crate::model::MemberId;
@@ -95,7 +95,7 @@ pub struct Swim {
     rng: fastrand::Rng,
     now: Instant,
     roster: Roster,
-    rumors: Rumors,
+    dissemination: GossipQueue,
     suspicions: BTreeMap<MemberId, Suspicion>,
     probes: probe::Probes,
     contact: contact::Contact,
@@ -135,7 +135,7 @@ impl Swim {
             rng,
             now,
             roster: Roster::default(),
-            rumors: Rumors::default(),
+            dissemination: GossipQueue::default(),
             suspicions: BTreeMap::new(),
             probes,
             contact,
@@ -201,11 +201,11 @@ impl Swim {
         if self.me.state == State::Left {
             return self.gossip_at;
         }
-        let is_accompanied = self.roster.live_count() > 0;
+        let has_live_peer = self.roster.live_count() > 0;
         let times = [
             self.gossip_at,
-            self.probes.timeout(is_accompanied),
-            self.contact.timeout(is_accompanied, self.roster.dead_count() > 0),
+            self.probes.timeout(has_live_peer),
+            self.contact.timeout(has_live_peer, self.roster.dead_count() > 0),
             self.suspicions.values().map(|it| it.deadline(&self.config)).min(),
             self.roster.forget_at(),
             self.duplicate.as_ref().and_then(duplicate::Check::timeout),
@@ -255,7 +255,7 @@ impl Swim {
     }
 
     fn on_forgotten(&mut self, id: MemberId) {
-        self.rumors.remove(id);
+        self.dissemination.remove(id);
         self.outputs.push_back(SwimOutput::Forgotten(id));
     }
 
@@ -288,8 +288,8 @@ impl Swim {
             return;
         }
         self.stats.pause_count += 1;
-        self.sicken(1);
-        self.probes.start_afresh(now);
+        self.raise_health_multiplier(1);
+        self.probes.reset_probes(now);
         self.duplicate = None;
         for suspicion in self.suspicions.values_mut() {
             suspicion.postpone(late);
@@ -297,13 +297,13 @@ impl Swim {
         self.contact.exchange_soon(now);
     }
 
-    fn sicken(&mut self, by: u32) {
+    fn raise_health_multiplier(&mut self, by: u32) {
         if self.config.is_lifeguard {
             self.health = (self.health + by).min(HEALTH_MAX);
         }
     }
 
-    fn recover(&mut self) {
+    fn lower_health_multiplier(&mut self) {
         self.health = self.health.saturating_sub(1);
     }
 
@@ -312,8 +312,8 @@ impl Swim {
             return;
         }
         self.me.state = State::Left;
-        self.rumors.clear();
-        self.rumors.add(Claim::plain(self.me));
+        self.dissemination.clear();
+        self.dissemination.add(Claim::plain(self.me));
         self.suspicions.clear();
         for member in self.roster.sample(LEAVE_FANOUT, self.own.id, &mut self.rng) {
             self.send(member.address, Body::Gossip, &[]);
@@ -322,26 +322,27 @@ impl Swim {
 
     /// Gossips queued updates to a few members, and notifies each member that this node suspects.
     fn gossip(&mut self) {
-        if self.rumors.len() > 0 {
+        if self.dissemination.len() > 0 {
             for member in self.roster.sample(self.config.gossip_fanout, self.own.id, &mut self.rng)
             {
-                if self.rumors.len() > 0 {
+                if self.dissemination.len() > 0 {
                     self.send_to(&member, Body::Gossip);
                 }
             }
         }
         if self.roster.live_count() == 0 {
             // No member can receive the updates, and joining nodes get the full list anyway.
-            self.rumors.clear();
+            self.dissemination.clear();
         }
         let own = self.suspicions.iter().filter(|(_, it)| it.is_own).map(|(id, _)| *id);
         for id in own.collect::<Vec<_>>() {
-            self.tell(id);
+            self.send_claim_to(id);
         }
     }
 
     fn schedule_gossip(&mut self) {
-        let is_needed = self.rumors.len() > 0 || self.suspicions.values().any(|it| it.is_own);
+        let is_needed =
+            self.dissemination.len() > 0 || self.suspicions.values().any(|it| it.is_own);
         match (is_needed, self.gossip_at) {
             (true, None) => self.gossip_at = Some(self.now + self.config.gossip_interval),
             (false, Some(_)) => self.gossip_at = None,
@@ -355,7 +356,7 @@ impl Swim {
             sender: self.me,
             started: self.own.run,
             epoch: self.epoch,
-            living: self.roster.living().with(self.own.id),
+            live_digest: self.roster.live_digest().with(self.own.id),
         }
     }
 
@@ -382,7 +383,7 @@ impl Swim {
         // The count includes this node.
         let sent_max = self.config.retransmit_max(self.roster.live_count() + 1);
         if body != Body::Correction {
-            self.rumors.take(sent_max, |it| writer.push(it));
+            self.dissemination.take(sent_max, |it| writer.push(it));
         }
         let bytes = writer.finish();
         self.stats.datagram_out_count += 1;
@@ -394,7 +395,7 @@ impl Swim {
     /// attributed to that node, so that it counts as one confirmation however often it is repeated.
     fn claim_of(&self, member: Member) -> Claim {
         let suspicion = self.suspicions.get(&member.id);
-        let by = suspicion.filter(|it| !it.is_own).map_or(self.own.id, Suspicion::voice);
+        let by = suspicion.filter(|it| !it.is_own).map_or(self.own.id, Suspicion::any_confirmer);
         Claim { member, by }
     }
 
@@ -402,8 +403,8 @@ impl Swim {
         assert!(matches!(self.me.state, State::Alive | State::Left));
         assert!(self.me.run >= self.own.run);
         assert!(self.roster.len() == self.roster.live_count() + self.roster.dead_count());
-        assert_eq!(self.roster.living().count as usize, self.roster.live_count());
-        assert!(self.rumors.len() <= self.roster.len() + 1);
+        assert_eq!(self.roster.live_digest().count as usize, self.roster.live_count());
+        assert!(self.dissemination.len() <= self.roster.len() + 1);
         assert!(self.suspicions.len() <= self.roster.live_count());
         assert!(self.links_heard.len() <= self.roster.live_count());
         assert!(self.health <= HEALTH_MAX);

@@ -30,7 +30,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use super::config::MEMBERS_MAX;
 use super::member::{Claim, Member, State};
-use super::roster::Living;
+use super::roster::LiveDigest;
 use crate::model::MemberId;
 
 pub(super) const VERSION: u8 = 2;
@@ -51,13 +51,13 @@ pub(super) struct Header {
     pub(super) sender: Member,
     pub(super) started: u64,
     pub(super) epoch: u64,
-    pub(super) living: Living,
+    pub(super) live_digest: LiveDigest,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Body {
     Ping { target: MemberId, nonce: u64 },
-    PingRequest { target: MemberId, nonce: u64, address: SocketAddr },
+    PingReq { target: MemberId, nonce: u64, address: SocketAddr },
     Ack { nonce: u64 },
     RelayedAck { nonce: u64 },
     Nack { nonce: u64 },
@@ -75,7 +75,7 @@ impl Body {
     const fn kind(self) -> u8 {
         match self {
             Self::Ping { .. } => 0,
-            Self::PingRequest { .. } => 1,
+            Self::PingReq { .. } => 1,
             Self::Ack { .. } => 2,
             Self::RelayedAck { .. } => 3,
             Self::Nack { .. } => 4,
@@ -112,13 +112,13 @@ impl Writer {
         }
         bytes.extend(sender.incarnation.to_le_bytes());
         bytes.extend(header.epoch.to_le_bytes());
-        bytes.extend(header.living.count.to_le_bytes());
-        bytes.extend(header.living.sum.to_le_bytes());
+        bytes.extend(header.live_digest.count.to_le_bytes());
+        bytes.extend(header.live_digest.sum.to_le_bytes());
         bytes.push(state_byte(sender.state));
         put_address(&mut bytes, sender.address);
         match body {
             Body::Ping { target, nonce } => bytes.extend(pair(target.0, nonce)),
-            Body::PingRequest { target, nonce, address } => {
+            Body::PingReq { target, nonce, address } => {
                 bytes.extend(pair(target.0, nonce));
                 put_address(&mut bytes, address);
             }
@@ -201,7 +201,7 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Packet> {
     let cluster = reader.u64()?;
     let (id, run, started) = (MemberId(reader.u64()?), reader.u64()?, reader.u64()?);
     let (incarnation, epoch) = (reader.u32()?, reader.u64()?);
-    let living = Living { count: reader.u32()?, sum: reader.u64()? };
+    let live_digest = LiveDigest { count: reader.u32()?, sum: reader.u64()? };
     let state = reader.state()?;
     if !matches!(state, State::Alive | State::Left) || started > run || run > RUN_MAX {
         return None;
@@ -209,7 +209,7 @@ pub(super) fn parse(bytes: &[u8]) -> Option<Packet> {
     let sender = Member { id, address: reader.address()?, state, incarnation, run };
     let body = reader.body(kind)?;
     let claims = reader.claims()?;
-    let header = Header { cluster, sender, started, epoch, living };
+    let header = Header { cluster, sender, started, epoch, live_digest };
     reader.rest.is_empty().then_some(Packet { header, body, claims })
 }
 
@@ -259,7 +259,7 @@ impl Reader<'_> {
     fn body(&mut self, kind: u8) -> Option<Body> {
         Some(match kind {
             0 => Body::Ping { target: MemberId(self.u64()?), nonce: self.u64()? },
-            1 => Body::PingRequest {
+            1 => Body::PingReq {
                 target: MemberId(self.u64()?),
                 nonce: self.u64()?,
                 address: self.address()?,
@@ -309,8 +309,8 @@ mod tests {
 
     fn written(body: Body, claims: &[Claim]) -> (Packet, Vec<u8>) {
         let sender = member(1, State::Alive, true);
-        let living = Living { count: 3, sum: 5 };
-        let header = Header { cluster: 7, sender, started: sender.run, epoch: 9, living };
+        let live_digest = LiveDigest { count: 3, sum: 5 };
+        let header = Header { cluster: 7, sender, started: sender.run, epoch: 9, live_digest };
         let mut writer = Writer::new(&header, body, 4_000);
         for claim in claims {
             assert!(writer.push(claim));
@@ -332,7 +332,7 @@ mod tests {
             .collect();
         [
             Body::Ping { target, nonce },
-            Body::PingRequest { target, nonce, address },
+            Body::PingReq { target, nonce, address },
             Body::Ack { nonce },
             Body::RelayedAck { nonce },
             Body::Nack { nonce },
@@ -346,14 +346,14 @@ mod tests {
     }
 
     #[test]
-    fn every_kind_comes_back_as_it_was() {
+    fn every_packet_kind_round_trips() {
         for (packet, bytes) in packets() {
             assert_eq!(parse(&bytes), Some(packet));
         }
     }
 
     #[test]
-    fn neither_byte_less_nor_one_more_is_packet() {
+    fn truncated_or_extended_packet_is_rejected() {
         for (_, mut bytes) in packets() {
             for end in 0..bytes.len() {
                 assert_eq!(parse(&bytes[..end]), None);
@@ -367,8 +367,8 @@ mod tests {
     #[test]
     fn oversized_claim_leaves_the_packet_unchanged() {
         let sender = member(1, State::Alive, false);
-        let living = Living { count: 3, sum: 5 };
-        let header = Header { cluster: 7, sender, started: sender.run, epoch: 9, living };
+        let live_digest = LiveDigest { count: 3, sum: 5 };
+        let header = Header { cluster: 7, sender, started: sender.run, epoch: 9, live_digest };
         let mut writer = Writer::new(&header, Body::Gossip, 256);
         let claim = Claim { member: member(2, State::Suspect, true), by: MemberId(3) };
         let mut count = 0;
@@ -383,7 +383,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_a_packet_or_none(bytes: Vec<u8>) {
+        fn arbitrary_bytes_parse_or_are_rejected(bytes: Vec<u8>) {
             prop_assert!(parse(&bytes).is_none_or(|it| it.claims.len() <= CLAIMS_MAX));
         }
 

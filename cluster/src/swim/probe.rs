@@ -30,7 +30,7 @@ pub(super) struct Probes {
     pending: Option<Pending>,
     relays: BTreeMap<u64, Relay>,
     /// The dead member that was probed most recently, and the nonce of that probe.
-    recall: Option<(MemberId, u64)>,
+    dead_probe: Option<(MemberId, u64)>,
 }
 
 #[derive(Debug)]
@@ -54,18 +54,18 @@ struct Relay {
 
 impl Probes {
     pub(super) const fn new(next_at: Instant) -> Self {
-        Self { next_at, pending: None, relays: BTreeMap::new(), recall: None }
+        Self { next_at, pending: None, relays: BTreeMap::new(), dead_probe: None }
     }
 
-    pub(super) fn timeout(&self, is_accompanied: bool) -> Option<Instant> {
-        let next_at = (is_accompanied || self.pending.is_some()).then_some(self.next_at);
+    pub(super) fn timeout(&self, has_live_peer: bool) -> Option<Instant> {
+        let next_at = (has_live_peer || self.pending.is_some()).then_some(self.next_at);
         let indirect_at = self.pending.as_ref().and_then(|it| it.indirect_at);
         let relay_at = self.relays.values().map(|it| it.expires_at).min();
         [next_at, indirect_at, relay_at].into_iter().flatten().min()
     }
 
     /// Discards all probes in flight.
-    pub(super) fn start_afresh(&mut self, now: Instant) {
+    pub(super) fn reset_probes(&mut self, now: Instant) {
         *self = Self::new(now);
     }
 }
@@ -79,7 +79,7 @@ impl Swim {
         self.end_relays();
         let is_late = |it: &Pending| it.indirect_at.is_some_and(|at| at <= self.now);
         if self.probes.pending.as_ref().is_some_and(is_late) {
-            self.probe_through_others();
+            self.probe_indirectly();
         }
         if self.probes.next_at > self.now {
             return;
@@ -105,7 +105,7 @@ impl Swim {
         self.send_to(&target, Body::Ping { target: target.id, nonce });
     }
 
-    fn probe_through_others(&mut self) {
+    fn probe_indirectly(&mut self) {
         let pending = self.probes.pending.as_mut().expect("a probe is in flight");
         pending.indirect_at = None;
         let (id, nonce) = (pending.target, pending.nonce);
@@ -116,7 +116,7 @@ impl Swim {
         for other in others.iter().filter(|it| it.state == State::Alive) {
             asked_count += 1;
             let address = target.address;
-            self.send_to(other, Body::PingRequest { target: id, nonce, address });
+            self.send_to(other, Body::PingReq { target: id, nonce, address });
         }
         let pending = self.probes.pending.as_mut().expect("a probe is in flight");
         pending.asked_count = asked_count;
@@ -131,7 +131,7 @@ impl Swim {
         assert!(pending.nack_count <= pending.asked_count);
         let missed =
             if pending.asked_count == 0 { 1 } else { pending.asked_count - pending.nack_count };
-        self.sicken(missed);
+        self.raise_health_multiplier(missed);
         self.suspect(pending.target);
     }
 
@@ -144,9 +144,9 @@ impl Swim {
         } else if self.probes.relays.get(&nonce).is_some_and(|it| it.target == from) {
             let relay = self.probes.relays.remove(&nonce).expect("the relay is open");
             self.send(relay.requester, Body::RelayedAck { nonce: relay.requester_nonce }, &[]);
-        } else if self.probes.recall == Some((from, nonce)) {
+        } else if self.probes.dead_probe == Some((from, nonce)) {
             // The member is back, possibly along with its whole side of a partition.
-            self.probes.recall = None;
+            self.probes.dead_probe = None;
             if let Some(member) = self.roster.get(from).copied() {
                 self.send_exchange(member.address, Body::ExchangeRequest, &[]);
             }
@@ -166,7 +166,7 @@ impl Swim {
     }
 
     /// Completes a pending probe of this member, because it was heard from over its link.
-    pub(super) fn on_probed_is_heard(&mut self, id: MemberId) {
+    pub(super) fn on_target_heard(&mut self, id: MemberId) {
         if self.probes.pending.as_ref().is_some_and(|it| it.target == id) {
             self.on_answered();
         }
@@ -178,7 +178,7 @@ impl Swim {
         pending.is_acked = true;
         pending.indirect_at = None;
         if is_first {
-            self.recover();
+            self.lower_health_multiplier();
         }
     }
 
@@ -214,10 +214,10 @@ impl Swim {
     }
 
     /// Probes a dead member to detect whether it has returned.
-    pub(super) fn recall(&mut self, member: &Member) {
+    pub(super) fn dead_probe(&mut self, member: &Member) {
         assert_eq!(member.state, State::Dead);
         let nonce = self.rng.u64(..);
-        self.probes.recall = Some((member.id, nonce));
+        self.probes.dead_probe = Some((member.id, nonce));
         self.send_to(member, Body::Ping { target: member.id, nonce });
     }
 }

@@ -4,8 +4,8 @@
 //!
 //! - `round` holds exactly the live members in random order. Each is probed once before any is
 //!   probed twice.
-//! - A member is in `graves` if and only if it is not live.
-//! - For a forgotten member, `buried` retains only the rank of the last claim. A claim that is not
+//! - A member is in `forget_queue` if and only if it is not live.
+//! - For a forgotten member, `forgotten` retains only the rank of the last claim. A claim that is not
 //!   newer cannot resurrect it. A newer claim can originate only from the member itself after its
 //!   death was recorded, which proves that it has returned.
 //! - The list holds at most [`MEMBERS_MAX`] members and as many forgotten ones. The oldest dead
@@ -22,13 +22,13 @@ use crate::time::Instant;
 
 /// Digest of a set of live members. Equal sets have equal digests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Living {
+pub(super) struct LiveDigest {
     pub(super) count: u32,
     /// Sum of the hashes of their identities.
     pub(super) sum: u64,
 }
 
-impl Living {
+impl LiveDigest {
     /// Returns the digest with `id` added.
     pub(super) fn with(self, id: MemberId) -> Self {
         Self { count: self.count + 1, sum: self.sum.wrapping_add(hash(id)) }
@@ -47,14 +47,14 @@ fn hash(id: MemberId) -> u64 {
 pub(super) struct Roster {
     members: BTreeMap<MemberId, Member>,
     round: Vec<MemberId>,
-    living: Living,
+    live_digest: LiveDigest,
     round_next: usize,
-    graves: BTreeSet<(Instant, MemberId)>,
+    forget_queue: BTreeSet<(Instant, MemberId)>,
     forget_at: BTreeMap<MemberId, Instant>,
-    buried: BTreeMap<MemberId, Rank>,
-    buried_order: VecDeque<MemberId>,
+    forgotten: BTreeMap<MemberId, Rank>,
+    forgotten_order: VecDeque<MemberId>,
     /// The dead member that was probed most recently.
-    recalled: MemberId,
+    last_dead_probed: MemberId,
 }
 
 impl Roster {
@@ -78,17 +78,17 @@ impl Roster {
         self.round.len()
     }
 
-    pub(super) fn living(&self) -> Living {
-        self.living
+    pub(super) fn live_digest(&self) -> LiveDigest {
+        self.live_digest
     }
 
     pub(super) fn dead_count(&self) -> usize {
-        self.graves.len()
+        self.forget_queue.len()
     }
 
     /// Returns the rank of the newest claim about `id`, even if the member is forgotten.
     pub(super) fn rank(&self, id: MemberId) -> Option<Rank> {
-        self.members.get(&id).map(Member::rank).or_else(|| self.buried.get(&id).copied())
+        self.members.get(&id).map(Member::rank).or_else(|| self.forgotten.get(&id).copied())
     }
 
     /// Ensures capacity for one more member. Returns the dead member that was evicted, if any.
@@ -97,8 +97,8 @@ impl Roster {
         if self.members.len() < MEMBERS_MAX {
             return Ok(None);
         }
-        let (_, oldest) = *self.graves.first().ok_or(Full)?;
-        self.bury(oldest);
+        let (_, oldest) = *self.forget_queue.first().ok_or(Full)?;
+        self.add_forgotten(oldest);
         Ok(Some(oldest))
     }
 
@@ -111,25 +111,25 @@ impl Roster {
             "a claim replaces only an older one"
         );
         assert!(self.members.len() <= MEMBERS_MAX);
-        self.unbury(id);
+        self.remove_forgotten(id);
         let was_live = before.is_some_and(|it| it.state.is_live());
         match (was_live, member.state.is_live()) {
             (false, true) => self.enter_round(id, rng),
             (true, false) => self.leave_round(id),
             _ => {}
         }
-        self.clear_grave(id);
+        self.cancel_forget(id);
         if !member.state.is_live() {
-            self.graves.insert((forget_at, id));
+            self.forget_queue.insert((forget_at, id));
             self.forget_at.insert(id, forget_at);
         }
-        assert_eq!(self.members.len(), self.round.len() + self.graves.len());
+        assert_eq!(self.members.len(), self.round.len() + self.forget_queue.len());
     }
 
     /// Records a newer claim about a forgotten member, which stays forgotten.
-    pub(super) fn set_buried(&mut self, member: &Member) {
+    pub(super) fn update_forgotten(&mut self, member: &Member) {
         assert!(!member.state.is_live());
-        let rank = self.buried.get_mut(&member.id).expect("the member is forgotten");
+        let rank = self.forgotten.get_mut(&member.id).expect("the member is forgotten");
         assert!(*rank < member.rank());
         *rank = member.rank();
     }
@@ -137,7 +137,7 @@ impl Roster {
     fn enter_round(&mut self, id: MemberId, rng: &mut fastrand::Rng) {
         let at = rng.usize(..=self.round.len());
         self.round.insert(at, id);
-        self.living = self.living.with(id);
+        self.live_digest = self.live_digest.with(id);
         // Keep the cursor on the same member, so that none is skipped or probed twice.
         if at < self.round_next {
             self.round_next += 1;
@@ -147,15 +147,15 @@ impl Roster {
     fn leave_round(&mut self, id: MemberId) {
         let at = self.round.iter().position(|it| *it == id).expect("a live member is in the round");
         self.round.remove(at);
-        self.living = self.living.without(id);
+        self.live_digest = self.live_digest.without(id);
         if at < self.round_next {
             self.round_next -= 1;
         }
     }
 
-    fn clear_grave(&mut self, id: MemberId) {
+    fn cancel_forget(&mut self, id: MemberId) {
         if let Some(at) = self.forget_at.remove(&id) {
-            let was_there = self.graves.remove(&(at, id));
+            let was_there = self.forget_queue.remove(&(at, id));
             assert!(was_there, "both indexes of dead members agree");
         }
     }
@@ -191,17 +191,17 @@ impl Roster {
     /// Returns the next dead member to probe. Members that left are not probed.
     pub(super) fn next_dead(&mut self) -> Option<Member> {
         use std::ops::Bound::{Excluded, Included, Unbounded};
-        let after = self.members.range((Excluded(self.recalled), Unbounded));
-        let before = self.members.range((Unbounded, Included(self.recalled)));
+        let after = self.members.range((Excluded(self.last_dead_probed), Unbounded));
+        let before = self.members.range((Unbounded, Included(self.last_dead_probed)));
         let mut dead = after.chain(before).filter(|(_, it)| it.state == State::Dead);
         let (id, member) = dead.next()?;
-        self.recalled = *id;
+        self.last_dead_probed = *id;
         Some(*member)
     }
 
     /// Returns a random forgotten member that did not leave.
-    pub(super) fn buried(&self, rng: &mut fastrand::Rng) -> Option<Member> {
-        let dead = self.buried.iter().filter(|(_, rank)| rank.state == State::Dead);
+    pub(super) fn forgotten(&self, rng: &mut fastrand::Rng) -> Option<Member> {
+        let dead = self.forgotten.iter().filter(|(_, rank)| rank.state == State::Dead);
         let skipped = rng.usize(..dead.clone().count().max(1));
         let (id, rank) = dead.clone().nth(skipped)?;
         Some(rank.of(*id))
@@ -209,40 +209,40 @@ impl Roster {
 
     /// Returns the time at which the next dead member will be forgotten.
     pub(super) fn forget_at(&self) -> Option<Instant> {
-        self.graves.first().map(|(at, _)| *at)
+        self.forget_queue.first().map(|(at, _)| *at)
     }
 
     /// Forgets one dead member whose retention period has expired.
     pub(super) fn forget(&mut self, now: Instant) -> Option<MemberId> {
-        let (at, id) = *self.graves.first()?;
+        let (at, id) = *self.forget_queue.first()?;
         if at > now {
             return None;
         }
-        self.bury(id);
+        self.add_forgotten(id);
         Some(id)
     }
 
-    fn bury(&mut self, id: MemberId) {
+    fn add_forgotten(&mut self, id: MemberId) {
         let member = self.members.remove(&id).expect("a dead member is in the roster");
         assert!(!member.state.is_live());
-        self.clear_grave(id);
-        self.buried.insert(id, member.rank());
-        self.buried_order.push_back(id);
-        if self.buried_order.len() > MEMBERS_MAX {
-            let oldest = self.buried_order.pop_front().expect("a forgotten member exists");
-            self.buried.remove(&oldest);
+        self.cancel_forget(id);
+        self.forgotten.insert(id, member.rank());
+        self.forgotten_order.push_back(id);
+        if self.forgotten_order.len() > MEMBERS_MAX {
+            let oldest = self.forgotten_order.pop_front().expect("a forgotten member exists");
+            self.forgotten.remove(&oldest);
         }
-        assert_eq!(self.buried.len(), self.buried_order.len());
+        assert_eq!(self.forgotten.len(), self.forgotten_order.len());
     }
 
-    fn unbury(&mut self, id: MemberId) {
-        if self.buried.remove(&id).is_some() {
-            self.buried_order.retain(|it| *it != id);
+    fn remove_forgotten(&mut self, id: MemberId) {
+        if self.forgotten.remove(&id).is_some() {
+            self.forgotten_order.retain(|it| *it != id);
         }
     }
 
-    pub(super) fn is_buried(&self, id: MemberId) -> bool {
-        self.buried.contains_key(&id)
+    pub(super) fn is_forgotten(&self, id: MemberId) -> bool {
+        self.forgotten.contains_key(&id)
     }
 }
 

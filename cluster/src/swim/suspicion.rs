@@ -41,7 +41,7 @@ impl Suspicion {
     }
 
     /// Returns one of the members that hold the suspicion.
-    pub(super) fn voice(&self) -> MemberId {
+    pub(super) fn any_confirmer(&self) -> MemberId {
         *self.by.first().expect("a suspicion has an originator")
     }
 
@@ -57,7 +57,7 @@ impl Suspicion {
     }
 
     /// Restarts the timeout because the member was heard from.
-    pub(super) fn begin_anew(&mut self, now: Instant) {
+    pub(super) fn restart_timer(&mut self, now: Instant) {
         self.started_at = self.started_at.max(now);
     }
 }
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn time_asleep_does_not_count() {
+    fn pause_extends_suspicion_timeout() {
         let config = Config::lan();
         let mut suspicion = Suspicion::new(&config, Instant::ZERO, 3, MemberId(1));
         let before = suspicion.deadline(&config);

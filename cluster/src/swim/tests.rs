@@ -1,11 +1,11 @@
 //! Tests of a single state machine with handcrafted packets. Cluster tests are in
 //! `tests/sim/src/swim`.
 
-mod chance;
 mod probing;
+mod randomized;
 
 use super::packet::Body;
-use super::roster::Living;
+use super::roster::LiveDigest;
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -31,7 +31,7 @@ fn packet(sender: Member, body: Body, claims: &[Member]) -> Vec<u8> {
         sender,
         started: sender.run,
         epoch: 0,
-        living: Living::default(),
+        live_digest: LiveDigest::default(),
     };
     let mut writer = Writer::new(&header, body, usize::MAX);
     for claim in claims {
@@ -68,7 +68,7 @@ fn sent(outputs: &[SwimOutput]) -> Vec<(SocketAddr, Packet)> {
 const AT: Instant = Instant::ZERO;
 
 #[test]
-fn ping_makes_a_member_and_is_answered() {
+fn ping_adds_sender_and_is_acked() {
     let mut swim = alone(Config::lan());
     let two = member(2, State::Alive, 0);
     let ping = Body::Ping { target: MemberId(1), nonce: 5 };
@@ -90,7 +90,7 @@ fn ping_for_a_predecessor_is_ignored() {
 
 /// A node immediately refutes a suspicion of itself with a higher incarnation.
 #[test]
-fn own_suspicion_is_refuted_at_once() {
+fn own_suspicion_is_refuted_immediately() {
     let mut swim = alone(Config::lan());
     for state in [State::Suspect, State::Dead, State::Left] {
         let before = swim.member(MemberId(1)).unwrap().incarnation;
@@ -149,7 +149,7 @@ fn incarnation_is_raised_only_by_its_owner() {
 }
 
 #[test]
-fn death_of_the_unknown_is_not_heard() {
+fn death_of_unknown_member_is_ignored() {
     let mut swim = alone(Config::lan());
     let claims = [member(3, State::Dead, 0), member(4, State::Left, 0)];
     let two = member(2, State::Alive, 0);
@@ -197,7 +197,7 @@ fn stale_alive_claim_is_corrected_to_sender() {
 }
 
 #[test]
-fn forgotten_come_back_by_themselves_only() {
+fn forgotten_member_returns_only_by_refuting() {
     let config = Config { forget_after: SECOND, ..Config::lan() };
     let mut swim = alone(config);
     let (two, three) = (member(2, State::Alive, 0), member(3, State::Alive, 0));
@@ -276,7 +276,7 @@ fn newer_epoch_is_reported_once() {
             sender,
             started: sender.run,
             epoch,
-            living: Living::default(),
+            live_digest: LiveDigest::default(),
         };
         let bytes = Writer::new(&header, Body::Gossip, 1_000).finish();
         told.extend(datagram(&mut swim, AT, &bytes).into_iter().filter_map(|it| match it {
@@ -291,7 +291,7 @@ fn newer_epoch_is_reported_once() {
 }
 
 #[test]
-fn packets_of_other_clusters_and_ways_change_nothing() {
+fn foreign_or_misrouted_packets_are_ignored() {
     let mut swim = alone(Config::lan());
     let sender = member(2, State::Alive, 0);
     let header = Header {
@@ -299,7 +299,7 @@ fn packets_of_other_clusters_and_ways_change_nothing() {
         sender,
         started: sender.run,
         epoch: 9,
-        living: Living::default(),
+        live_digest: LiveDigest::default(),
     };
     let foreign = Writer::new(&header, Body::Gossip, 1_000).finish();
     assert_eq!(datagram(&mut swim, AT, &foreign), []);
@@ -317,7 +317,7 @@ fn packets_of_other_clusters_and_ways_change_nothing() {
 
 /// A member can sign any content, but only under its own identity.
 #[test]
-fn packet_in_anothers_name_changes_nothing() {
+fn impersonated_packet_is_ignored() {
     let mut swim = alone(Config::lan());
     let liar = Sender::Proven(MemberId(3));
     let earlier = Member { run: 1, address: address(3), ..member(1, State::Alive, 0) };
@@ -341,7 +341,7 @@ fn packet_in_anothers_name_changes_nothing() {
 }
 
 #[test]
-fn node_that_left_says_so_and_falls_silent() {
+fn leaving_node_announces_it_and_stops() {
     let mut swim = alone(Config::lan());
     let two = member(2, State::Alive, 0);
     datagram(&mut swim, AT, &packet(two, Body::Gossip, &[]));
@@ -362,7 +362,7 @@ fn node_that_left_says_so_and_falls_silent() {
 }
 
 #[test]
-fn members_are_bounded_and_the_dead_make_room() {
+fn full_member_list_evicts_dead_members() {
     let mut swim = alone(Config::lan());
     let two = member(2, State::Alive, 0);
     let flood = |ids: std::ops::Range<u64>, state| {
@@ -387,7 +387,7 @@ fn members_are_bounded_and_the_dead_make_room() {
 }
 
 #[test]
-fn node_that_ran_late_starts_its_probes_afresh() {
+fn paused_node_restarts_its_probes() {
     let mut swim = alone(Config::lan());
     datagram(&mut swim, AT, &packet(member(2, State::Alive, 0), Body::Gossip, &[]));
     let now = swim.poll_timeout().unwrap();

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn check_value_of_the_catalogue_comes_out() {
+    fn crc_matches_catalogue_check_value() {
         assert_eq!(crc16(b"123456789"), 0x31c3);
     }
 

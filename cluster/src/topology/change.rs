@@ -50,7 +50,7 @@ pub enum Change {
     /// Flushes all records up to the version with this timestamp and node.
     Clear(u64, u16),
     /// The member with this identity has completed the recovery of this store.
-    Heal(u64, u64),
+    Recovered(u64, u64),
     /// Permanently bans this public key, and removes its owner if that is a member.
     Revoke([u8; 32]),
 }
@@ -157,7 +157,7 @@ impl Change {
     }
 
     /// Returns the identity of the node that joins through this change.
-    pub(super) const fn newcomer(&self) -> Option<u64> {
+    pub(super) const fn joiner(&self) -> Option<u64> {
         match self {
             Self::Join(member) | Self::Replace(member, _) => Some(member.id),
             _ => None,
@@ -165,7 +165,7 @@ impl Change {
     }
 
     /// Returns true if the change flushes all records.
-    pub(super) const fn removes(&self) -> bool {
+    pub(super) const fn is_flush(&self) -> bool {
         matches!(self, Self::Clear(..))
     }
 }
@@ -198,19 +198,19 @@ impl Topology {
                 next.behind.clear();
                 clears = true;
             }
-            Change::Heal(id, store) => {
+            Change::Recovered(id, store) => {
                 let member = self.members.iter().find(|it| it.id == *id && it.store == *store);
                 let node = member.map(|member| member.node);
                 next.behind.retain(|behind| Some(*behind) != node);
             }
             Change::Settled(id, round, floor) => next.settle(MemberId(*id), *round, *floor),
-            Change::Join(newcomer) => renewed.extend(next.admit(newcomer, None)?),
-            Change::Replace(newcomer, old) => renewed.extend(next.admit(newcomer, Some(*old))?),
+            Change::Join(joiner) => renewed.extend(next.admit(joiner, None)?),
+            Change::Replace(joiner, old) => renewed.extend(next.admit(joiner, Some(*old))?),
             Change::Leave(id, _) | Change::Remove(id) | Change::Evict(id) | Change::Stay(id) => {
                 let node = self.member(MemberId(*id)).ok_or(Refusal::Unknown)?.node;
-                next.see_off(node, change)?;
+                next.apply_departure(node, change)?;
             }
-            Change::Replicas(count, least) => next.set_copies(*count, *least)?,
+            Change::Replicas(count, least) => next.set_replica_count(*count, *least)?,
             Change::Revoke(key) => next.revoke(*key)?,
             Change::Fill(filled) => {
                 // Ignore reports from nodes that are no longer members.
@@ -220,10 +220,10 @@ impl Topology {
             }
         }
         next.forget_layout();
-        if !matches!(change, Change::Fill(..) | Change::Heal(..) | Change::Settled(..)) {
+        if !matches!(change, Change::Fill(..) | Change::Recovered(..) | Change::Settled(..)) {
             slots::plan(&mut next, &renewed, clears);
         }
-        next.let_go();
+        next.remove_departed();
         let spoken = next.members.iter().map(|member| member.version).min();
         next.version = spoken.expect("a member stays");
         next.forget_layout();
@@ -232,13 +232,13 @@ impl Topology {
         let is_same = next == *self;
         next.epoch = epoch;
         if !matches!(change, Change::Settled(..)) {
-            next.collection.begin_anew();
+            next.collection.start_next_round();
         }
         Ok((!is_same).then_some(next))
     }
 
     /// Applies a change that starts or cancels a member's departure.
-    fn see_off(&mut self, node: u16, change: &Change) -> Result<(), Refusal> {
+    fn apply_departure(&mut self, node: u16, change: &Change) -> Result<(), Refusal> {
         let was_leaving = self.leaving.contains(&node);
         match change {
             Change::Leave(_, is_forced) => {
@@ -249,7 +249,7 @@ impl Topology {
                 }
             }
             Change::Remove(_) => {
-                self.give_up(node);
+                self.mark_gone(node);
                 if self.leaving.len() == self.members.len() {
                     return Err(Refusal::TooFewLeft);
                 }
@@ -261,7 +261,7 @@ impl Topology {
                 if self.members.len() <= usize::from(self.replica_count) {
                     return Err(Refusal::TooFewLeft);
                 }
-                self.give_up(node);
+                self.mark_gone(node);
             }
             _ => {
                 self.leaving.retain(|leaving| *leaving != node);
@@ -280,7 +280,7 @@ impl Topology {
         self.revoked.insert(place, key);
         let member = self.members.iter().find(|member| member.key == key);
         let Some(node) = member.map(|member| member.node) else { return Ok(()) };
-        self.give_up(node);
+        self.mark_gone(node);
         if self.leaving.len() == self.members.len() { Err(Refusal::TooFewLeft) } else { Ok(()) }
     }
 
@@ -295,7 +295,7 @@ impl Topology {
     }
 
     /// Sets the replication factor and the write minimum. A `least` of 0 keeps the current minimum.
-    fn set_copies(&mut self, count: u8, least: u8) -> Result<(), Refusal> {
+    fn set_replica_count(&mut self, count: u8, least: u8) -> Result<(), Refusal> {
         if !(1..=16).contains(&count) || least > count {
             return Err(Refusal::TooManyCopies);
         }
@@ -309,14 +309,14 @@ impl Topology {
 
     /// Adds a joining node, optionally in place of a departing member, or updates an existing
     /// member. Returns the member's number if it has a new store.
-    fn admit(&mut self, newcomer: &Member, replaced: Option<u64>) -> Result<Option<u16>, Refusal> {
-        if !is_valid(newcomer) {
+    fn admit(&mut self, joiner: &Member, replaced: Option<u64>) -> Result<Option<u16>, Refusal> {
+        if !is_valid(joiner) {
             return Err(Refusal::Invalid);
         }
-        if self.revoked.contains(&newcomer.key) {
+        if self.revoked.contains(&joiner.key) {
             return Err(Refusal::Revoked);
         }
-        if newcomer.version < self.version {
+        if joiner.version < self.version {
             return Err(Refusal::Outdated);
         }
         let replaced = match replaced {
@@ -324,41 +324,41 @@ impl Topology {
             None => None,
         };
         if let Some(old) = &replaced {
-            self.give_up(old.node);
+            self.mark_gone(old.node);
         }
         // A member that is permanently gone reserves neither its address nor its name.
         let others = || {
-            let stays = |it: &&Member| it.id != newcomer.id && !self.gone.contains(&it.node);
+            let stays = |it: &&Member| it.id != joiner.id && !self.gone.contains(&it.node);
             self.members.iter().filter(stays)
         };
-        if others().any(|it| it.address == newcomer.address) {
+        if others().any(|it| it.address == joiner.address) {
             return Err(Refusal::AddressTaken);
         }
-        if !newcomer.name.is_empty() && others().any(|it| it.name == newcomer.name) {
+        if !joiner.name.is_empty() && others().any(|it| it.name == joiner.name) {
             return Err(Refusal::NameTaken);
         }
-        for it in self.members.iter_mut().filter(|it| it.id != newcomer.id) {
-            if it.address == newcomer.address {
+        for it in self.members.iter_mut().filter(|it| it.id != joiner.id) {
+            if it.address == joiner.address {
                 it.address = nowhere(it.node);
             }
         }
-        if let Some(known) = self.members.iter_mut().find(|it| it.id == newcomer.id) {
+        if let Some(known) = self.members.iter_mut().find(|it| it.id == joiner.id) {
             let node = known.node;
-            let is_renewed = known.store != newcomer.store;
-            *known = Member { node, place: known.place, ..newcomer.clone() };
+            let is_renewed = known.store != joiner.store;
+            *known = Member { node, place: known.place, ..joiner.clone() };
             if is_renewed && !self.behind.contains(&node) {
                 self.behind.push(node);
                 self.behind.sort_unstable();
             }
             return Ok(is_renewed.then_some(node));
         }
-        if newcomer.node != 0 {
+        if joiner.node != 0 {
             return Err(Refusal::WasRemoved);
         }
         if self.members.len() >= MEMBER_COUNT_MAX {
             return Err(Refusal::Full);
         }
-        let mut member = Member { node: self.next_node, place: newcomer.id, ..newcomer.clone() };
+        let mut member = Member { node: self.next_node, place: joiner.id, ..joiner.clone() };
         self.next_node = self.next_node.checked_add(1).ok_or(Refusal::Full)?;
         if let Some(old) = replaced {
             member.place = old.place;
@@ -376,7 +376,7 @@ impl Topology {
     }
 
     /// Marks a member as leaving and permanently gone.
-    fn give_up(&mut self, node: u16) {
+    fn mark_gone(&mut self, node: u16) {
         self.mark_leaving(node);
         if !self.gone.contains(&node) {
             self.gone.push(node);
@@ -385,7 +385,7 @@ impl Topology {
     }
 
     /// Removes the leaving members that no longer hold replicas.
-    pub(super) fn let_go(&mut self) {
+    pub(super) fn remove_departed(&mut self) {
         let slots = &self.slots;
         let keeps = |node: u16| {
             slots.iter().any(|run| run.present.contains(&node) || run.next.contains(&node))
@@ -437,7 +437,7 @@ mod tests {
 
     /// The owner of a revoked key is removed and cannot rejoin.
     #[test]
-    fn revoked_key_removes_its_member_for_good() {
+    fn revoked_key_removes_its_member_permanently() {
         let keyed = |number: u16| Member { key: [number as u8; 32], ..member(number) };
         let joined =
             |one: Topology, number| one.after(&Change::Join(keyed(number))).unwrap().unwrap();
@@ -445,17 +445,20 @@ mod tests {
         let two = three.after(&Change::Revoke([3; 32])).unwrap().unwrap();
         assert_eq!(two.members.len(), 2, "it has no copies yet");
         assert_eq!(two.after(&Change::Revoke([3; 32])), Ok(None));
-        let stranger = two.after(&Change::Revoke([9; 32])).unwrap().unwrap();
-        assert_eq!(stranger.after(&Change::Join(keyed(9))), Err(Refusal::Revoked));
-        assert_eq!(stranger.after(&Change::Join(keyed(3))), Err(Refusal::Revoked));
-        assert_eq!(Topology::decode(&stranger.encode()).as_ref(), Ok(&stranger));
+        let with_unknown_revoked = two.after(&Change::Revoke([9; 32])).unwrap().unwrap();
+        assert_eq!(with_unknown_revoked.after(&Change::Join(keyed(9))), Err(Refusal::Revoked));
+        assert_eq!(with_unknown_revoked.after(&Change::Join(keyed(3))), Err(Refusal::Revoked));
+        assert_eq!(
+            Topology::decode(&with_unknown_revoked.encode()).as_ref(),
+            Ok(&with_unknown_revoked)
+        );
         let one = Topology::first(7, [7; 16], 3, keyed(1));
         assert_eq!(one.after(&Change::Revoke([1; 32])), Err(Refusal::TooFewLeft));
     }
 
     /// Unreachable members are evicted one at a time, and never below the replication factor.
     #[test]
-    fn eviction_goes_singly_and_keeps_enough_copies() {
+    fn eviction_is_serial_and_keeps_replication_factor() {
         let evict = |number| Change::Evict(member(number).id);
         assert_eq!(topology(3, 3).after(&evict(2)), Err(Refusal::TooFewLeft));
         let going = after(&topology(5, 3), &evict(2));
@@ -466,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_staying_member_is_heard_again() {
+    fn stay_restores_only_the_named_member() {
         let removed = [2, 3].map(|number| Change::Remove(member(number).id));
         let both = after(&after(&topology(5, 3), &removed[0]), &removed[1]);
         let stays = after(&both, &Change::Stay(member(2).id));
@@ -475,7 +478,7 @@ mod tests {
 
     /// The replication factor is bounded, and the write minimum cannot exceed it.
     #[test]
-    fn copies_are_limited_by_the_members() {
+    fn replication_factor_and_write_minimum_are_validated() {
         let before = topology(3, 3);
         for (count, least, copies_min) in [
             (0, 0, None),
@@ -495,7 +498,7 @@ mod tests {
     /// A joining node's ring positions derive from its identity, or from the member that it
     /// replaces.
     #[test]
-    fn member_cannot_choose_its_places() {
+    fn member_cannot_choose_its_ring_positions() {
         let before = topology(3, 3);
         let thief = Member { place: member(1).place, ..member(4) };
         let joined = after(&before, &Change::Join(thief.clone()));

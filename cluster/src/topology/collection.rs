@@ -82,7 +82,7 @@ impl Collection {
     }
 
     /// Starts the next round and discards the reports so far, because replicas may have moved.
-    pub(super) fn begin_anew(&mut self) {
+    pub(super) fn start_next_round(&mut self) {
         self.round += 1;
         self.reported.clear();
         self.next = CLEARED_TIMESTAMP_MAX;
@@ -100,7 +100,7 @@ impl Collection {
             self.collected = self.known;
             self.known = self.fence;
             self.fence = self.fence.max(self.next);
-            self.begin_anew();
+            self.start_next_round();
         }
     }
 
@@ -173,7 +173,7 @@ mod tests {
         let mut collection = Collection::new();
         (0..3).for_each(|_| collection.report(1, 10, 2));
         assert_eq!((collection.round, collection.fence()), (1, Version::ZERO));
-        collection.begin_anew();
+        collection.start_next_round();
         collection.report(2, 10, 2);
         assert_eq!(collection.fence(), Version::ZERO, "the first has to compare again");
         collection.report(1, 5, 2);

@@ -101,14 +101,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_and_names_come_back_from_their_text() {
+    fn addresses_and_names_round_trip() {
         for text in ["10.0.0.1:7379", "[2001:db8::1]:7379", "node-1.example.com:1", "n_1.:65535"] {
             assert_eq!(text.parse::<Endpoint>().map(|it| it.to_string()), Ok(text.to_owned()));
         }
     }
 
     #[test]
-    fn unreachable_address_is_no_endpoint() {
+    fn invalid_endpoint_is_rejected() {
         let long = format!("{}:1", "a.".repeat(127) + "b");
         for text in [
             "",

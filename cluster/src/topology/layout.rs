@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn set_becomes_another_one_member_at_a_time() {
+    fn replica_set_changes_one_member_per_step() {
         assert_eq!(steps(vec![1, 2, 3], &[3, 1, 2], &[]), Vec::<Vec<u16>>::new());
         assert_eq!(steps(vec![1], &[1, 2, 3], &[]), [vec![1, 2], vec![1, 2, 3]]);
         assert_eq!(steps(vec![1, 2, 3], &[4, 2, 3], &[]), [vec![2, 3, 4]]);
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn newcomer_takes_place_of_member_in_its_zone() {
+    fn joining_node_replaces_replica_in_its_zone() {
         let to_new = steps(vec![10, 20, 30], &[31, 21, 11], &[]);
         assert_eq!(to_new, [vec![10, 20, 31], vec![10, 21, 31], vec![11, 21, 31]]);
         // The leaving member is removed first, although its replacement is not the first in the
@@ -330,7 +330,7 @@ mod tests {
         /// Once three zones exist, the invariant holds for any sequence of membership changes and
         /// any backfill order.
         #[test]
-        fn growing_cluster_keeps_copies_in_different_zones(
+        fn growing_cluster_keeps_replicas_in_different_zones(
             changes in proptest::collection::vec((0_u16..3, 0_u8..6, any::<u64>()), 1..12),
             has_one_place: bool,
         ) {
@@ -411,8 +411,8 @@ mod tests {
             let before = with_one_place(&vec![""; count], VERSION);
             let gained = |turn: u64| {
                 let place = turn * member(1).place + 1;
-                let newcomer = Member { weight: 1, place, ..member(99) };
-                let (old, new) = (before.layout(), join(&before, newcomer).layout());
+                let joiner = Member { weight: 1, place, ..member(99) };
+                let (old, new) = (before.layout(), join(&before, joiner).layout());
                 let gained = |slot| {
                     new.run(slot).1.iter().filter(|it| !old.run(slot).1.contains(it)).count()
                 };
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn replacement_takes_an_even_range_alone() {
+    fn replacement_inherits_even_range() {
         let before = with_one_place(&[""; 5], VERSION);
         let change = Change::Replace(Member { weight: 1, ..member(9) }, member(2).id);
         let replaced = before.after(&change).unwrap().unwrap();
@@ -448,7 +448,7 @@ mod tests {
 
     /// All members must compute the same migration steps.
     #[test]
-    fn zones_count_when_all_members_speak_of_them() {
+    fn zones_apply_once_all_members_support_them() {
         let speaks = |version| {
             let in_zone =
                 |number: u16| Member { zone: format!("z{number}"), version, ..member(number) };

@@ -59,7 +59,7 @@ mod tests {
 
     /// Members can be removed one after another, but not simultaneously.
     #[test]
-    fn members_are_given_up_one_by_one() {
+    fn sequential_removals_lose_no_data() {
         let five = topology(5, 3);
         assert_eq!(five.lost_by(&remove(2)), 0);
         let first = after(&five, &remove(2));
@@ -69,15 +69,15 @@ mod tests {
         assert!(first.slots.iter().any(|run| both(&run)));
         let lost = first.lost_by(&remove(3));
         assert!((1..SLOT_COUNT / 2).contains(&lost), "{lost}");
-        let newcomer = Member { name: "new".to_owned(), ..member(6) };
-        assert_eq!(first.lost_by(&Change::Replace(newcomer, member(3).id)), lost);
+        let joiner = Member { name: "new".to_owned(), ..member(6) };
+        assert_eq!(first.lost_by(&Change::Replace(joiner, member(3).id)), lost);
         assert_eq!(first.lost_by(&Change::Evict(member(3).id)), lost);
         assert_eq!(first.lost_by(&remove(2)), 0, "it is given up already");
         assert_eq!(settled(first).lost_by(&remove(3)), 0, "others have its copies");
     }
 
     #[test]
-    fn only_copy_is_lost_with_its_member() {
+    fn only_replica_is_lost_with_its_member() {
         for (copies, lost) in [(1, true), (2, false), (3, false)] {
             assert_eq!(topology(3, copies).lost_by(&remove(2)) > 0, lost, "{copies}");
         }
@@ -85,11 +85,11 @@ mod tests {
 
     /// A member that has lost its store counts as a missing replica until it has caught up.
     #[test]
-    fn erased_member_counts_as_lost_until_healed() {
+    fn erased_member_counts_as_lost_until_recovered() {
         let back = Change::Join(Member { store: 99, ..member(2) });
         let behind = after(&topology(3, 3), &back);
         assert_eq!((behind.lost_by(&remove(1)), behind.lost_by(&remove(2))), (SLOT_COUNT, 0));
-        let healed = after(&behind, &Change::Heal(member(2).id, 99));
+        let healed = after(&behind, &Change::Recovered(member(2).id, 99));
         assert_eq!(healed.lost_by(&remove(1)), 0);
     }
 

@@ -1,14 +1,14 @@
 //! The topology: the cluster's members, their weights and the placement of replicas.
 //!
 //! A topology is a value with an [`Epoch`]. The members reach consensus on the value of each epoch
-//! before any node uses it ([`agreement`]), and every node derives the same placement from it
+//! before any node uses it ([`consensus`]), and every node derives the same placement from it
 //! ([`placement`]). Which members are currently reachable is tracked separately, by
 //! [`swim`](crate::swim).
 
-#[cfg(feature = "membership")]
-pub mod agreement;
 mod change;
 pub mod collection;
+#[cfg(feature = "membership")]
+pub mod consensus;
 pub mod endpoint;
 mod layout;
 mod loss;
@@ -203,7 +203,7 @@ impl Topology {
 
     /// Returns the member whose name, or whose identity in text form, is `name`.
     #[must_use]
-    pub fn called(&self, name: &str) -> Option<&Member> {
+    pub fn find_member(&self, name: &str) -> Option<&Member> {
         let is_called = |member: &&Member| member.name == name || member.id().to_string() == name;
         // A replacement may have the same name as its predecessor and comes later in the list.
         self.members.iter().rev().find(is_called)
@@ -364,7 +364,7 @@ pub(crate) mod tests {
             let filled: Vec<(u16, Filled)> = filled.collect();
             slots::fill(&mut topology, &filled);
         }
-        topology.let_go();
+        topology.remove_departed();
         topology
     }
 
@@ -379,7 +379,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn newcomer_gets_a_number_that_nobody_had() {
+    fn joining_node_gets_unused_number() {
         let topology = topology(3, 3);
         assert_eq!(topology.epoch(), Epoch(3));
         let numbers: Vec<u16> = topology.members.iter().map(|member| member.node).collect();
@@ -417,7 +417,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn slots_move_to_newcomer_as_it_fills_them() {
+    fn slots_migrate_as_joining_node_backfills() {
         let before = topology(3, 3);
         let joined = before.after(&Change::Join(member(4))).unwrap().unwrap();
         assert!((8_000..16_000).contains(&joined.moving_count()), "three of four copies");
@@ -462,11 +462,11 @@ pub(crate) mod tests {
 
     /// The replacement receives all replicas of its predecessor, and no other replica moves.
     #[test]
-    fn replacement_takes_the_members_places() {
+    fn replacement_inherits_ring_positions() {
         let before = topology(5, 3);
-        let newcomer = Member { address: member(2).address, name: member(2).name, ..member(6) };
-        assert_eq!(before.after(&Change::Join(newcomer.clone())), Err(Refusal::AddressTaken));
-        let change = Change::Replace(newcomer, member(2).id);
+        let joiner = Member { address: member(2).address, name: member(2).name, ..member(6) };
+        assert_eq!(before.after(&Change::Join(joiner.clone())), Err(Refusal::AddressTaken));
+        let change = Change::Replace(joiner, member(2).id);
         let after = settled(before.after(&change).unwrap().unwrap());
         assert_eq!(after.members.len(), 5);
         let (before, after) =
@@ -483,25 +483,25 @@ pub(crate) mod tests {
     /// A replacement can restart while its predecessor is still a member.
     #[test]
     fn replacement_may_restart_before_its_predecessor_goes() {
-        let newcomer =
+        let joiner =
             Member { id: 5, address: member(2).address, name: "n2".to_owned(), ..member(9) };
-        let replaced = topology(4, 3).after(&Change::Replace(newcomer.clone(), member(2).id));
-        let back = Member { store: 77, ..newcomer };
+        let replaced = topology(4, 3).after(&Change::Replace(joiner.clone(), member(2).id));
+        let back = Member { store: 77, ..joiner };
         let after = replaced.unwrap().unwrap().after(&Change::Join(back)).unwrap().unwrap();
         assert_eq!((&after.behind[..], after.is_valid()), (&[5][..], true));
     }
 
     /// Cancelling a replacement keeps both members.
     #[test]
-    fn member_stays_beside_its_intended_replacement() {
-        let newcomer = Member { id: 5, name: "new".to_owned(), ..member(9) };
-        let replaced = topology(4, 3).after(&Change::Replace(newcomer, member(2).id));
+    fn cancelled_replacement_keeps_both_members() {
+        let joiner = Member { id: 5, name: "new".to_owned(), ..member(9) };
+        let replaced = topology(4, 3).after(&Change::Replace(joiner, member(2).id));
         let both = replaced.unwrap().unwrap().after(&Change::Stay(member(2).id)).unwrap().unwrap();
         assert_eq!(settled(both).members.len(), 5);
     }
 
     #[test]
-    fn copies_become_more_and_fewer_one_at_time() {
+    fn replication_factor_changes_one_replica_per_step() {
         let mut now = topology(5, 1);
         for count in [5, 2, 3] {
             now = now.after(&Change::Replicas(count, 0)).unwrap().unwrap();
@@ -516,7 +516,7 @@ pub(crate) mod tests {
     /// A member that returns with a different store is recovering until it has caught up or all
     /// data is flushed.
     #[test]
-    fn member_with_another_store_starts_behind() {
+    fn member_with_new_store_starts_recovering() {
         let before = topology(3, 3);
         let back = Member { store: 99, ..member(2) };
         let after = before.after(&Change::Join(back.clone())).unwrap().unwrap();
@@ -524,10 +524,10 @@ pub(crate) mod tests {
         let again = Member { store: 100, ..back };
         let again = after.after(&Change::Join(again)).unwrap().unwrap();
         assert_eq!((since(&again), &again.behind[..]), (vec![5], &[2][..]));
-        assert_eq!(again.after(&Change::Heal(member(2).id, 99)), Ok(None), "that one is gone");
-        let healed = again.after(&Change::Heal(member(2).id, 100)).unwrap().unwrap();
+        assert_eq!(again.after(&Change::Recovered(member(2).id, 99)), Ok(None), "that one is gone");
+        let healed = again.after(&Change::Recovered(member(2).id, 100)).unwrap().unwrap();
         assert_eq!((since(&healed), healed.behind.len()), (vec![5], 0));
-        assert_eq!(healed.after(&Change::Heal(member(2).id, 100)), Ok(None));
+        assert_eq!(healed.after(&Change::Recovered(member(2).id, 100)), Ok(None));
         let cleared = again.after(&Change::Clear(7, 1)).unwrap().unwrap();
         assert!(cleared.behind.is_empty());
     }
@@ -573,9 +573,9 @@ pub(crate) mod tests {
             (None, "0.0.0.0:7380", false),
             (None, "10.0.0.4:0", false),
         ] {
-            let newcomer = Member { clients, address: elsewhere(address), ..member(4) };
-            let after = topology(3, 3).after(&Change::Join(newcomer.clone()));
-            assert_eq!(after != Err(Refusal::Invalid), is_valid, "{newcomer:?}");
+            let joiner = Member { clients, address: elsewhere(address), ..member(4) };
+            let after = topology(3, 3).after(&Change::Join(joiner.clone()));
+            assert_eq!(after != Err(Refusal::Invalid), is_valid, "{joiner:?}");
         }
     }
 

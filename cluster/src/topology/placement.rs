@@ -163,7 +163,7 @@ mod tests {
     proptest! {
         /// Replicas are placed on as many distinct members as possible.
         #[test]
-        fn copies_lie_on_distinct_members(
+        fn replicas_are_distinct_members(
             count in 1_u16..9, replica_count in 1_u8..6, token: u64
         ) {
             let topology = topology(count, replica_count);
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn newcomer_takes_its_share_and_moves_nothing_else() {
+    fn join_moves_only_the_new_share() {
         let (before, after) = (topology(5, 1), topology(6, 1));
         let (before, after) = (Placement::new(&before), Placement::new(&after));
         let tokens = (0..10_000_u64).map(|it| Token(it.wrapping_mul(0x9e37_79b9_7f4a_7c15)));

@@ -92,7 +92,7 @@ impl Run {
     /// Returns true if the migration in progress already leads towards `wanted`, so that its
     /// progress can be kept. Returns false if all members of the next set are `gone`, because none
     /// of them would ever backfill the slots.
-    fn is_on_its_way(&self, wanted: &[NodeId], gone: &[u16]) -> bool {
+    fn is_migrating_to(&self, wanted: &[NodeId], gone: &[u16]) -> bool {
         let is_wanted = |node: &u16| wanted.contains(&NodeId(*node));
         let mut come = self.next.iter().filter(|node| !self.present.contains(node));
         let mut go = self.present.iter().filter(|node| !self.next.contains(node));
@@ -174,7 +174,7 @@ pub(super) fn plan(topology: &mut Topology, renewed: &[u16], clears: bool) {
     let (epoch, leaving) = (topology.epoch, topology.leaving.clone());
     let gone = topology.gone.clone();
     rebuild(topology, &layout, |run, _, wanted| {
-        let next = if run.is_on_its_way(wanted, &gone) {
+        let next = if run.is_migrating_to(wanted, &gone) {
             run.next.clone()
         } else {
             layout.step(&run.present, wanted, &leaving).unwrap_or_default()
@@ -194,7 +194,7 @@ pub(super) fn fill(topology: &mut Topology, filled: &[(u16, Filled)]) {
     let (epoch, leaving) = (topology.epoch, topology.leaving.clone());
     // A backfilled range may start or end inside a run.
     cut(topology, filled);
-    let told = told_of(topology, filled);
+    let told = backfilled_by(topology, filled);
     rebuild(topology, &layout, |run, index, wanted| {
         let known_count = run.filled.len();
         for node in &told[index] {
@@ -214,7 +214,7 @@ pub(super) fn fill(topology: &mut Topology, filled: &[(u16, Filled)]) {
 
 /// Returns, for each run, the members that have backfilled it. A range counts only if its epoch
 /// matches the run's.
-fn told_of(topology: &Topology, filled: &[(u16, Filled)]) -> Vec<Set> {
+fn backfilled_by(topology: &Topology, filled: &[(u16, Filled)]) -> Vec<Set> {
     let runs = &topology.slots;
     let mut told = vec![Set::new(); runs.len()];
     for (node, range) in filled {
@@ -260,17 +260,17 @@ mod tests {
     #[test]
     fn slot_keeps_its_destination_while_wanted() {
         let moves = run(&[1, 2, 3], &[2, 3, 4], &[]);
-        let is_on_its_way = |wanted: [u16; 3]| moves.is_on_its_way(&wanted.map(NodeId), &[]);
-        assert!(is_on_its_way([4, 2, 3]));
-        assert!(is_on_its_way([5, 4, 2]), "there are more steps to come");
-        assert!(!is_on_its_way([1, 4, 2]), "who goes is wanted again");
-        assert!(!is_on_its_way([2, 3, 5]), "who comes is not wanted any more");
-        assert!(!run(&[1], &[], &[]).is_on_its_way(&[NodeId(1)], &[]));
+        let is_migrating_to = |wanted: [u16; 3]| moves.is_migrating_to(&wanted.map(NodeId), &[]);
+        assert!(is_migrating_to([4, 2, 3]));
+        assert!(is_migrating_to([5, 4, 2]), "there are more steps to come");
+        assert!(!is_migrating_to([1, 4, 2]), "who goes is wanted again");
+        assert!(!is_migrating_to([2, 3, 5]), "who comes is not wanted any more");
+        assert!(!run(&[1], &[], &[]).is_migrating_to(&[NodeId(1)], &[]));
     }
 
     /// A replica is dropped once a quorum of the remaining replicas has all of its data.
     #[test]
-    fn copy_is_dropped_once_a_quorum_covers_it() {
+    fn replica_is_dropped_after_quorum_backfills() {
         for (next, filled, is_filled) in [
             (&[1][..], &[1][..], true),
             (&[1, 2], &[1], false),
@@ -297,7 +297,7 @@ mod tests {
 
     /// New members backfill a slot. If none is added, the remaining members do.
     #[test]
-    fn slot_is_filled_by_newcomers_or_stayers() {
+    fn new_or_remaining_replicas_backfill_slot() {
         let waits_for = |run: Run| (1..=4).filter(|node| run.waits_for(*node)).collect::<Vec<_>>();
         assert_eq!(waits_for(run(&[1, 2, 3], &[2, 3, 4], &[])), [4]);
         assert_eq!(waits_for(run(&[1, 2, 3], &[2, 3], &[])), [2, 3]);
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn exactly_the_slots_that_were_filled_go_on() {
+    fn only_backfilled_slots_advance() {
         let before = topology(3, 3).after(&Change::Join(member(4))).unwrap().unwrap();
         let (node, since) = (4, before.epoch);
         let fill = |first, last, since| {

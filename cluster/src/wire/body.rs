@@ -4,14 +4,14 @@
 //!   | len 4 | bytes ... | zero padding to a multiple of 8 |
 //! ```
 //!
-//! Requests and replies start with a tag byte: [`ASK`] or [`ANSWER`].
+//! Requests and replies start with a tag byte: [`REQUEST`] or [`REPLY`].
 
 use super::frame::{self, FrameWriter, Kind};
 
 /// Tag byte of a request.
-pub const ASK: u8 = 0;
+pub const REQUEST: u8 = 0;
 /// Tag byte of a reply.
-pub const ANSWER: u8 = 1;
+pub const REPLY: u8 = 1;
 
 const LEN_BYTES: usize = 4;
 
@@ -73,7 +73,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn bodies_come_back_as_they_were(
+        fn bodies_round_trip(
             bodies in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..50), 1..5),
         ) {
             let (mut writer, mut out) = (FrameWriter::default(), Vec::new());
@@ -90,7 +90,7 @@ mod tests {
         }
 
         #[test]
-        fn length_beyond_the_body_is_none(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
+        fn length_beyond_body_is_rejected(bytes in proptest::collection::vec(any::<u8>(), 0..40)) {
             let len = read(&bytes).map(<[u8]>::len);
             prop_assert!(len.is_none_or(|len| len + LEN_BYTES <= bytes.len()));
         }
@@ -98,7 +98,7 @@ mod tests {
 
     /// An unfinished frame is not valid.
     #[test]
-    fn frame_has_room_for_header_and_length() {
+    fn begin_reserves_header_and_length() {
         let mut out = vec![7; 16];
         assert_eq!(begin(&mut out), 16);
         assert_eq!(out.len(), 16 + HEADER_BYTES + LEN_BYTES);

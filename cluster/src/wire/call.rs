@@ -67,7 +67,7 @@ pub struct Report {
 
 /// The reply to a [`Call`].
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum CallAnswer {
+pub enum CallReply {
     /// Keys, and the token at which to resume; `None` at the end.
     Keys(Vec<Vec<u8>>, Option<u64>),
     /// A number of keys.
@@ -117,14 +117,14 @@ macro_rules! bytes_of {
     )*};
 }
 
-bytes_of!(Call, CallAnswer);
+bytes_of!(Call, CallReply);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn calls_and_answers_come_back() {
+    fn calls_and_replies_round_trip() {
         let walk = Call::Walk { from: 1, to: u64::MAX, budget: 3 };
         let host = IpAddr::from([127, 0, 0, 1]);
         let family = ClientFamily { host, library: b"redis-py".to_vec(), version: Vec::new() };
@@ -136,15 +136,15 @@ mod tests {
         for call in [walk, Call::Count, has_cleared].into_iter().chain(others) {
             assert_eq!(Call::decode(&call.encode(7)), Ok((7, call)));
         }
-        let keys = CallAnswer::Keys(vec![b"a".to_vec(), Vec::new()], Some(9));
-        let failed = CallAnswer::Failed("why".to_owned());
-        let path = CallAnswer::Path("/a".to_owned());
-        let (count, is) = (CallAnswer::Count(1), CallAnswer::Is(true));
-        let range = CallAnswer::Range(vec![b"a".to_vec()], Some(b"b".to_vec()));
+        let keys = CallReply::Keys(vec![b"a".to_vec(), Vec::new()], Some(9));
+        let failed = CallReply::Failed("why".to_owned());
+        let path = CallReply::Path("/a".to_owned());
+        let (count, is) = (CallReply::Count(1), CallReply::Is(true));
+        let range = CallReply::Range(vec![b"a".to_vec()], Some(b"b".to_vec()));
         let report = Report { troubles: vec!["why".to_owned()], ..Report::default() };
-        let others = [CallAnswer::Unordered, CallAnswer::NotServing, CallAnswer::Report(report)];
+        let others = [CallReply::Unordered, CallReply::NotServing, CallReply::Report(report)];
         for answer in [keys, count, is, failed, path, range].into_iter().chain(others) {
-            assert_eq!(CallAnswer::decode(&answer.encode(u64::MAX)), Ok((u64::MAX, answer)));
+            assert_eq!(CallReply::decode(&answer.encode(u64::MAX)), Ok((u64::MAX, answer)));
         }
     }
 }

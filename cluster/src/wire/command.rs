@@ -47,7 +47,7 @@ pub enum End {
     /// The command may have taken effect, or may still do so. The bytes give the reason.
     Uncertain,
     /// The command did not start and never will.
-    Unbegun,
+    NotStarted,
 }
 
 /// The reply to a command.
@@ -129,7 +129,7 @@ impl<'a> CommandReply<'a> {
             End::Count(false) => 1,
             End::Count(true) => 2,
             End::Failed => 3,
-            End::Unbegun => 4,
+            End::NotStarted => 4,
             End::Uncertain => 5,
         });
         entry.extend_from_slice(&length(self.bytes.len()));
@@ -155,7 +155,7 @@ impl<'a> CommandReply<'a> {
             1 => End::Count(false),
             2 => End::Count(true),
             3 => End::Failed,
-            4 => End::Unbegun,
+            4 => End::NotStarted,
             5 => End::Uncertain,
             _ => return None,
         };
@@ -204,7 +204,7 @@ mod tests {
         End::Count(false),
         End::Count(true),
         End::Failed,
-        End::Unbegun,
+        End::NotStarted,
         End::Uncertain,
     ];
 
@@ -215,7 +215,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn commands_come_back_in_order(
+        fn commands_round_trip_in_order(
             commands in proptest::collection::vec(
                 (any::<u64>(), 0_u64..1 << 40, (2_u8..=3, any::<bool>()), proptest::collection::vec(any::<Vec<u8>>(), 1..4)),
                 0..4,
@@ -240,7 +240,7 @@ mod tests {
         }
 
         #[test]
-        fn replies_come_back_in_order(
+        fn replies_round_trip_in_order(
             replies in proptest::collection::vec(
                 (any::<u64>(), any::<u64>(), 0_usize..6, any::<Vec<u8>>()),
                 0..4,

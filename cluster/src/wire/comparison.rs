@@ -21,7 +21,7 @@ use crate::token::Token;
 
 /// A request to compare a range of tokens with another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Question {
+pub struct ComparisonRequest {
     /// Range of tokens to compare.
     pub stretch: Stretch,
     /// Records up to this timestamp are ignored.
@@ -40,9 +40,9 @@ pub enum Own {
     Versions(Vec<(Token, Version)>),
 }
 
-/// The reply to a [`Question`].
+/// The reply to a [`ComparisonRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ComparisonAnswer<'a> {
+pub enum ComparisonReply<'a> {
     /// The digests are equal.
     Same,
     /// The digests differ. Contains the digests of the [`PART_COUNT`] subranges, in order.
@@ -79,7 +79,7 @@ enum Body {
 }
 
 #[derive(Archive, Serialize, Deserialize)]
-struct QuestionBody {
+struct RequestBody {
     last: u64,
     newer_than: u64,
     own: Body,
@@ -98,7 +98,7 @@ const GONE_BYTES: usize = 18;
 #[error("malformed anti-entropy message")]
 pub struct DecodeError;
 
-impl Question {
+impl ComparisonRequest {
     /// Serializes the request as a mutation.
     #[must_use]
     pub fn encode(&self) -> AlignedVec {
@@ -107,13 +107,13 @@ impl Question {
             Own::Versions(versions) => Body::Versions(versions.iter().map(known).collect()),
         };
         let (last, newer_than) = (self.stretch.last.0, self.newer_than.0);
-        let body = QuestionBody { last, newer_than, own };
+        let body = RequestBody { last, newer_than, own };
         let value =
             rkyv::to_bytes::<rancor::Error>(&body).expect("writing into memory does not fail");
         encode(self.stretch.first, &value)
     }
 
-    /// Parses the output of [`Question::encode`].
+    /// Parses the output of [`ComparisonRequest::encode`].
     ///
     /// # Errors
     ///
@@ -122,7 +122,7 @@ impl Question {
         let first = first_token(mutation).ok_or(DecodeError)?;
         let mut value: AlignedVec = AlignedVec::new();
         value.extend_from_slice(mutation.value.ok_or(DecodeError)?);
-        let body: QuestionBody =
+        let body: RequestBody =
             rkyv::from_bytes::<_, rancor::Error>(&value).map_err(|_| DecodeError)?;
         let own = match body.own {
             Body::Digest(count, sum) => Own::Digest(Digest { count, sum }),
@@ -161,24 +161,24 @@ fn encode(first: Token, value: &[u8]) -> AlignedVec {
 
 /// Builds the reply to an anti-entropy request.
 #[derive(Debug)]
-pub struct AnswerWriter {
+pub struct ComparisonReplyWriter {
     value: Vec<u8>,
 }
 
-impl AnswerWriter {
-    /// Encodes [`ComparisonAnswer::Same`], [`ComparisonAnswer::TooMany`] or
-    /// [`ComparisonAnswer::Parts`].
+impl ComparisonReplyWriter {
+    /// Encodes [`ComparisonReply::Same`], [`ComparisonReply::TooMany`] or
+    /// [`ComparisonReply::Parts`].
     ///
     /// # Panics
     ///
     /// Panics if given records, which must be added one by one, or the wrong number of subranges.
     #[must_use]
-    pub fn digests(answer: &ComparisonAnswer<'_>) -> Self {
+    pub fn digests(answer: &ComparisonReply<'_>) -> Self {
         let mut value = Vec::new();
         match answer {
-            ComparisonAnswer::Same => value.push(SAME),
-            ComparisonAnswer::TooMany => value.push(TOO_MANY),
-            ComparisonAnswer::Parts(parts) => {
+            ComparisonReply::Same => value.push(SAME),
+            ComparisonReply::TooMany => value.push(TOO_MANY),
+            ComparisonReply::Parts(parts) => {
                 assert_eq!(parts.len(), PART_COUNT);
                 value.push(PARTS);
                 for part in parts {
@@ -186,12 +186,12 @@ impl AnswerWriter {
                     value.extend_from_slice(&part.sum.to_le_bytes());
                 }
             }
-            ComparisonAnswer::Records(_) => unreachable!("records are added one by one"),
+            ComparisonReply::Records(_) => unreachable!("records are added one by one"),
         }
         Self { value }
     }
 
-    /// Starts an empty [`ComparisonAnswer::Records`] reply. The versions in `gone` come from the
+    /// Starts an empty [`ComparisonReply::Records`] reply. The versions in `gone` come from the
     /// request.
     ///
     /// # Panics
@@ -242,8 +242,8 @@ impl AnswerWriter {
     }
 }
 
-impl<'a> ComparisonAnswer<'a> {
-    /// Parses a mutation produced by an [`AnswerWriter`].
+impl<'a> ComparisonReply<'a> {
+    /// Parses a mutation produced by an [`ComparisonReplyWriter`].
     ///
     /// # Errors
     ///
@@ -332,36 +332,37 @@ mod tests {
     }
 
     #[test]
-    fn questions_come_back_and_longer_lists_are_none() {
+    fn requests_round_trip_and_limit_version_count() {
         let digest = Own::Digest(Digest { count: 3, sum: u64::MAX });
         for own in [digest, Own::Versions(versions(0)), Own::Versions(versions(9))] {
-            let question = Question { stretch: stretch(), newer_than: Timestamp(7), own };
+            let question = ComparisonRequest { stretch: stretch(), newer_than: Timestamp(7), own };
             let bytes = question.encode();
             let mutation = mutation::access(&bytes).unwrap();
             assert_eq!(first_token(&mutation), Some(Token(5)));
-            assert_eq!(Question::decode(&mutation), Ok(question));
+            assert_eq!(ComparisonRequest::decode(&mutation), Ok(question));
         }
         let own = Own::Versions(versions(NEWER_COUNT_MAX as u64 + 1));
-        let bytes = Question { stretch: stretch(), newer_than: Timestamp(7), own }.encode();
-        assert_eq!(Question::decode(&mutation::access(&bytes).unwrap()), Err(DecodeError));
+        let bytes =
+            ComparisonRequest { stretch: stretch(), newer_than: Timestamp(7), own }.encode();
+        assert_eq!(ComparisonRequest::decode(&mutation::access(&bytes).unwrap()), Err(DecodeError));
     }
 
     #[test]
-    fn answers_come_back() {
+    fn replies_round_trip() {
         let parts = vec![Digest { count: 1, sum: 2 }; PART_COUNT];
         for answer in
-            [ComparisonAnswer::Same, ComparisonAnswer::TooMany, ComparisonAnswer::Parts(parts)]
+            [ComparisonReply::Same, ComparisonReply::TooMany, ComparisonReply::Parts(parts)]
         {
-            let bytes = AnswerWriter::digests(&answer).finish(None);
-            assert_eq!(ComparisonAnswer::decode(&mutation::access(&bytes).unwrap()), Ok(answer));
+            let bytes = ComparisonReplyWriter::digests(&answer).finish(None);
+            assert_eq!(ComparisonReply::decode(&mutation::access(&bytes).unwrap()), Ok(answer));
         }
-        let mut writer = AnswerWriter::records(&versions(2));
+        let mut writer = ComparisonReplyWriter::records(&versions(2));
         let record = |key| Mutation::new(key, Some(b"v"), WRITTEN);
         writer.push(&record(b"a"));
         writer.push(&record(b"bc"));
         let bytes = writer.finish(Some(Token(9)));
-        let Ok(ComparisonAnswer::Records(records)) =
-            ComparisonAnswer::decode(&mutation::access(&bytes).unwrap())
+        let Ok(ComparisonReply::Records(records)) =
+            ComparisonReply::decode(&mutation::access(&bytes).unwrap())
         else {
             panic!("they are records");
         };
@@ -377,8 +378,8 @@ mod tests {
             let value: Vec<u8> = std::iter::once(kind).chain(value).collect();
             let mutation =
                 Mutation::new(&key, Some(&value), WRITTEN);
-            drop(Question::decode(&mutation));
-            if let Ok(ComparisonAnswer::Records(records)) = ComparisonAnswer::decode(&mutation) {
+            drop(ComparisonRequest::decode(&mutation));
+            if let Ok(ComparisonReply::Records(records)) = ComparisonReply::decode(&mutation) {
                 prop_assert!(records.iter().count() <= value.len());
             }
         }

@@ -27,7 +27,7 @@ pub const HEADER_BYTES: usize = 48;
 /// Maximum body length in bytes: enough for the largest value and its key.
 pub const BODY_BYTES_MAX: usize = 513 << 20;
 /// Maximum body length in bytes before the sender has authenticated.
-pub const STRANGER_BODY_BYTES_MAX: usize = 4 << 10;
+pub const PRE_AUTH_BODY_BYTES_MAX: usize = 4 << 10;
 
 const MAGIC: [u8; 4] = *b"GKVF";
 const FORMAT: u8 = 1;
@@ -52,7 +52,7 @@ pub enum Kind {
     /// Replication messages between coordinators and replicas.
     Messages = 2,
     /// A topology consensus request or reply.
-    Agreement = 3,
+    Consensus = 3,
     /// A full exchange of membership state.
     Exchange = 4,
     /// A command forwarded to another node, or its reply.
@@ -212,7 +212,7 @@ impl Default for FrameReader {
         Self {
             seal: Seal::Checksum,
             counter: 0,
-            body_bytes_max: STRANGER_BODY_BYTES_MAX,
+            body_bytes_max: PRE_AUTH_BODY_BYTES_MAX,
             buffer: AlignedVec::new(),
             start: 0,
             usual_bytes: 0,
@@ -313,7 +313,7 @@ const fn kind_of(byte: u8) -> Option<Kind> {
     Some(match byte {
         1 => Kind::Handshake,
         2 => Kind::Messages,
-        3 => Kind::Agreement,
+        3 => Kind::Consensus,
         4 => Kind::Exchange,
         5 => Kind::Command,
         6 => Kind::PubSub,
@@ -346,7 +346,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_come_back_however_they_are_cut(
+        fn frames_round_trip_under_any_split(
             lens in proptest::collection::vec(0_usize..40, 1..8),
             cut in 1_usize..200,
             has_key: bool,
@@ -406,11 +406,11 @@ mod tests {
     }
 
     #[test]
-    fn stranger_cannot_announce_much() {
-        let bytes = frames(Seal::Checksum, &[vec![1; STRANGER_BODY_BYTES_MAX + 8]]);
+    fn unauthenticated_frame_size_is_limited() {
+        let bytes = frames(Seal::Checksum, &[vec![1; PRE_AUTH_BODY_BYTES_MAX + 8]]);
         let mut reader = FrameReader::default();
         reader.push(&bytes[..HEADER_BYTES]);
-        let (bytes, max) = (STRANGER_BODY_BYTES_MAX + 8, STRANGER_BODY_BYTES_MAX);
+        let (bytes, max) = (PRE_AUTH_BODY_BYTES_MAX + 8, PRE_AUTH_BODY_BYTES_MAX);
         assert_eq!(reader.next_frame(), Err(FrameError::TooLong { bytes, max }));
         let mut text = FrameReader::default();
         text.push(b"GET ");

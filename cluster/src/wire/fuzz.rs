@@ -2,9 +2,9 @@
 
 use rkyv::util::AlignedVec;
 
-use super::call::{Call, CallAnswer};
+use super::call::{Call, CallReply};
 use super::command::{Command, CommandReply};
-use super::comparison::{ComparisonAnswer, Question};
+use super::comparison::{ComparisonReply, ComparisonRequest};
 use super::frame::FrameReader;
 use super::message::{self, Message};
 use super::{body, preamble};
@@ -23,19 +23,19 @@ fn samples() -> Vec<Vec<u8>> {
 
 /// Decodes a mutation as each payload that a message can carry in it.
 fn compare(mutation: &Mutation<'_>) {
-    if let Ok(question) = Question::decode(mutation) {
+    if let Ok(question) = ComparisonRequest::decode(mutation) {
         let again = question.encode();
         let again = mutation::access(&again).expect("it was just written");
-        assert_eq!(Question::decode(&again).as_ref(), Ok(&question));
+        assert_eq!(ComparisonRequest::decode(&again).as_ref(), Ok(&question));
     }
-    let _ = ComparisonAnswer::decode(mutation);
+    let _ = ComparisonReply::decode(mutation);
 }
 
 fn read_as_all(bytes: &[u8]) {
     if let Some(bytes) = bytes.first_chunk() {
         let _ = preamble::Preamble::decode(bytes);
     }
-    let _ = (Call::decode(bytes), CallAnswer::decode(bytes), body::read(bytes));
+    let _ = (Call::decode(bytes), CallReply::decode(bytes), body::read(bytes));
     let mut rest = bytes;
     while !rest.is_empty() && Command::take(&mut rest).is_ok() {}
     let mut rest = bytes;
@@ -43,7 +43,7 @@ fn read_as_all(bytes: &[u8]) {
     let mut aligned: AlignedVec = AlignedVec::new();
     aligned.extend_from_slice(bytes);
     for message in message::read(&aligned) {
-        if let Ok(Message::Ask(_, mutation) | Message::Reply(_, Some(mutation))) = message {
+        if let Ok(Message::PeerRequest(_, mutation) | Message::Reply(_, Some(mutation))) = message {
             compare(&mutation);
         }
     }

@@ -1,6 +1,6 @@
 //! Replication messages between the cores of two nodes.
 //!
-//! A message consists of a small header, an [`Ask`] or a [`Reply`], usually followed by a
+//! A message consists of a small header, an [`PeerRequest`] or a [`Reply`], usually followed by a
 //! serialized mutation. A frame carries many messages back to back:
 //!
 //! ```text
@@ -69,20 +69,20 @@ pub enum Reason {
 
 /// A coordinator's request to a replica. It concerns the key of the accompanying mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedAsk, attr(allow(missing_docs, reason = "documented on the source type")))]
-pub struct Ask {
+#[rkyv(archived = ArchivedPeerRequest, attr(allow(missing_docs, reason = "documented on the source type")))]
+pub struct PeerRequest {
     /// ID echoed in the reply. 0 requests no reply and is allowed only for repairs.
     pub request: RequestId,
     /// The epoch that the request refers to.
     pub epoch: u64,
     /// The kind of the request.
-    pub kind: AskKind,
+    pub kind: PeerRequestKind,
 }
 
 /// The kinds of requests to a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedAskKind, attr(allow(missing_docs, reason = "documented on the source type")))]
-pub enum AskKind {
+#[rkyv(archived = ArchivedPeerRequestKind, attr(allow(missing_docs, reason = "documented on the source type")))]
+pub enum PeerRequestKind {
     /// Apply the mutation.
     Write,
     /// Return the record of the key.
@@ -95,7 +95,7 @@ pub enum AskKind {
     /// Merge the mutation, because the replica has an older version or missed this one while
     /// unreachable.
     Repair,
-    /// Like [`AskKind::Repair`], but for a record found by anti-entropy, which is accepted
+    /// Like [`PeerRequestKind::Repair`], but for a record found by anti-entropy, which is accepted
     /// regardless of age.
     Merge,
     /// Return the clock in the reply's frame header. The key is ignored.
@@ -106,22 +106,22 @@ pub enum AskKind {
     /// Return the watermark stored for that shard and store.
     ReadWatermark,
     /// Compare a token range for anti-entropy. The mutation is a
-    /// [`Question`](super::comparison::Question).
+    /// [`ComparisonRequest`](super::comparison::ComparisonRequest).
     Compare,
-    /// Like [`AskKind::Prepare`], but from a node that is itself a replica, so the value of a large
+    /// Like [`PeerRequestKind::Prepare`], but from a node that is itself a replica, so the value of a large
     /// hash is omitted from the reply.
     PrepareBrief,
-    /// Like [`AskKind::Accept`], but with a [delta](crate::hash::delta) in place of the value.
+    /// Like [`PeerRequestKind::Accept`], but with a [delta](crate::hash::delta) in place of the value.
     AcceptDelta,
-    /// Like [`AskKind::Read`], but from the key's first replica, which also requests a [`Lease`].
+    /// Like [`PeerRequestKind::Read`], but from the key's first replica, which also requests a [`Lease`].
     ReadForLease,
 }
 
-impl AskKind {
+impl PeerRequestKind {
     /// Returns the basic request kind that this kind is a variant of, or `self` if it is already
     /// basic.
     #[must_use]
-    pub const fn in_full(self) -> Self {
+    pub const fn base_kind(self) -> Self {
         match self {
             Self::PrepareBrief => Self::Prepare,
             Self::AcceptDelta => Self::Accept,
@@ -179,18 +179,18 @@ pub enum ReplyKind {
     Found {
         /// True if the replica knows that it received the record in order, through a write or an
         /// accepted proposal.
-        is_sure: bool,
+        is_in_order: bool,
     },
     /// The replica promises to accept nothing below the ballot. The accompanying mutation is its
     /// record.
     Promised {
         /// As for [`ReplyKind::Found`].
-        is_sure: bool,
+        is_in_order: bool,
     },
     /// The ballot is accepted.
     Accepted,
     /// The request was preempted: the replica has already promised or accepted a higher version.
-    Outbid {
+    Preempted {
         /// The higher version.
         by: Stamp,
     },
@@ -203,12 +203,12 @@ pub enum ReplyKind {
     },
     /// The replica's clock is in the frame header.
     Clock,
-    /// The last version stored with [`AskKind::Mark`].
-    Recalled {
+    /// The last version stored with [`PeerRequestKind::Mark`].
+    StoredWatermark {
         /// The watermark; zero if none is stored.
         mark: Stamp,
     },
-    /// The accompanying mutation is an [anti-entropy reply](super::comparison::ComparisonAnswer).
+    /// The accompanying mutation is an [anti-entropy reply](super::comparison::ComparisonReply).
     Compared {
         /// True if the replica is known to hold every write that it acknowledged in the range.
         is_whole: bool,
@@ -216,7 +216,7 @@ pub enum ReplyKind {
     /// Like [`ReplyKind::Promised`], but the record's value is omitted.
     PromisedBrief {
         /// As for [`ReplyKind::Found`].
-        is_sure: bool,
+        is_in_order: bool,
     },
     /// The replica's version is not the base of the delta. Nothing was accepted.
     BaseMissing,
@@ -226,7 +226,7 @@ pub enum ReplyKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 #[rkyv(archived = ArchivedHead, attr(allow(missing_docs, reason = "documented on the source type")))]
 enum Head {
-    Ask(Ask),
+    PeerRequest(PeerRequest),
     Reply(Reply),
     /// A reply with the fields of a [`Lease`]. They fit in the padding after the tag, so the header
     /// size is unchanged.
@@ -237,7 +237,7 @@ enum Head {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Message<'a> {
     /// A request to a replica.
-    Ask(Ask, Mutation<'a>),
+    PeerRequest(PeerRequest, Mutation<'a>),
     /// A reply to a coordinator, optionally with a record.
     Reply(Reply, Option<Mutation<'a>>),
 }
@@ -252,12 +252,12 @@ const ALIGNMENT: usize = 8;
 
 /// Appends a request to a frame body. The length of `body` is a multiple of 8 before and after the
 /// call. `mutation` is serialized (see [`mutation::encode`]).
-pub fn push_ask(ask: Ask, mutation: &[u8], body: &mut Vec<u8>) {
+pub fn push_request(ask: PeerRequest, mutation: &[u8], body: &mut Vec<u8>) {
     assert!(!mutation.is_empty(), "a request has a key");
-    push(Head::Ask(ask), mutation, body);
+    push(Head::PeerRequest(ask), mutation, body);
 }
 
-/// Appends a reply to a frame body, like [`push_ask`]. An empty `record` means no record.
+/// Appends a reply to a frame body, like [`push_request`]. An empty `record` means no record.
 pub fn push_reply(reply: Reply, record: &[u8], body: &mut Vec<u8>) {
     let head = match reply.lease {
         None => Head::Reply(reply),
@@ -324,21 +324,25 @@ fn read_one<'a>(rest: &mut &'a [u8]) -> Result<Message<'a>, DecodeError> {
     };
     *rest = after;
     let reply = match head {
-        Head::Ask(ask) => return mutation.map(|it| Message::Ask(ask, it)).ok_or(DecodeError),
+        Head::PeerRequest(ask) => {
+            return mutation.map(|it| Message::PeerRequest(ask, it)).ok_or(DecodeError);
+        }
         Head::Reply(reply) => reply,
         Head::LeasedReply(holder, left_ms, reply) => {
             Reply { lease: Some(Lease { holder: NodeId(holder), left_ms }), ..reply }
         }
     };
-    let is_possible = tells_what_can_be(reply.kind, mutation.as_ref());
+    let is_possible = is_plausible_reply(reply.kind, mutation.as_ref());
     if is_possible { Ok(Message::Reply(reply, mutation)) } else { Err(DecodeError) }
 }
 
 /// Returns true if a correct replica could have sent this reply: an absent record always has
-/// `is_sure` set, and a record has a nonzero version.
-fn tells_what_can_be(kind: ReplyKind, record: Option<&Mutation<'_>>) -> bool {
+/// `is_in_order` set, and a record has a nonzero version.
+fn is_plausible_reply(kind: ReplyKind, record: Option<&Mutation<'_>>) -> bool {
     match (kind, record) {
-        (ReplyKind::Found { is_sure } | ReplyKind::Promised { is_sure }, None) => is_sure,
+        (ReplyKind::Found { is_in_order } | ReplyKind::Promised { is_in_order }, None) => {
+            is_in_order
+        }
         (ReplyKind::PromisedBrief { .. }, None) => false,
         (_, Some(record)) => record.version > Version::ZERO,
         (_, None) => true,
@@ -368,32 +372,32 @@ mod tests {
     fn heads() -> Vec<Head> {
         let (request, epoch) = (u64::MAX, 3);
         let kinds = [
-            AskKind::Write,
-            AskKind::Read,
-            AskKind::Prepare,
-            AskKind::Accept,
-            AskKind::Repair,
-            AskKind::Merge,
-            AskKind::Clock,
-            AskKind::Mark,
-            AskKind::ReadWatermark,
-            AskKind::Compare,
-            AskKind::PrepareBrief,
-            AskKind::AcceptDelta,
-            AskKind::ReadForLease,
+            PeerRequestKind::Write,
+            PeerRequestKind::Read,
+            PeerRequestKind::Prepare,
+            PeerRequestKind::Accept,
+            PeerRequestKind::Repair,
+            PeerRequestKind::Merge,
+            PeerRequestKind::Clock,
+            PeerRequestKind::Mark,
+            PeerRequestKind::ReadWatermark,
+            PeerRequestKind::Compare,
+            PeerRequestKind::PrepareBrief,
+            PeerRequestKind::AcceptDelta,
+            PeerRequestKind::ReadForLease,
         ];
-        let asks = kinds.map(|kind| Head::Ask(Ask { request, epoch, kind }));
+        let asks = kinds.map(|kind| Head::PeerRequest(PeerRequest { request, epoch, kind }));
         let kinds = [
             ReplyKind::Written { replaced: true },
-            ReplyKind::Found { is_sure: false },
-            ReplyKind::Promised { is_sure: true },
+            ReplyKind::Found { is_in_order: false },
+            ReplyKind::Promised { is_in_order: true },
             ReplyKind::Accepted,
-            ReplyKind::Outbid { by: Stamp(7, 2) },
+            ReplyKind::Preempted { by: Stamp(7, 2) },
             ReplyKind::Refused { epoch: 9, reason: Reason::Frozen },
             ReplyKind::Clock,
-            ReplyKind::Recalled { mark: Stamp(8, 3) },
+            ReplyKind::StoredWatermark { mark: Stamp(8, 3) },
             ReplyKind::Compared { is_whole: true },
-            ReplyKind::PromisedBrief { is_sure: true },
+            ReplyKind::PromisedBrief { is_in_order: true },
             ReplyKind::BaseMissing,
         ];
         let replies = kinds.map(|kind| Head::Reply(Reply::new(request, kind)));
@@ -402,19 +406,19 @@ mod tests {
     }
 
     #[test]
-    fn frame_of_messages_comes_back_in_order() {
+    fn messages_round_trip_in_order() {
         let version = Version { timestamp: Timestamp(77), node: NodeId(3) };
         let value = Some(&b"some value"[..]);
         let mutation = Mutation::new(b"key", value, version);
         let (mut body, mut expected) = (Vec::new(), Vec::new());
         for (number, head) in heads().into_iter().enumerate() {
             match head {
-                Head::Ask(ask) => {
-                    push_ask(ask, &mutation::encode(&mutation), &mut body);
-                    expected.push(Message::Ask(ask, mutation));
+                Head::PeerRequest(ask) => {
+                    push_request(ask, &mutation::encode(&mutation), &mut body);
+                    expected.push(Message::PeerRequest(ask, mutation));
                 }
                 Head::Reply(reply) => {
-                    let tells_nothing = tells_what_can_be(reply.kind, None) && number % 2 == 0;
+                    let tells_nothing = is_plausible_reply(reply.kind, None) && number % 2 == 0;
                     let record = (!tells_nothing).then_some(mutation);
                     let archive = record.as_ref().map(mutation::encode).unwrap_or_default();
                     push_reply(reply, &archive, &mut body);
@@ -442,16 +446,17 @@ mod tests {
     /// A coordinator that trusted such a reply would propose a record that does not exist.
     #[test]
     fn impossible_record_is_malformed() {
-        let kinds = |is_sure| [ReplyKind::Found { is_sure }, ReplyKind::Promised { is_sure }];
+        let kinds =
+            |is_in_order| [ReplyKind::Found { is_in_order }, ReplyKind::Promised { is_in_order }];
         let read_one = |kind, record: &[u8]| {
             let mut body = Vec::new();
             push_reply(Reply::new(1, kind), record, &mut body);
             read(&aligned(&body)).next().expect("there is one").is_ok()
         };
         let written = Version { timestamp: Timestamp(1), node: NodeId(1) };
-        for is_sure in [true, false] {
-            for kind in kinds(is_sure) {
-                assert_eq!(read_one(kind, &[]), is_sure, "nothing is sure");
+        for is_in_order in [true, false] {
+            for kind in kinds(is_in_order) {
+                assert_eq!(read_one(kind, &[]), is_in_order, "nothing is sure");
                 assert!(
                     !read_one(kind, &encode_key(b"key", Version::ZERO)),
                     "it was never written"

@@ -16,7 +16,7 @@
 //! | [`call`] | remote calls other than replication |
 //! | [`pubsub`] | pub/sub messages, subscriptions and key invalidations |
 //! | [`identity`](crate::identity) | the handshake, which comes first |
-//! | [`agreement`](crate::topology::agreement) | topology consensus requests and replies |
+//! | [`consensus`](crate::topology::consensus) | topology consensus requests and replies |
 //! | [`swim`](crate::swim) | failure detection: state exchanges in frames, and datagrams |
 //!
 //! # Versions

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn its_bytes_come_back_and_others_are_none() {
+    fn preamble_round_trips_and_rejects_other_bytes() {
         let preamble = Preamble::new(7, false);
         let bytes = preamble.encode();
         for preamble in [preamble, Preamble { is_encrypted: true, ..preamble }] {
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_talk_that_have_a_version_in_common() {
+    fn nodes_with_common_version_are_compatible() {
         for (version_min, version, can_talk) in [
             (0, VERSION_MIN - 1, false),
             (0, VERSION_MIN, true),

@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_and_entries_come_back() {
+    fn messages_and_entries_round_trip() {
         let (messages, entries) = samples();
         messages
             .iter()

@@ -7,11 +7,13 @@
 
 use std::fmt::Write;
 
-use super::call::{Call, CallAnswer, ClientFamily, Report};
+use super::call::{Call, CallReply, ClientFamily, Report};
 use super::command::{Command, CommandReply, End};
-use super::comparison::{AnswerWriter, ComparisonAnswer, Own, Question};
+use super::comparison::{ComparisonReply, ComparisonReplyWriter, ComparisonRequest, Own};
 use super::frame::{FrameWriter, Kind};
-use super::message::{Ask, AskKind, Lease, Reason, Reply, ReplyKind, push_ask, push_reply};
+use super::message::{
+    Lease, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, push_reply, push_request,
+};
 use super::preamble::Preamble;
 use super::{VERSION_MIN, body};
 use crate::anti_entropy::{Digest, PART_COUNT, Stretch};
@@ -19,8 +21,8 @@ use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Mutation};
 use crate::time::WallTime;
 use crate::token::Token;
-use crate::topology::agreement::news::{News, Stamp};
-use crate::topology::agreement::{Answer, Ballot, Request, kept_of};
+use crate::topology::consensus::update::{Stamp, TopologyUpdate};
+use crate::topology::consensus::{Ballot, Request, Response, durable_state_of};
 use crate::topology::slots::Filled;
 use crate::topology::tests::member;
 use crate::topology::{Change, Member, Refusal, Topology};
@@ -53,35 +55,40 @@ fn changes() -> Vec<Change> {
         Change::Fill(vec![(8, filled)]),
         Change::Settled(8, 2, 77),
         Change::Clear(77, 2),
-        Change::Heal(8, 5),
+        Change::Recovered(8, 5),
         Change::Revoke([9; 32]),
     ]
 }
 
 fn requests() -> Vec<Request> {
     let latest = Stamp { epoch: STAMP.epoch + changes().len() as u64, hash: 7 };
-    let news = || News::Changes { base: STAMP, changes: changes(), latest };
+    let update = || TopologyUpdate::Changes { base: STAMP, changes: changes(), latest };
     let (base, ballot) = (STAMP, BALLOT);
     vec![
         Request::Fetch(STAMP),
-        Request::Prepare { news: news(), base, ballot, is_barrier: true },
-        Request::Accept { news: News::Nothing, base, ballot, change: Change::Clear(77, 2) },
-        Request::Tell(News::Whole(Box::new(topology()))),
+        Request::Prepare { update: update(), base, ballot, is_barrier: true },
+        Request::Accept {
+            update: TopologyUpdate::Nothing,
+            base,
+            ballot,
+            change: Change::Clear(77, 2),
+        },
+        Request::Learn(TopologyUpdate::Snapshot(Box::new(topology()))),
         Request::Join { member: light(3), cluster: 7, is_empty: true, replaces: "n1".to_owned() },
         Request::Filled(vec![(8, Filled { first: 3, last: 9, since: 4 })]),
     ]
 }
 
-fn answers() -> Vec<Answer> {
+fn answers() -> Vec<Response> {
     let (voter, ballot, accepted) = (8, BALLOT, Some((BALLOT, Change::Nothing)));
     vec![
-        Answer::Told(News::Nothing),
-        Answer::Lacks(STAMP),
-        Answer::Promised { voter, ballot, accepted, latest: 3 },
-        Answer::Accepted { voter, ballot },
-        Answer::Nack(BALLOT),
-        Answer::Pending,
-        Answer::Rejected(Refusal::Outdated),
+        Response::Update(TopologyUpdate::Nothing),
+        Response::Lagging(STAMP),
+        Response::Promised { voter, ballot, accepted, latest: 3 },
+        Response::Accepted { voter, ballot },
+        Response::Nack(BALLOT),
+        Response::Pending,
+        Response::Rejected(Refusal::Outdated),
     ]
 }
 
@@ -91,23 +98,23 @@ fn asks() -> Vec<Vec<u8>> {
     let mutation = mutation::encode(&mutation);
     let push = |kind| {
         let mut body = Vec::new();
-        push_ask(Ask { request: 6, epoch: 5, kind }, &mutation, &mut body);
+        push_request(PeerRequest { request: 6, epoch: 5, kind }, &mutation, &mut body);
         body
     };
     let kinds = [
-        AskKind::Write,
-        AskKind::Read,
-        AskKind::Prepare,
-        AskKind::Accept,
-        AskKind::Repair,
-        AskKind::Merge,
-        AskKind::Clock,
-        AskKind::Mark,
-        AskKind::ReadWatermark,
-        AskKind::Compare,
-        AskKind::PrepareBrief,
-        AskKind::AcceptDelta,
-        AskKind::ReadForLease,
+        PeerRequestKind::Write,
+        PeerRequestKind::Read,
+        PeerRequestKind::Prepare,
+        PeerRequestKind::Accept,
+        PeerRequestKind::Repair,
+        PeerRequestKind::Merge,
+        PeerRequestKind::Clock,
+        PeerRequestKind::Mark,
+        PeerRequestKind::ReadWatermark,
+        PeerRequestKind::Compare,
+        PeerRequestKind::PrepareBrief,
+        PeerRequestKind::AcceptDelta,
+        PeerRequestKind::ReadForLease,
     ];
     kinds.into_iter().map(push).collect()
 }
@@ -121,15 +128,15 @@ fn replies() -> Vec<Vec<u8>> {
     let stamp = || VERSION_7.into();
     let kinds = [
         ReplyKind::Written { replaced: true },
-        ReplyKind::Found { is_sure: true },
-        ReplyKind::Promised { is_sure: true },
+        ReplyKind::Found { is_in_order: true },
+        ReplyKind::Promised { is_in_order: true },
         ReplyKind::Accepted,
-        ReplyKind::Outbid { by: stamp() },
+        ReplyKind::Preempted { by: stamp() },
         ReplyKind::Refused { epoch: 5, reason: Reason::Overloaded },
         ReplyKind::Clock,
-        ReplyKind::Recalled { mark: stamp() },
+        ReplyKind::StoredWatermark { mark: stamp() },
         ReplyKind::Compared { is_whole: true },
-        ReplyKind::PromisedBrief { is_sure: true },
+        ReplyKind::PromisedBrief { is_in_order: true },
         ReplyKind::BaseMissing,
     ];
     let lease = Some(Lease { holder: NodeId(3), left_ms: 500 });
@@ -140,18 +147,18 @@ fn replies() -> Vec<Vec<u8>> {
 fn comparisons() -> Vec<Vec<u8>> {
     let stretch = Stretch { first: Token(3), last: Token(9) };
     let ask = |own| {
-        let question = Question { stretch, newer_than: Timestamp(4), own };
+        let question = ComparisonRequest { stretch, newer_than: Timestamp(4), own };
         question.encode().to_vec()
     };
     let digest = Digest { count: 2, sum: 6 };
-    let mut records = AnswerWriter::records(&[(Token(5), VERSION_7)]);
+    let mut records = ComparisonReplyWriter::records(&[(Token(5), VERSION_7)]);
     records.push(&Mutation::new(b"key", None, VERSION_7));
     vec![
         ask(Own::Digest(digest)),
         ask(Own::Versions(vec![(Token(5), VERSION_7)])),
-        AnswerWriter::digests(&ComparisonAnswer::Same).finish(None).to_vec(),
-        AnswerWriter::digests(&ComparisonAnswer::TooMany).finish(None).to_vec(),
-        AnswerWriter::digests(&ComparisonAnswer::Parts(vec![digest; PART_COUNT]))
+        ComparisonReplyWriter::digests(&ComparisonReply::Same).finish(None).to_vec(),
+        ComparisonReplyWriter::digests(&ComparisonReply::TooMany).finish(None).to_vec(),
+        ComparisonReplyWriter::digests(&ComparisonReply::Parts(vec![digest; PART_COUNT]))
             .finish(None)
             .to_vec(),
         records.finish(Some(Token(7))).to_vec(),
@@ -186,12 +193,12 @@ fn calls() -> Vec<Vec<u8>> {
         Call::SnapshotTaken("name".to_owned()),
     ];
     let answers = [
-        CallAnswer::Keys(vec![b"key".to_vec()], Some(3)),
-        CallAnswer::Count(4),
-        CallAnswer::Is(true),
-        CallAnswer::Path("/path".to_owned()),
-        CallAnswer::NotServing,
-        CallAnswer::Failed("why".to_owned()),
+        CallReply::Keys(vec![b"key".to_vec()], Some(3)),
+        CallReply::Count(4),
+        CallReply::Is(true),
+        CallReply::Path("/path".to_owned()),
+        CallReply::NotServing,
+        CallReply::Failed("why".to_owned()),
     ];
     let answers = answers.iter().map(|it| it.encode(6));
     calls.iter().map(|it| it.encode(6)).chain(answers).collect()
@@ -200,15 +207,15 @@ fn calls() -> Vec<Vec<u8>> {
 /// Returns the messages added in version 12.
 fn ranges() -> Vec<Vec<u8>> {
     let call = Call::Range { first: b"a".to_vec(), end: Some(b"b".to_vec()), budget: 3 };
-    let answer = CallAnswer::Range(vec![b"key".to_vec()], Some(b"next".to_vec()));
-    vec![call.encode(6), answer.encode(6), CallAnswer::Unordered.encode(6)]
+    let answer = CallReply::Range(vec![b"key".to_vec()], Some(b"next".to_vec()));
+    vec![call.encode(6), answer.encode(6), CallReply::Unordered.encode(6)]
 }
 
 /// Returns the messages added in version 14.
 fn reports() -> Vec<Vec<u8>> {
     let troubles = vec!["why".to_owned()];
     let report = Report { troubles, per_second: 3, times: [4, 5], free_bytes: Some(6) };
-    vec![Call::Report.encode(6), CallAnswer::Report(report).encode(6)]
+    vec![Call::Report.encode(6), CallReply::Report(report).encode(6)]
 }
 
 fn samples() -> String {
@@ -218,9 +225,9 @@ fn samples() -> String {
     let groups = [
         ("preamble", vec![preamble.encode().to_vec()]),
         ("frame", vec![frame]),
-        ("kept", vec![kept_of(&topology())]),
+        ("kept", vec![durable_state_of(&topology())]),
         ("request", requests().iter().map(Request::encode).collect()),
-        ("answer", answers().iter().map(Answer::encode).collect()),
+        ("answer", answers().iter().map(Response::encode).collect()),
         ("ask", asks()),
         ("reply", replies()),
         ("comparison", comparisons()),
@@ -242,7 +249,7 @@ fn samples() -> String {
 }
 
 #[test]
-fn nodes_of_all_versions_read_and_write_same() {
+fn encodings_match_golden_samples() {
     let samples = samples();
     if std::env::var_os("UPDATE_SAMPLES").is_some() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/wire/samples.txt");
@@ -262,6 +269,6 @@ fn samples_are_read_by_every_version() {
         assert_eq!(Request::decode(&request.encode()).as_ref(), Ok(&request));
     }
     for answer in answers() {
-        assert_eq!(Answer::decode(&answer.encode()).as_ref(), Ok(&answer));
+        assert_eq!(Response::decode(&answer.encode()).as_ref(), Ok(&answer));
     }
 }

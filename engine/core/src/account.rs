@@ -51,23 +51,23 @@ impl Account {
     }
 
     /// Adds `bytes` until the returned guard is dropped.
-    pub fn weigh(&self, bytes: usize) -> Weight {
+    pub fn charge(&self, bytes: usize) -> ChargeGuard {
         self.add(bytes);
-        Weight { account: self.clone(), bytes }
+        ChargeGuard { account: self.clone(), bytes }
     }
 }
 
 /// The work that a core has done since it last yielded, measured in bytes of requests, replies and
-/// values. Once it reaches [`Effort::TURN`], the core yields to other work and resumes later.
+/// values. Once it reaches [`WorkBudget::PER_TICK`], the core yields to other work and resumes later.
 #[derive(Clone, Debug)]
-pub struct Effort {
+pub struct WorkBudget {
     spent: Account,
     clock: Rc<dyn Clock>,
 }
 
-impl Effort {
+impl WorkBudget {
     /// The budget of one event loop iteration: a few milliseconds of work.
-    pub const TURN: usize = 8 << 20;
+    pub const PER_TICK: usize = 8 << 20;
     /// The fixed cost of a request, in addition to its bytes.
     pub const REQUEST: usize = 4 << 10;
 
@@ -100,7 +100,7 @@ impl Effort {
     #[inline]
     /// Returns true if the budget is exhausted and the core should yield.
     pub fn is_spent(&self) -> bool {
-        self.spent.bytes() >= Self::TURN
+        self.spent.bytes() >= Self::PER_TICK
     }
 
     /// Resets the counter to zero.
@@ -131,19 +131,19 @@ impl Unread {
 
     /// Returns true if a client with `own_bytes` unread must be paused: the total has reached
     /// `limit` and the client exceeds an equal share of it.
-    pub fn leave_no_room(&self, own_bytes: usize, limit: usize) -> bool {
+    pub fn must_pause(&self, own_bytes: usize, limit: usize) -> bool {
         self.bytes() >= limit && own_bytes > limit / self.client_count.bytes().max(1)
     }
 }
 
 /// A charge against an account, released on drop.
 #[derive(Debug)]
-pub struct Weight {
+pub struct ChargeGuard {
     account: Account,
     bytes: usize,
 }
 
-impl Weight {
+impl ChargeGuard {
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
@@ -154,7 +154,7 @@ impl Weight {
     }
 }
 
-impl Drop for Weight {
+impl Drop for ChargeGuard {
     fn drop(&mut self) {
         self.account.subtract(self.bytes);
     }
@@ -163,14 +163,14 @@ impl Drop for Weight {
 /// Memory that a core holds for its clients between requests: queued requests, watched keys and
 /// subscriptions.
 #[derive(Debug, Default)]
-pub struct Kept {
+pub struct ClientMemory {
     /// The total over all clients.
     pub all: Account,
     /// The total of each user with restricted permissions.
     users: BTreeMap<String, Account>,
 }
 
-impl Kept {
+impl ClientMemory {
     /// Returns the accounts to charge for a connection. `user` is the connection's user if that
     /// user is restricted. `limit` applies to the total over all clients, in bytes.
     pub fn owner(&mut self, user: Option<&str>, limit: usize) -> Owner {
@@ -196,16 +196,16 @@ pub struct Owner {
 /// Memory that a core holds for one connection.
 #[derive(Debug)]
 pub struct Share {
-    all: Weight,
-    user: Option<Weight>,
+    all: ChargeGuard,
+    user: Option<ChargeGuard>,
     limit: usize,
 }
 
 impl Owner {
     /// Creates an empty share in these accounts.
     pub fn share(&self) -> Share {
-        let user = self.user.as_ref().map(|account| account.weigh(0));
-        Share { all: self.all.weigh(0), user, limit: self.limit }
+        let user = self.user.as_ref().map(|account| account.charge(0));
+        Share { all: self.all.charge(0), user, limit: self.limit }
     }
 }
 
@@ -243,8 +243,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn share_leaves_room_for_others() {
-        let mut kept = Kept::default();
+    fn share_limits_each_connection_and_user() {
+        let mut kept = ClientMemory::default();
         let fill = |owner: Owner| {
             let mut share = owner.share();
             let refused = loop {
@@ -270,23 +270,23 @@ mod tests {
 
     /// Clients that never read exhaust the limit, but a slow reader still gets its share.
     #[test]
-    fn unread_replies_leave_each_client_its_part() {
+    fn unread_limit_gives_each_client_a_share() {
         let unread = Unread::default();
         unread.replace(0, 60);
-        assert!(!unread.leave_no_room(60, 100));
+        assert!(!unread.must_pause(60, 100));
         unread.replace(0, 50);
-        assert!(unread.leave_no_room(60, 100));
-        assert!(!unread.leave_no_room(50, 100));
+        assert!(unread.must_pause(60, 100));
+        assert!(!unread.must_pause(50, 100));
         unread.replace(0, 10);
-        assert!(unread.leave_no_room(50, 100) && !unread.leave_no_room(10, 100));
+        assert!(unread.must_pause(50, 100) && !unread.must_pause(10, 100));
         unread.replace(60, 0);
-        assert!(!unread.leave_no_room(60, 100));
+        assert!(!unread.must_pause(60, 100));
     }
 
     #[test]
-    fn effort_is_spent_until_it_is_renewed() {
-        let effort = Effort::new(Rc::new(crate::clock::ManualClock::default()));
-        effort.add(Effort::TURN - 1_000_000);
+    fn budget_stays_exhausted_until_reset() {
+        let effort = WorkBudget::new(Rc::new(crate::clock::ManualClock::default()));
+        effort.add(WorkBudget::PER_TICK - 1_000_000);
         assert!(!effort.is_spent());
         effort.add_time(Duration::from_millis(1));
         assert!(effort.is_spent());
@@ -295,9 +295,9 @@ mod tests {
     }
 
     #[test]
-    fn dropped_weight_leaves_the_account() {
+    fn dropped_charge_is_released() {
         let account = Account::default();
-        let (one, other) = (account.weigh(3), account.weigh(4));
+        let (one, other) = (account.charge(3), account.charge(4));
         account.add(5);
         assert_eq!(account.bytes(), 12);
         drop(one);
@@ -310,7 +310,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "covers its charges")]
-    fn more_than_was_added_is_never_taken_off() {
+    fn account_underflow_panics() {
         let account = Account::default();
         account.add(1);
         account.subtract(2);

@@ -27,7 +27,7 @@ pub trait Clock: std::fmt::Debug {
 
     /// Returns the core's CPU time since an arbitrary fixed point. Only long scripts and
     /// transactions read it.
-    fn processor(&self) -> Duration;
+    fn cpu_time(&self) -> Duration;
 }
 
 /// A manually advanced clock for simulations and tests.
@@ -50,7 +50,7 @@ impl Clock for ManualClock {
         self.elapsed.replace(self.elapsed.get() + self.step)
     }
 
-    fn processor(&self) -> Duration {
+    fn cpu_time(&self) -> Duration {
         self.elapsed.get()
     }
 }

@@ -15,15 +15,15 @@ use gridkv_storage::LogPosition;
 
 use crate::job::Job;
 use crate::locks::BranchId;
-use crate::reply_to::{Part, ReplyTo};
+use crate::reply_to::{ReplyPart, ReplyTo};
 use crate::wait::{DurablePoint, DurablePoints};
 
 /// All replies that wait for one hold.
 #[derive(Default)]
-pub(crate) struct HeldAnswers {
+pub(crate) struct HeldReplies {
     /// Connections whose next reply is held.
     pub(crate) connections: Vec<u64>,
-    parts: Vec<(ReplyTo, Part, u32)>,
+    parts: Vec<(ReplyTo, ReplyPart, u32)>,
     /// The bytes of the reply parts, concatenated.
     bytes: Vec<u8>,
     /// Jobs, each with its remaining holds.
@@ -31,9 +31,9 @@ pub(crate) struct HeldAnswers {
     pub(crate) branches: Vec<BranchId>,
 }
 
-impl HeldAnswers {
+impl HeldReplies {
     /// Returns the reply parts, each with its destination.
-    pub(crate) fn parts(&self) -> impl Iterator<Item = (ReplyTo, Part, &[u8])> {
+    pub(crate) fn parts(&self) -> impl Iterator<Item = (ReplyTo, ReplyPart, &[u8])> {
         let mut rest = &self.bytes[..];
         self.parts.iter().map(move |(reply_to, part, len)| {
             let (own, after) = rest.split_at(*len as usize);
@@ -46,7 +46,7 @@ impl HeldAnswers {
 /// All held replies of one core.
 #[derive(Default)]
 pub(crate) struct CommitQueue {
-    batches: BTreeMap<DurablePoint, HeldAnswers>,
+    batches: BTreeMap<DurablePoint, HeldReplies>,
     /// The number of held replies, excluding those in connection queues.
     count: usize,
 }
@@ -62,7 +62,13 @@ impl CommitQueue {
     }
 
     /// Holds a reply part.
-    pub(crate) fn part(&mut self, hold: DurablePoint, reply_to: ReplyTo, part: Part, bytes: &[u8]) {
+    pub(crate) fn part(
+        &mut self,
+        hold: DurablePoint,
+        reply_to: ReplyTo,
+        part: ReplyPart,
+        bytes: &[u8],
+    ) {
         self.count += 1;
         let batch = self.batches.entry(hold).or_default();
         let len = u32::try_from(bytes.len()).expect("a reply is below 4 GiB");
@@ -95,7 +101,7 @@ impl CommitQueue {
         &mut self,
         shard: u16,
         through: LogPosition,
-    ) -> Option<(DurablePoint, HeldAnswers)> {
+    ) -> Option<(DurablePoint, HeldReplies)> {
         let first = DurablePoint { shard, position: LogPosition(0) };
         let last = DurablePoint { shard, position: through };
         let hold = *self.batches.range(first..=last).next()?.0;
@@ -111,18 +117,18 @@ mod tests {
 
     /// Held replies are released in log order, and only up to the durable position.
     #[test]
-    fn answers_are_released_in_log_order() {
+    fn replies_are_released_in_log_order() {
         let mut held = CommitQueue::default();
         let hold = |shard, position| DurablePoint { shard, position: LogPosition(position) };
         let reply_to = |id| ReplyTo::Core { core: 1, id };
         for (number, at) in [(0, hold(1, 7)), (1, hold(1, 5)), (2, hold(0, 9)), (3, hold(1, 5))] {
-            held.part(at, reply_to(number), Part::Reply, number.to_string().as_bytes());
+            held.part(at, reply_to(number), ReplyPart::Reply, number.to_string().as_bytes());
         }
         let (at, batch) = held.take(1, LogPosition(6)).unwrap();
         assert_eq!(at, hold(1, 5));
         let parts: Vec<_> = batch.parts().collect();
-        let expected: [(ReplyTo, Part, &[u8]); 2] =
-            [(reply_to(1), Part::Reply, b"1"), (reply_to(3), Part::Reply, b"3")];
+        let expected: [(ReplyTo, ReplyPart, &[u8]); 2] =
+            [(reply_to(1), ReplyPart::Reply, b"1"), (reply_to(3), ReplyPart::Reply, b"3")];
         assert_eq!(parts, expected);
         assert!(held.take(1, LogPosition(6)).is_none());
         assert!(held.take(2, LogPosition(u64::MAX)).is_none());

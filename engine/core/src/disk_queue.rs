@@ -33,7 +33,7 @@ const ENTRY_COUNT_MAX: usize = 16 << 10;
 /// Work that has waited this long is reported as stuck.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// Interval between checks for stuck work.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Work that can be retried.
 pub(crate) enum Waiting {
@@ -111,7 +111,7 @@ pub(crate) struct DiskQueue {
     queues: BTreeMap<QueueId, VecDeque<QueueEntry>>,
     tickets: BTreeMap<Wait, QueueId>,
     keyless_count: u64,
-    look_at: Instant,
+    check_at: Instant,
     len: usize,
     bytes: usize,
     bytes_max: usize,
@@ -126,7 +126,7 @@ impl DiskQueue {
             queues: BTreeMap::new(),
             tickets: BTreeMap::new(),
             keyless_count: 0,
-            look_at: Instant::ZERO,
+            check_at: Instant::ZERO,
             len: 0,
             bytes: 0,
             bytes_max,
@@ -229,10 +229,10 @@ impl DiskQueue {
 
     /// Returns the work that has become stuck since the last call. Checks at most once per second.
     pub(crate) fn newly_stuck(&mut self, now: Instant) -> Vec<Stuck> {
-        if self.len == 0 || now < self.look_at {
+        if self.len == 0 || now < self.check_at {
             return Vec::new();
         }
-        self.look_at = now + LOOK_INTERVAL;
+        self.check_at = now + CHECK_INTERVAL;
         let report = |entry: &mut QueueEntry| {
             entry.seen_at.get_or_insert(now);
             entry.stuck(now).filter(|_| !std::mem::replace(&mut entry.is_reported, true))
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_keeps_all_tickets_until_it_ends() {
+    fn entry_keeps_all_tickets_until_it_completes() {
         let mut queue = queue_with(None, &[1, 2]);
         assert_eq!(queue.on_ready(wait(9), Ok(())), None);
         let id = queue.on_ready(wait(2), Ok(())).unwrap();

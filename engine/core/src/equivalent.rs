@@ -7,7 +7,7 @@
 //! Calls without an equivalent command run on the local node: a closure cannot be sent, and no
 //! command returns a version.
 
-use crate::reply_to::Part;
+use crate::reply_to::ReplyPart;
 use crate::resp::{Protocol, Value, parse_reply};
 use crate::shard::{Condition, Expiry, SetOptions, SetOutcome};
 
@@ -112,11 +112,11 @@ fn time(expiry: Expiry, [relative, absolute]: [&[u8]; 2]) -> Option<[Vec<u8>; 2]
 }
 
 /// Decodes the reply from another node.
-pub(crate) fn value_of(part: &Part, bytes: &[u8]) -> Option<Value> {
+pub(crate) fn value_of(part: &ReplyPart, bytes: &[u8]) -> Option<Value> {
     match part {
-        Part::Count(counts) => Some(Value::Integer((*counts).into())),
-        Part::Reply => parse_reply(bytes).ok().flatten().map(|(value, _)| value),
-        Part::Failed | Part::Wait => None,
+        ReplyPart::Count(counts) => Some(Value::Integer((*counts).into())),
+        ReplyPart::Reply => parse_reply(bytes).ok().flatten().map(|(value, _)| value),
+        ReplyPart::Failed | ReplyPart::Wait => None,
     }
 }
 

@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_match_what_redis_says_they_match() {
+    fn patterns_match_as_in_redis() {
         let yes: [(&str, &str); 14] = [
             ("*", ""),
             ("*", "anything"),

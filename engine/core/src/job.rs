@@ -102,14 +102,14 @@ pub struct JobHeader {
 pub(crate) type Stamp<T> = fn(&mut T, Version);
 
 /// Hooks that a job needs if its key is replicated.
-pub struct Copies<T> {
+pub struct ReplicationHooks<T> {
     /// Set if the result contains the version of the write.
     pub stamp: Option<Stamp<T>>,
     /// Set if another node can run the job as a command.
     pub equivalent: Option<Equivalent<T>>,
 }
 
-impl<T> Default for Copies<T> {
+impl<T> Default for ReplicationHooks<T> {
     fn default() -> Self {
         Self { stamp: None, equivalent: None }
     }
@@ -125,14 +125,14 @@ impl JobHeader {
 }
 
 /// A job made of a closure and the channel for its result.
-struct Errand<T, F> {
+struct ClosureJob<T, F> {
     token: Option<Token>,
     header: JobHeader,
     can_wait: bool,
     /// True for one step of a scan, which may be dropped if its caller is gone.
     is_step: bool,
     work: F,
-    copies: Copies<T>,
+    copies: ReplicationHooks<T>,
     result: Option<Result<T, Error>>,
     answer: oneshot::Sender<Result<T, Error>>,
 }
@@ -140,7 +140,7 @@ struct Errand<T, F> {
 /// Receives the result of a job. Fails if the job's core stops.
 pub type JobResult<T> = oneshot::AsyncReceiver<Result<T, Error>>;
 
-impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for Errand<T, F> {
+impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJob<T, F> {
     fn access(&self) -> Access {
         self.header.access
     }
@@ -208,7 +208,7 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for Errand<T
 pub fn repeatable<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> (Box<dyn Job>, JobResult<T>) {
-    repeatable_about(JobHeader::NOTHING, None, work, Copies::default())
+    repeatable_about(JobHeader::NOTHING, None, work, ReplicationHooks::default())
 }
 
 /// Like [`repeatable`], for a job with a key. If the key is replicated, the job runs as a dry run.
@@ -216,12 +216,12 @@ pub fn repeatable_about<T: Send + 'static>(
     header: JobHeader,
     token: Option<Token>,
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
-    copies: Copies<T>,
+    copies: ReplicationHooks<T>,
 ) -> (Box<dyn Job>, JobResult<T>) {
     let (answer, receiver) = oneshot::async_channel();
     let (can_wait, is_step, result) = (true, false, None);
-    let errand = Errand { token, header, can_wait, is_step, work, copies, result, answer };
-    (Box::new(errand), receiver)
+    let job = ClosureJob { token, header, can_wait, is_step, work, copies, result, answer };
+    (Box::new(job), receiver)
 }
 
 /// Creates one step of a scan over the keys of a core. The step is dropped if its caller stops
@@ -230,10 +230,10 @@ pub fn step<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> (Box<dyn Job>, JobResult<T>) {
     let (answer, receiver) = oneshot::async_channel();
-    let (token, header, copies) = (None, JobHeader::NOTHING, Copies::default());
+    let (token, header, copies) = (None, JobHeader::NOTHING, ReplicationHooks::default());
     let (can_wait, is_step, result) = (true, true, None);
-    let errand = Errand { token, header, can_wait, is_step, work, copies, result, answer };
-    (Box::new(errand), receiver)
+    let job = ClosureJob { token, header, can_wait, is_step, work, copies, result, answer };
+    (Box::new(job), receiver)
 }
 
 /// Creates a job that runs exactly once.
@@ -245,8 +245,8 @@ pub fn once<T: Send + 'static>(
     let run = move |shards: &mut Shards| Ok(work.take().expect("the job runs once")(shards));
     let (answer, receiver) = oneshot::async_channel();
     let (token, header) = (None, JobHeader { access, ..JobHeader::NOTHING });
-    let (work, copies, result) = (run, Copies::default(), None);
+    let (work, copies, result) = (run, ReplicationHooks::default(), None);
     let (can_wait, is_step) = (false, false);
-    let errand = Errand { token, header, can_wait, is_step, work, copies, result, answer };
-    (Box::new(errand), receiver)
+    let job = ClosureJob { token, header, can_wait, is_step, work, copies, result, answer };
+    (Box::new(job), receiver)
 }

@@ -17,7 +17,7 @@
 //!   permissions
 //! - [`shard`], [`shards`]: the stores; [`wait`]: the conditions that a call waits for; [`views`]:
 //!   state derived from the stores
-//! - [`disk_queue`]: work that cannot run yet; [`forward`]: requests to other cores; [`job`]:
+//! - [`disk_queue`]: work that cannot run yet; [`core_forwarding`]: requests to other cores; [`job`]:
 //!   embedded API calls
 //! - [`transaction`]: atomic multi-key operations; [`walk`]: incremental key scans
 //! - [`pubsub`]: messages for subscribers, and invalidations for client-side caches
@@ -39,10 +39,10 @@ pub mod aof;
 pub mod clock;
 pub mod commands;
 mod commit_queue;
+pub mod core_forwarding;
 pub mod disk_queue;
 pub mod equivalent;
 pub mod error;
-pub mod forward;
 pub mod glob;
 pub mod job;
 mod locks;

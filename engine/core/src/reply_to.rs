@@ -39,7 +39,7 @@ pub(crate) enum Source {
 
 /// The result of one single-key part of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum ReplyPart {
     /// The reply was written.
     Reply,
     /// A per-key result of a counting command: true if the key counts.

@@ -4,10 +4,10 @@ use gridkv_cluster::Token;
 use gridkv_cluster::replication::Level;
 use smallvec::SmallVec;
 
-use crate::account::{Account, Weight};
+use crate::account::{Account, ChargeGuard};
 use crate::commands::Command;
 use crate::job::Access;
-use crate::reply_to::{Part, ReplyTo};
+use crate::reply_to::{ReplyPart, ReplyTo};
 use crate::resp::Protocol;
 use crate::shard::Shard;
 
@@ -39,7 +39,7 @@ pub(crate) struct Request {
     bytes: Vec<u8>,
     ends: SmallVec<[usize; 3]>,
     /// Accounts for the request's memory while it waits.
-    weight: Weight,
+    weight: ChargeGuard,
 }
 
 impl Request {
@@ -59,7 +59,7 @@ impl Request {
                 end
             })
             .collect();
-        let weight = waiting.weigh(size_of::<Self>() + bytes.len() + size_of_val(&ends[..]));
+        let weight = waiting.charge(size_of::<Self>() + bytes.len() + size_of_val(&ends[..]));
         Self { reply_to, command, protocol, token, client, bytes, ends, weight }
     }
 
@@ -102,7 +102,7 @@ impl Request {
     }
 
     /// Runs the command, and appends the reply to `out`.
-    pub(crate) fn run(&self, shard: &mut Shard, out: &mut Vec<u8>) -> Part {
+    pub(crate) fn run(&self, shard: &mut Shard, out: &mut Vec<u8>) -> ReplyPart {
         let arguments: SmallVec<[&[u8]; 8]> = self.arguments().collect();
         self.command.run_part(shard, self.token, &arguments, out, self.protocol)
     }

@@ -5,7 +5,7 @@ use gridkv_storage::{LogPosition, ReadError, Storage};
 use smallvec::SmallVec;
 use std::rc::Rc;
 
-use crate::account::Effort;
+use crate::account::WorkBudget;
 use crate::error::Error;
 use crate::pubsub::changed::ChangedKeys;
 use crate::shard::{Shard, ShardOptions};
@@ -51,7 +51,7 @@ pub struct Shards {
     own_core: usize,
     /// The hash key for computing tokens.
     token_key: TokenKey,
-    effort: Effort,
+    effort: WorkBudget,
     changed: Rc<ChangedKeys>,
     first: u16,
     shards: Vec<Shard>,
@@ -72,7 +72,7 @@ impl Shards {
         own_core: usize,
         stores: Vec<Box<dyn Storage>>,
         options: ShardOptions,
-        effort: Effort,
+        effort: WorkBudget,
     ) -> Self {
         let first = layout.shards_of(own_core).next().unwrap_or(0);
         assert_eq!(stores.len(), layout.shards_of(own_core).count());
@@ -162,7 +162,7 @@ impl Shards {
 
     /// Returns the work budget of the current event loop iteration.
     #[inline]
-    pub const fn effort(&self) -> &Effort {
+    pub const fn effort(&self) -> &WorkBudget {
         &self.effort
     }
 

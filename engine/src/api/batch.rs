@@ -272,7 +272,7 @@ fn lock(shared: &Shared) -> MutexGuard<'_, Collector> {
 }
 
 /// An item that has to wait, either to run or to become durable.
-struct Late {
+struct DeferredItem {
     item: Item,
     slot: usize,
     result: Option<ItemResult>,
@@ -280,7 +280,7 @@ struct Late {
     collector: Arc<Mutex<Collector>>,
 }
 
-impl Job for Late {
+impl Job for DeferredItem {
     fn access(&self) -> Access {
         self.item.access()
     }
@@ -389,7 +389,7 @@ fn start_item(
 ) -> Option<ItemResult> {
     let late = |item, result| {
         let collector = Arc::clone(shared.get_or_init(Shared::default));
-        Box::new(Late { item, slot, result, level, collector })
+        Box::new(DeferredItem { item, slot, result, level, collector })
     };
     match state.core.attempt(item.token, item.access(), |shard| run_item(shard, &item)) {
         Some(Done { result, hold: None }) => {

@@ -27,7 +27,7 @@ use crate::api::handle::Handle;
 use crate::runtime::node::Node;
 
 /// State shared between the cores and the consumers of the change stream.
-pub(crate) struct Followed {
+pub(crate) struct ChangeLogs {
     readers: Vec<OnceLock<ChangeReader>>,
     /// Notified when there are new changes.
     event: Event,
@@ -37,7 +37,7 @@ pub(crate) struct Followed {
     cores: Vec<AtomicBool>,
 }
 
-impl Followed {
+impl ChangeLogs {
     pub(crate) fn new(shard_count: u16, core_count: usize) -> Self {
         let cores = std::iter::repeat_with(AtomicBool::default).take(core_count).collect();
         let readers = std::iter::repeat_with(OnceLock::new).take(usize::from(shard_count));
@@ -79,7 +79,7 @@ impl Followed {
 }
 
 /// One item of the change stream, borrowed from the read buffer.
-pub(crate) enum FollowedItem<'a> {
+pub(crate) enum ChangeItem<'a> {
     /// A key was set or deleted.
     Changed(Mutation<'a>),
     /// All keys of this shard were removed.
@@ -237,7 +237,7 @@ pub struct Changes {
     /// The core whose clients this consumer serves, if any.
     core: Option<usize>,
     /// The next shard to read, round-robin.
-    turn: usize,
+    next_shard: usize,
     prefix: Vec<u8>,
     buffer: AlignedVec,
     listener: Option<EventListener>,
@@ -258,13 +258,13 @@ impl Changes {
         Ok(Self::new(Arc::clone(node), next))
     }
 
-    fn followed(&self) -> &Followed {
+    fn followed(&self) -> &ChangeLogs {
         self.node.followed.as_ref().expect("the change log is enabled")
     }
 
     fn new(node: Arc<Node>, next: Vec<Sequence>) -> Self {
         let (lagged, prefix, buffer) = (Vec::new(), Vec::new(), AlignedVec::new());
-        Self { node, next, lagged, core: None, turn: 0, prefix, buffer, listener: None }
+        Self { node, next, lagged, core: None, next_shard: 0, prefix, buffer, listener: None }
     }
 
     /// Reports only changes to keys that start with `prefix`, and events that concern a whole
@@ -291,7 +291,7 @@ impl Changes {
     /// Returns the next change if one is available, without waiting.
     pub fn try_next(&mut self) -> Option<Change> {
         self.find(|found| match found {
-            FollowedItem::Changed(Mutation {
+            ChangeItem::Changed(Mutation {
                 key,
                 value: Some(value),
                 value_type: ValueType::Hash,
@@ -310,27 +310,27 @@ impl Changes {
                     expires_at: hash.key_expiry(expires_at),
                 }
             }
-            FollowedItem::Changed(Mutation { key, value, version, expires_at, .. }) => {
+            ChangeItem::Changed(Mutation { key, value, version, expires_at, .. }) => {
                 let key = key.to_vec();
                 match value.map(<[u8]>::to_vec) {
                     Some(value) => Change::Set { key, value, version, expires_at },
                     None => Change::Deleted { key, version },
                 }
             }
-            FollowedItem::Cleared(shard) => Change::Cleared { shard },
-            FollowedItem::Lagged(shard) => Change::Lagged { shard },
+            ChangeItem::Cleared(shard) => Change::Cleared { shard },
+            ChangeItem::Lagged(shard) => Change::Lagged { shard },
         })
     }
 
     /// Like [`Changes::try_next`], but passes the borrowed item to `see` instead of copying it.
-    pub(crate) fn find<T>(&mut self, see: impl FnOnce(FollowedItem<'_>) -> T) -> Option<T> {
+    pub(crate) fn find<T>(&mut self, see: impl FnOnce(ChangeItem<'_>) -> T) -> Option<T> {
         if let Some(shard) = self.lagged.pop() {
-            return Some(see(FollowedItem::Lagged(shard)));
+            return Some(see(ChangeItem::Lagged(shard)));
         }
         let followed = self.node.followed.as_ref().expect("the change log is enabled");
         let shard_count = self.next.len();
         for _ in 0..shard_count {
-            let shard = self.turn;
+            let shard = self.next_shard;
             let index = u16::try_from(shard).expect("shard indexes fit in 16 bits");
             let reader = followed.reader(shard);
             loop {
@@ -342,15 +342,15 @@ impl Changes {
                     Seen::Changed(_) | Seen::Cleared(_) => at.next(),
                 };
                 match seen {
-                    Seen::Overrun { .. } => return Some(see(FollowedItem::Lagged(index))),
-                    Seen::Cleared(_) => return Some(see(FollowedItem::Cleared(index))),
+                    Seen::Overrun { .. } => return Some(see(ChangeItem::Lagged(index))),
+                    Seen::Cleared(_) => return Some(see(ChangeItem::Cleared(index))),
                     Seen::Changed(it) if it.key.starts_with(&self.prefix) => {
-                        return Some(see(FollowedItem::Changed(it.without_receipts())));
+                        return Some(see(ChangeItem::Changed(it.without_receipts())));
                     }
                     _ => {}
                 }
             }
-            self.turn = (shard + 1) % shard_count;
+            self.next_shard = (shard + 1) % shard_count;
         }
         None
     }

@@ -17,7 +17,7 @@ use crate::runtime::state::CoreState;
 use crate::telemetry::metrics::{Totals, prometheus};
 
 /// Polling interval of `wait_ready`.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The health of an engine. See [`Handle::health`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -143,7 +143,7 @@ impl Handle {
             health.unready.push("stopping".to_owned());
             return Ok(health);
         }
-        let cores = self.on_all_cores(look).await?;
+        let cores = self.on_all_cores(core_health).await?;
         let failed: Vec<u16> = cores.iter().flat_map(|it| &it.failed).copied().collect();
         let knows_none = cores.iter().any(|it| it.unready.contains(&Unready::NoMember));
         let full = cores.iter().find_map(|it| it.full).map(str::to_owned);
@@ -186,7 +186,7 @@ impl Handle {
                 health.degraded.extend(cluster.problems(self, true).await?);
             }
             health.degraded.extend(stuck);
-            health.degraded.extend(self.node().snapshots.upload_trouble());
+            health.degraded.extend(self.node().snapshots.upload_problem());
             health.degraded.extend(full.clone());
             health.writes_refused = full;
         }
@@ -231,7 +231,7 @@ impl Handle {
                 return Ok(());
             }
             // Use a core's timer, so that this works with any executor.
-            self.spawn_on([], |_| pause(LOOK)).await?.await?;
+            self.spawn_on([], |_| pause(POLL_INTERVAL)).await?.await?;
         }
     }
 
@@ -296,7 +296,7 @@ struct CoreHealth {
     stuck: Option<String>,
 }
 
-fn look(state: &mut CoreState) -> CoreHealth {
+fn core_health(state: &mut CoreState) -> CoreHealth {
     let now = state.time();
     let CoreState { id, core, .. } = state;
     let (shards, replication, stuck) = (&core.shards, &core.replication, core.stuck(now.at));
@@ -311,7 +311,7 @@ fn look(state: &mut CoreState) -> CoreHealth {
         failed: failed.collect(),
         unready: replication.as_ref().map_or_else(Vec::new, |it| it.unready(now, shards)),
         full: shards.fullness(),
-        is_new: replication.as_ref().is_some_and(|it| it.is_unheard_of(now)),
+        is_new: replication.as_ref().is_some_and(|it| it.is_recently_started(now)),
         stuck,
     }
 }
@@ -325,7 +325,7 @@ fn unready_lines(reasons: impl Iterator<Item = Unready>) -> Vec<String> {
             // The control core reports this reason in more detail.
             Unready::NoMember => continue,
             Unready::Frozen => "a topology change is in progress; writes are paused",
-            Unready::Doubtful => {
+            Unready::Verifying => {
                 "verifying with the other replicas that no acknowledged writes were lost"
             }
             Unready::Empty => "this node has lost its data and serves no keys",

@@ -92,7 +92,7 @@ impl LocalCore {
     /// may still have work when this returns, so call [`LocalCore::poll`] before waiting on the
     /// descriptor.
     pub fn block_on<T>(&mut self, future: impl Future<Output = T>) -> T {
-        self.hosted.run_beside(future)
+        self.hosted.drive_with(future)
     }
 
     /// Like [`Engine::shutdown`]. Clones of [`LocalCore::local`] count as running tasks, so it

@@ -35,13 +35,13 @@ pub(crate) type NewValues = Vec<(&'static str, String)>;
 
 /// The error returned when no option was changed.
 #[derive(Debug)]
-pub(crate) enum Unchanged {
+pub(crate) enum ChangeError {
     /// The value of the option at this index was rejected.
     Refused(usize, String),
     Failed(Error),
 }
 
-impl From<Error> for Unchanged {
+impl From<Error> for ChangeError {
     fn from(error: Error) -> Self {
         Self::Failed(error)
     }
@@ -49,16 +49,16 @@ impl From<Error> for Unchanged {
 
 impl Handle {
     /// Changes options on all cores. Either all changes are applied or none.
-    pub(crate) async fn change(&self, changes: NewValues) -> Result<(), Unchanged> {
+    pub(crate) async fn change(&self, changes: NewValues) -> Result<(), ChangeError> {
         let mut trial = self.on_core(0, |state: &mut CoreState| state.settings.clone()).await?;
         for (at, (name, value)) in changes.iter().enumerate() {
-            let refused = |why| Unchanged::Refused(at, why);
+            let refused = |why| ChangeError::Refused(at, why);
             trial.parse(name, value).map_err(|expected| refused(expected.unwrap_or_default()))?;
             refusal(&self.node().config, &trial).map_or(Ok(()), |why| Err(refused(why)))?;
         }
         let names: Vec<&str> = changes.iter().map(|(name, _)| *name).collect();
         let reconfigured = self.node().plugin.reconfigure(self, &names, &trial).await;
-        reconfigured.map_err(|(at, why)| Unchanged::Refused(at, why))?;
+        reconfigured.map_err(|(at, why)| ChangeError::Refused(at, why))?;
         if names.contains(&"log") {
             let mut log = self.node().log.lock().unwrap_or_else(PoisonError::into_inner);
             log.clone_from(&trial.log);
@@ -110,16 +110,16 @@ impl Engine {
             }
         }
         block_on(handle.change(changes)).map_err(|unchanged| match unchanged {
-            Unchanged::Refused(at, why) => format!("{}: {why}", reloaded.changed[at]),
-            Unchanged::Failed(error) => error.to_string(),
+            ChangeError::Refused(at, why) => format!("{}: {why}", reloaded.changed[at]),
+            ChangeError::Failed(error) => error.to_string(),
         })?;
         // The path is unchanged, but the file may contain different secrets.
         let secret = &config.cluster.secret;
         if secret.starts_with("file:") && *secret == present.cluster.secret {
             let same = vec![("cluster_secret", secret.clone())];
             block_on(handle.change(same)).map_err(|unchanged| match unchanged {
-                Unchanged::Refused(_, why) => format!("cluster_secret: {why}"),
-                Unchanged::Failed(error) => error.to_string(),
+                ChangeError::Refused(_, why) => format!("cluster_secret: {why}"),
+                ChangeError::Failed(error) => error.to_string(),
             })?;
         }
         if config.acl_file.is_some() && config.acl_file == present.acl_file {

@@ -47,9 +47,9 @@ use gridkv_core::shards::{Shards, roll_logs};
 use gridkv_storage::directory::{Contents, DirectoryError, NameError, Part, SnapshotName};
 
 use crate::api::handle::Handle;
-use crate::backup::remote::{SCHEDULED, UploadFigures, Uploader};
+use crate::backup::remote::{SCHEDULED, UploadMetrics, Uploader};
 use crate::config::Config;
-use crate::error::{OpenError, wrong};
+use crate::error::{OpenError, invalid_option};
 use crate::runtime::clock::wall_time;
 use crate::runtime::data::Data;
 use crate::runtime::node::Node;
@@ -136,14 +136,14 @@ pub(crate) struct Snapshots {
 
 /// Snapshot metrics since the node started.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct SnapshotFigures {
+pub(crate) struct SnapshotMetrics {
     /// The start time of the snapshot in progress, if any.
     pub(crate) begun_at: Option<Instant>,
     /// The time at which the last successful snapshot was requested, or the node's start time if
     /// there has been none.
     pub(crate) saved_at: WallTime,
     /// True if the last snapshot succeeded.
-    pub(crate) is_well: bool,
+    pub(crate) succeeded: bool,
     /// The duration of the last snapshot.
     pub(crate) took: Option<Duration>,
     pub(crate) count: u64,
@@ -152,7 +152,7 @@ pub(crate) struct SnapshotFigures {
 }
 
 struct SnapshotState {
-    figures: SnapshotFigures,
+    metrics: SnapshotMetrics,
     /// The name of the latest cluster-wide snapshot that this node took part in and, once this
     /// node's part has completed, its directory or error message.
     part: Option<(String, Option<Result<String, String>>)>,
@@ -163,9 +163,9 @@ struct SnapshotState {
     shared_count: u64,
     /// Set when this node's part of a scheduled cluster-wide snapshot has failed, for example
     /// during rebalancing. The node then takes a local snapshot instead.
-    is_left_out: bool,
+    needs_local_snapshot: bool,
     /// The thread that requests the scheduled snapshot from all members.
-    asker: Option<JoinHandle<()>>,
+    requester: Option<JoinHandle<()>>,
 }
 
 /// Receives the result of a snapshot.
@@ -184,32 +184,32 @@ impl Snapshots {
         let age = latest.and_then(|(_, made_at)| made_at.elapsed().ok());
         let left = every.map(|every| age.map_or(every, |age| every.saturating_sub(age)));
         let due_at = left.filter(|_| data.is_some()).map(|left| Instant::now() + left);
-        let figures = SnapshotFigures {
+        let metrics = SnapshotMetrics {
             begun_at: None,
             saved_at: started_at,
-            is_well: true,
+            succeeded: true,
             took: None,
             count: 0,
             record_count: 0,
         };
         let state = Mutex::new(SnapshotState {
-            figures,
+            metrics,
             part: None,
             thread: None,
             due_at,
             shared_count: 0,
-            is_left_out: false,
-            asker: None,
+            needs_local_snapshot: false,
+            requester: None,
         });
         let uploader = start_uploader(data, config)?;
         Ok(Self { data: data.map_or_else(Weak::new, Arc::downgrade), state, uploader })
     }
 
     /// Starts a scheduled snapshot if one is due.
-    pub(crate) fn keep_schedule(&self, node: &Arc<Node>) {
+    pub(crate) fn start_if_due(&self, node: &Arc<Node>) {
         let Some(every) = node.config.snapshot_every else { return };
-        if std::mem::take(&mut self.state().is_left_out) {
-            return self.take_alone(&Handle::of_command(node), every);
+        if std::mem::take(&mut self.state().needs_local_snapshot) {
+            return self.take_local(&Handle::of_command(node), every);
         }
         if self.state().due_at.is_none_or(|due_at| Instant::now() < due_at) {
             return;
@@ -219,13 +219,13 @@ impl Snapshots {
         if let Some(cluster) = node.cluster
             && node.config.is_on_disk()
         {
-            return self.ask_all(cluster, handle, every);
+            return self.take_cluster_wide(cluster, handle, every);
         }
-        self.take_alone(&handle, every);
+        self.take_local(&handle, every);
     }
 
     /// Starts a scheduled snapshot of this node only.
-    fn take_alone(&self, handle: &Handle, every: Duration) {
+    fn take_local(&self, handle: &Handle, every: Duration) {
         if let Err(error) = start(handle, Some(&scheduled_name()), None) {
             tracing::warn!(%error, "scheduled snapshot postponed");
             self.state().due_at = Some(Instant::now() + every.min(RETRY));
@@ -234,9 +234,9 @@ impl Snapshots {
 
     /// Starts a scheduled cluster-wide snapshot, unless another member starts it. Only one member
     /// may do so, because parts with different cuts cannot be restored together.
-    fn ask_all(&self, cluster: &'static dyn Cluster, handle: Handle, every: Duration) {
+    fn take_cluster_wide(&self, cluster: &'static dyn Cluster, handle: Handle, every: Duration) {
         let mut state = self.state();
-        if state.asker.as_ref().is_some_and(|it| !it.is_finished()) {
+        if state.requester.as_ref().is_some_and(|it| !it.is_finished()) {
             return;
         }
         let shared_count = state.shared_count;
@@ -248,12 +248,12 @@ impl Snapshots {
             if let Err(why) = cluster.start_scheduled_snapshot(&handle, &scheduled_name, &is_over) {
                 tracing::warn!(why, "cannot take the scheduled snapshot on all members");
                 if !is_over() {
-                    snapshots.take_alone(&handle, every);
+                    snapshots.take_local(&handle, every);
                 }
             }
         };
         match std::thread::Builder::new().name("gridkv-schedule".to_owned()).spawn(ask) {
-            Ok(asker) => state.asker = Some(asker),
+            Ok(requester) => state.requester = Some(requester),
             Err(error) => {
                 tracing::warn!(%error, "scheduled snapshot postponed");
                 state.due_at = Some(Instant::now() + every.min(RETRY));
@@ -262,12 +262,12 @@ impl Snapshots {
     }
 
     /// Returns the upload metrics, if uploads are configured.
-    pub(crate) fn uploads(&self) -> Option<UploadFigures> {
-        self.uploader.as_ref().map(Uploader::figures)
+    pub(crate) fn uploads(&self) -> Option<UploadMetrics> {
+        self.uploader.as_ref().map(Uploader::metrics)
     }
 
     /// Returns a description of the current upload problem, if any.
-    pub(crate) fn upload_trouble(&self) -> Option<String> {
+    pub(crate) fn upload_problem(&self) -> Option<String> {
         self.uploads()?.trouble()
     }
 
@@ -301,14 +301,14 @@ impl Snapshots {
         if let (Some((_, outcome)), Some(_)) = (&mut state.part, &part) {
             *outcome = part;
         }
-        let figures = &mut state.figures;
-        figures.begun_at = None;
-        figures.took = Some(took);
-        figures.is_well = taken.is_some();
+        let metrics = &mut state.metrics;
+        metrics.begun_at = None;
+        metrics.took = Some(took);
+        metrics.succeeded = taken.is_some();
         if let Some((saved_at, record_count)) = taken {
-            figures.saved_at = saved_at;
-            figures.record_count = record_count;
-            figures.count += 1;
+            metrics.saved_at = saved_at;
+            metrics.record_count = record_count;
+            metrics.count += 1;
         }
     }
 }
@@ -321,8 +321,8 @@ impl Snapshots {
         Some(space.f_bavail * space.f_frsize)
     }
 
-    pub(crate) fn figures(&self) -> SnapshotFigures {
-        self.state().figures
+    pub(crate) fn metrics(&self) -> SnapshotMetrics {
+        self.state().metrics
     }
 
     /// Returns the result of this node's part of the named cluster-wide snapshot, or `None` while
@@ -340,7 +340,7 @@ fn start_uploader(
     config: &Config,
 ) -> Result<Option<Uploader>, OpenError> {
     let Some(target) = &config.uploads.target else { return Ok(None) };
-    let refused = |problem: &str| wrong("snapshot_to", problem);
+    let refused = |problem: &str| invalid_option("snapshot_to", problem);
     let Some(data) = data.filter(|_| config.is_on_disk()) else {
         let storage = config.storage.clone();
         return Err(refused(&SnapshotError::NotOnDisk { storage }.to_string()));
@@ -378,7 +378,7 @@ pub(crate) fn start(
     let mut state = snapshots.state();
     // A thread that panicked has not cleared `begun_at`.
     let is_running = state.thread.as_ref().is_some_and(|it| !it.is_finished());
-    if is_running && state.figures.begun_at.is_some() {
+    if is_running && state.metrics.begun_at.is_some() {
         return Err(SnapshotError::UnderWay);
     }
     let begun_at = Instant::now();
@@ -400,7 +400,7 @@ pub(crate) fn start(
     };
     let thread = std::thread::Builder::new().name("gridkv-snapshot".to_owned()).spawn(lead);
     state.thread = Some(thread.map_err(SnapshotError::Thread)?);
-    state.figures.begun_at = Some(begun_at);
+    state.metrics.begun_at = Some(begun_at);
     Ok(outcome)
 }
 
@@ -447,7 +447,7 @@ impl Leader {
         let part = self.cut.map(|_| outcome.map_err(ToString::to_string));
         self.handle.node().snapshots.end(took, known, part);
         if taken.is_err() && self.cut.is_some() && name.starts_with(SCHEDULED) {
-            self.handle.node().snapshots.state().is_left_out = true;
+            self.handle.node().snapshots.state().needs_local_snapshot = true;
         }
         taken.map(|(info, _)| SnapshotInfo { took, ..info })
     }
@@ -477,15 +477,15 @@ impl Leader {
         let state = block_on(self.handle.cluster_state())?;
         let own = state.own.and_then(|own| state.topology.by_node(own));
         let own = own.ok_or(Error::NotApplied { why: Why::NoCluster })?;
-        let is_whole = block_on(self.handle.on_all_cores(is_whole))?.into_iter().all(|it| it);
-        if !is_whole && self.cut.is_some() {
+        let is_complete = block_on(self.handle.on_all_cores(is_complete))?.into_iter().all(|it| it);
+        if !is_complete && self.cut.is_some() {
             return Err(SnapshotError::Behind);
         }
         let has = |slot: &Slot| state.placement.set(slot.first()).present().contains(&own.node());
         Ok(Some(Holdings {
             member: own.name.to_string(),
             members: state.topology.members.iter().map(|it| it.name.to_string()).collect(),
-            slots: Slot::all().filter(|slot| is_whole && has(slot)).collect(),
+            slots: Slot::all().filter(|slot| is_complete && has(slot)).collect(),
             cleared: state.topology.cleared(),
         }))
     }
@@ -540,7 +540,7 @@ impl Leader {
         block_on(self.handle.on_all_cores(pass))?;
         let (mut files, mut record_count) = (Vec::new(), 0);
         for core in 0..self.handle.node().layout.core_count {
-            let rolled = block_on(self.handle.again_on(core, roll_logs()))?;
+            let rolled = block_on(self.handle.retry_on(core, roll_logs()))?;
             let kept = rolled.files.ok_or_else(|| not_on_disk(&self.handle))?;
             files.extend(kept);
             record_count += rolled.record_count;
@@ -576,11 +576,11 @@ struct Holdings {
 
 /// Returns false if the core may be missing acknowledged writes, or may hold keys whose tombstones
 /// the other replicas have already collected.
-fn is_whole(state: &mut CoreState) -> bool {
+fn is_complete(state: &mut CoreState) -> bool {
     let now = state.time();
     let core = &state.core;
     let lacks =
-        |it: &Unready| matches!(it, Unready::Doubtful | Unready::Empty | Unready::Behind(..));
+        |it: &Unready| matches!(it, Unready::Verifying | Unready::Empty | Unready::Behind(..));
     core.replication.as_ref().is_none_or(|it| !it.unready(now, &core.shards).iter().any(lacks))
 }
 
@@ -621,7 +621,7 @@ mod tests {
 
     /// The default name is valid and shows the time.
     #[test]
-    fn default_snapshot_name_tells_its_time() {
+    fn default_snapshot_name_shows_its_time() {
         let name = name_of(WallTime::from_millis(1_795_305_600_123));
         assert_eq!(name, "2026-11-22T00-00-00.123Z");
         assert_eq!(SnapshotName::new(&name).unwrap().as_str(), name);

@@ -174,14 +174,14 @@ impl ClusterConfig {
             }
             "read_quorum" => self.read_quorum = or_word(text, "majority", |it| number(it, 1, 16))?,
             "virtual_nodes" => self.virtual_nodes = number(text, 1, 4_096)?,
-            "request_timeout" => self.request_timeout = some_time(text)?,
-            "max_clock_drift" => self.clock_drift_max = some_time(text)?,
+            "request_timeout" => self.request_timeout = positive_duration(text)?,
+            "max_clock_drift" => self.clock_drift_max = positive_duration(text)?,
             "read_leases" => self.has_read_leases = flag(text)?,
             "sync_log" => self.sync_log_bytes = size(text, 64 << 10, 16 << 30)?,
-            "probe_interval" => self.probe_interval = some_time(text)?,
-            "probe_timeout" => self.probe_timeout = some_time(text)?,
-            "exchange_interval" => self.exchange_interval = some_time(text)?,
-            "repair_interval" => self.repair_interval = some_time(text)?,
+            "probe_interval" => self.probe_interval = positive_duration(text)?,
+            "probe_timeout" => self.probe_timeout = positive_duration(text)?,
+            "exchange_interval" => self.exchange_interval = positive_duration(text)?,
+            "repair_interval" => self.repair_interval = positive_duration(text)?,
             "move_rate" => {
                 self.move_rate = or_word(text, "off", |it| size(it, 64 << 10, 1 << 40))?;
             }
@@ -190,9 +190,9 @@ impl ClusterConfig {
             }
             "otlp" if text == "off" => self.otlp = String::new(),
             "otlp" => self.otlp = collector(text)?,
-            "evict_after" => self.evict_after = or_word(text, "off", some_time)?,
-            "max_absence" => self.absence_max = some_time(text)?,
-            "forget_after" => self.forget_after = some_time(text)?,
+            "evict_after" => self.evict_after = or_word(text, "off", positive_duration)?,
+            "max_absence" => self.absence_max = positive_duration(text)?,
+            "forget_after" => self.forget_after = positive_duration(text)?,
             "replace" => self.replaces = short(text)?,
             "protocol" => {
                 let latest = |it: &str| number(it, VERSION_MIN, VERSION);
@@ -200,9 +200,9 @@ impl ClusterConfig {
             }
             "transport" if text.is_empty() => return expected("expected a name, such as tcp"),
             "transport" => self.transport = text.to_owned(),
-            "connect_timeout" => self.connect_timeout = some_time(text)?,
-            "peer_timeout" => self.peer_timeout = some_time(text)?,
-            "keepalive" => self.keepalive = some_time(text)?,
+            "connect_timeout" => self.connect_timeout = positive_duration(text)?,
+            "peer_timeout" => self.peer_timeout = positive_duration(text)?,
+            "keepalive" => self.keepalive = positive_duration(text)?,
             "cluster_security" => {
                 let words = [
                     ("auto", ClusterSecurity::Auto),
@@ -322,7 +322,7 @@ fn short(text: &str) -> Parsed<String> {
     }
 }
 
-pub(super) fn some_time(text: &str) -> Parsed<Duration> {
+pub(super) fn positive_duration(text: &str) -> Parsed<Duration> {
     match duration(text)? {
         Duration::ZERO => expected("expected a duration above zero"),
         time => Ok(time),

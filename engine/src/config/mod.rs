@@ -384,7 +384,7 @@ impl Config {
                 self.sync = or_word(text, "auto", |text| one_of(text, &methods))?;
             }
             "scrub_interval" => {
-                self.scrub_interval = or_word(text, "off", cluster::some_time)?;
+                self.scrub_interval = or_word(text, "off", cluster::positive_duration)?;
             }
             "max_memory" => {
                 let least = 1 << 20;
@@ -398,13 +398,13 @@ impl Config {
             "pinned" => self.is_pinned = flag(text)?,
             "runtime" => self.runtime = one_of(text, &RUNTIMES)?,
             "idle" => self.idle = idle(text)?,
-            name => return self.set_of_clients(name, text),
+            name => return self.set_client_option(name, text),
         }
         Ok(())
     }
 
     /// Sets a client-related option, or delegates to the next group.
-    fn set_of_clients(&mut self, name: &str, text: &str) -> Result<(), Option<String>> {
+    fn set_client_option(&mut self, name: &str, text: &str) -> Result<(), Option<String>> {
         match name {
             "max_clients" => self.max_clients = number(text, 1, 10_000_000)?,
             "client_timeout" => self.client_timeout = duration(text)?,
@@ -424,7 +424,7 @@ impl Config {
             name if name.starts_with("snapshot_to") => return self.uploads.set(name, text),
             "slowlog_threshold" | "slowlog_len" | "large_request" | "large_reply"
             | "latency_threshold" | "snapshot_every" | "snapshot_keep" | "log" | "log_format" => {
-                return self.set_noted(name, text);
+                return self.set_operations_option(name, text);
             }
             name => return self.cluster.set(name, text),
         }
@@ -432,7 +432,7 @@ impl Config {
     }
 
     /// Sets a logging or snapshot option.
-    fn set_noted(&mut self, name: &str, text: &str) -> Result<(), Option<String>> {
+    fn set_operations_option(&mut self, name: &str, text: &str) -> Result<(), Option<String>> {
         let bytes = |text: &str| or_word(text, "off", |text| size(text, 0, u64::MAX));
         match name {
             "slowlog_threshold" => self.slowlog_threshold = or_word(text, "off", duration)?,
@@ -587,7 +587,8 @@ impl Config {
             },
             "debug_commands" => self.debug_commands.to_string(),
             name => {
-                let text = self.text_of_clients(name).or_else(|| self.text_of_noted(name));
+                let text =
+                    self.client_option_text(name).or_else(|| self.operations_option_text(name));
                 let text = text.or_else(|| self.tls.text(name)).or_else(|| self.uploads.text(name));
                 return text.or_else(|| self.cluster.text(name));
             }
@@ -595,7 +596,7 @@ impl Config {
     }
 
     /// Returns the value of a logging or snapshot option as text.
-    fn text_of_noted(&self, name: &str) -> Option<String> {
+    fn operations_option_text(&self, name: &str) -> Option<String> {
         let size =
             |size: Option<usize>| size.map_or_else(|| "off".to_owned(), |size| bytes(size as u64));
         let limit = |limit: Option<Duration>| limit.map_or_else(|| "off".to_owned(), time);
@@ -617,7 +618,7 @@ impl Config {
     }
 
     /// Returns the value of a client-related option as text.
-    fn text_of_clients(&self, name: &str) -> Option<String> {
+    fn client_option_text(&self, name: &str) -> Option<String> {
         Some(match name {
             "max_clients" => self.max_clients.to_string(),
             "client_timeout" => time(self.client_timeout),
@@ -660,8 +661,8 @@ impl fmt::Display for Config {
             }
             // Omit whichever of the two has no effect, so that the output can be read back.
             let is_by_number = matches!(self.cores, Cores::Cpus(_));
-            let silent = if is_by_number { "cores" } else { "cpus" };
-            if option.name != silent {
+            let omitted = if is_by_number { "cores" } else { "cpus" };
+            if option.name != omitted {
                 writeln!(f, "{} = {}  # {}", option.name, toml::Value::from(text), option.help)?;
             }
         }

@@ -12,7 +12,7 @@ fn options_round_trip_as_text() {
 }
 
 #[test]
-fn printed_configuration_is_file_that_gives_same() {
+fn printed_configuration_round_trips() {
     let mut config = Config::default();
     config.set("cpus", "0,2-3").unwrap();
     config.set("max_memory", "4GiB").unwrap();
@@ -26,7 +26,7 @@ fn printed_configuration_is_file_that_gives_same() {
 }
 
 #[test]
-fn unknown_option_is_refused_wherever_it_stands() {
+fn unknown_option_is_rejected_in_every_source() {
     let mut config = Config::default();
     let error = config.set_from_toml("lisen = \"x\"", "file.toml").unwrap_err();
     assert!(error.to_string().starts_with("unknown option `lisen` in file.toml"), "{error}");
@@ -36,7 +36,7 @@ fn unknown_option_is_refused_wherever_it_stands() {
 }
 
 #[test]
-fn bad_value_is_named_with_what_is_allowed() {
+fn invalid_values_are_rejected_without_effect() {
     let bad = [
         ("listen", "nowhere"),
         ("listen", "unix:"),

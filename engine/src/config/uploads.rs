@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::cluster::some_time;
+use super::cluster::positive_duration;
 use super::text::{Parsed, number, or_word};
 use crate::backup::remote::SnapshotTarget;
 
@@ -25,7 +25,7 @@ impl UploadConfig {
         match name {
             "snapshot_to" => self.target = or_word(text, "off", |it| it.parse().map_err(Some))?,
             "snapshot_to_keep" => self.keep = number(text, 1, 100_000)?,
-            "snapshot_to_timeout" => self.timeout = some_time(text)?,
+            "snapshot_to_timeout" => self.timeout = positive_duration(text)?,
             _ => return Err(None),
         }
         Ok(())

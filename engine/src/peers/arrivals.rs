@@ -22,7 +22,7 @@ use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{DataRing, Interest};
 use gridkv_net::transport::{First, read_preamble};
 
-use super::control::{Control, ControlContext, LISTENER, TURN_COUNT_MAX};
+use super::control::{BATCH_COUNT_MAX, Control, ControlContext, LISTENER};
 use super::host;
 use super::link::{Link, LinkState};
 use super::links::{Links, close, random};
@@ -30,9 +30,9 @@ use super::peers::rules;
 use crate::runtime::sockets::strangers::{Origin, UnidentifiedPeers};
 
 /// Minimum interval between log messages about rejected connections.
-const TELL_EVERY: Duration = Duration::from_millis(500);
+const LOG_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before a partially received preamble is read again.
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const RECHECK_DELAY: Duration = Duration::from_millis(20);
 
 /// An accepted connection whose preamble, which names the target shard, has not arrived.
 struct Arrival {
@@ -46,47 +46,44 @@ pub(crate) struct Arrivals {
     waiting: BTreeMap<u32, Arrival>,
     /// Connections with a partial preamble and the time to read each again, in time order. The
     /// partial bytes stay in the socket, so waiting for readability would fire continuously.
-    looks: VecDeque<(Instant, u32)>,
-    may_tell_at: Instant,
+    rechecks: VecDeque<(Instant, u32)>,
+    next_log_at: Instant,
     /// Number of connections closed because of an invalid or incompatible preamble.
     pub(super) refused_count: u64,
 }
 
 impl Arrivals {
-    pub(super) fn new(patience: Duration) -> Self {
+    pub(super) fn new(timeout: Duration) -> Self {
         Self {
-            unauthenticated: UnidentifiedPeers::new(rules(patience)),
+            unauthenticated: UnidentifiedPeers::new(rules(timeout)),
             waiting: BTreeMap::new(),
-            looks: VecDeque::new(),
-            may_tell_at: Instant::ZERO,
+            rechecks: VecDeque::new(),
+            next_log_at: Instant::ZERO,
             refused_count: 0,
         }
     }
 
     pub(super) fn due_at(&self) -> Option<Instant> {
-        let look_at = self.looks.front().map(|(at, _)| *at);
-        [self.unauthenticated.due_at(), look_at].into_iter().flatten().min()
+        let recheck_at = self.rechecks.front().map(|(at, _)| *at);
+        [self.unauthenticated.due_at(), recheck_at].into_iter().flatten().min()
     }
 
-    pub(super) const fn turned_away_count(&self) -> u64 {
-        self.unauthenticated.turned_away_count()
+    pub(super) const fn evicted_count(&self) -> u64 {
+        self.unauthenticated.evicted_count()
     }
 
     /// Closes evicted connections.
-    fn turn_out(&mut self, ring: &mut DataRing, now: Instant, unauthenticated: Vec<u32>) {
+    fn evict(&mut self, ring: &mut DataRing, now: Instant, unauthenticated: Vec<u32>) {
         for token in unauthenticated {
             self.waiting.remove(&token);
             ring.unwatch(token);
         }
-        tell_turned_away(&mut self.unauthenticated, now);
+        log_evictions(&mut self.unauthenticated, now);
     }
 }
 
 /// Logs the number of evicted connections, rate-limited.
-fn tell_turned_away<K: Copy + Ord>(
-    unauthenticated: &mut UnidentifiedPeers<K, Instant>,
-    now: Instant,
-) {
+fn log_evictions<K: Copy + Ord>(unauthenticated: &mut UnidentifiedPeers<K, Instant>, now: Instant) {
     if let Some(count) = unauthenticated.report(now) {
         tracing::warn!(
             count,
@@ -100,7 +97,7 @@ impl Control {
     pub(super) fn accept(&mut self, context: &mut ControlContext<'_>) {
         let streams = Arc::clone(&context.links.carrier.streams);
         let now = context.now.at;
-        for _ in 0..TURN_COUNT_MAX {
+        for _ in 0..BATCH_COUNT_MAX {
             let (socket, address) = match streams.accept() {
                 Ok(Some(accepted)) => accepted,
                 Ok(None) => break,
@@ -112,7 +109,7 @@ impl Control {
             let token = context.links.next_token();
             let origin = context.links.origin(address);
             let gone = self.arrivals.unauthenticated.admit(now, token, origin);
-            self.arrivals.turn_out(context.ring, now, gone);
+            self.arrivals.evict(context.ring, now, gone);
             let socket = Arc::new(socket);
             context.ring.watch(Arc::clone(&socket), Interest::Readable, token);
             self.arrivals.waiting.insert(token, Arrival { socket, address });
@@ -121,12 +118,14 @@ impl Control {
     }
 
     /// Evicts expired connections and rereads partial preambles that are due.
-    pub(super) fn look_at_arrivals(&mut self, context: &mut ControlContext<'_>) {
+    pub(super) fn poll_arrivals(&mut self, context: &mut ControlContext<'_>) {
         let now = context.now.at;
         let late = self.arrivals.unauthenticated.expire(now);
-        self.arrivals.turn_out(context.ring, now, late);
-        while let Some((_, token)) = self.arrivals.looks.front().copied().filter(|it| it.0 <= now) {
-            self.arrivals.looks.pop_front();
+        self.arrivals.evict(context.ring, now, late);
+        while let Some((_, token)) =
+            self.arrivals.rechecks.front().copied().filter(|it| it.0 <= now)
+        {
+            self.arrivals.rechecks.pop_front();
             self.on_arrival(context, token);
         }
     }
@@ -138,7 +137,7 @@ impl Control {
             First::Preamble(preamble) => preamble,
             First::Incomplete => {
                 self.arrivals.unauthenticated.on_heard(token);
-                self.arrivals.looks.push_back((context.now.at + LOOK_AGAIN, token));
+                self.arrivals.rechecks.push_back((context.now.at + RECHECK_DELAY, token));
                 self.arrivals.waiting.insert(token, arrival);
                 return;
             }
@@ -155,8 +154,8 @@ impl Control {
             // The peer may have disconnected already.
             let _ = rustix::io::write(&arrival.socket, &answer);
             self.arrivals.refused_count += 1;
-            if context.now.at >= self.arrivals.may_tell_at {
-                self.arrivals.may_tell_at = context.now.at + TELL_EVERY;
+            if context.now.at >= self.arrivals.next_log_at {
+                self.arrivals.next_log_at = context.now.at + LOG_INTERVAL;
                 tracing::warn!(address = %arrival.address, why, "rejected a peer connection");
             }
             return;
@@ -204,12 +203,12 @@ impl Links {
     ) {
         let id = LinkId(self.next_token());
         let gone = self.unauthenticated.admit(now, id, self.origin(address));
-        self.turn_out(ring, now, gone);
+        self.evict(ring, now, gone);
         let proven_key = self.carrier.proven_key(&socket);
         let connection = ring.adopt(socket);
         let handshake = Handshake::respond(&self.local, self.hello, random(), target);
         let until = now + self.carrier.connect_timeout;
-        let state = LinkState::Shaking(connection, Box::new(handshake), until);
+        let state = LinkState::Handshaking(connection, Box::new(handshake), until);
         let mut link = Link::accepted(address, target, state);
         link.proven_key = proven_key;
         link.secure = self.carrier.tls.as_ref().map(|tls| Box::new(tls.accept()));
@@ -218,17 +217,17 @@ impl Links {
     }
 
     /// Closes the unauthenticated links whose deadline has passed.
-    pub(super) fn turn_out_late(&mut self, ring: &mut DataRing, now: Instant) {
+    pub(super) fn evict_expired(&mut self, ring: &mut DataRing, now: Instant) {
         let late = self.unauthenticated.expire(now);
-        self.turn_out(ring, now, late);
+        self.evict(ring, now, late);
     }
 
-    fn turn_out(&mut self, ring: &mut DataRing, now: Instant, unauthenticated: Vec<LinkId>) {
+    fn evict(&mut self, ring: &mut DataRing, now: Instant, unauthenticated: Vec<LinkId>) {
         for id in unauthenticated {
             if let Some(link) = self.remove(id) {
                 close(ring, &link, id);
             }
         }
-        tell_turned_away(&mut self.unauthenticated, now);
+        log_evictions(&mut self.unauthenticated, now);
     }
 }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use futures_lite::future::block_on;
 use gridkv_cluster::Timestamp;
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::wire::call::{Call, CallAnswer};
+use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_core::error::Error;
 
 use crate::api::handle::Handle;
@@ -22,11 +22,11 @@ use crate::backup::snapshot::start;
 use crate::runtime::clock::wall_time;
 
 /// Time within which the request must reach all members.
-const ASKED_WITHIN: Duration = Duration::from_millis(300);
+const REQUEST_WINDOW: Duration = Duration::from_millis(300);
 /// Interval at which members are polled for completion.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time that a member waits per preceding member before it starts a scheduled snapshot itself.
-const TURN: Duration = Duration::from_secs(2);
+const STAGGER: Duration = Duration::from_secs(2);
 
 /// Takes a snapshot with this name on all members, blocking until done. Returns one line per
 /// member, with its name and snapshot directory.
@@ -47,9 +47,9 @@ pub(crate) fn snapshot_cluster(handle: &Handle, name: &str) -> Result<String, St
         let path = loop {
             let call = Call::SnapshotTaken(name.to_owned());
             match block_on(super::calls::call(handle, member.node(), call)).map_err(failed)? {
-                CallAnswer::Path(path) => break path,
-                CallAnswer::Is(false) => std::thread::sleep(LOOK),
-                CallAnswer::Failed(why) => return Err(format!("{}: {why}", member.name)),
+                CallReply::Path(path) => break path,
+                CallReply::Is(false) => std::thread::sleep(POLL_INTERVAL),
+                CallReply::Failed(why) => return Err(format!("{}: {why}", member.name)),
                 other => return Err(format!("unexpected reply from {}: {other:?}", member.name)),
             }
         };
@@ -64,7 +64,7 @@ pub(crate) fn snapshot_cluster(handle: &Handle, name: &str) -> Result<String, St
 /// # Errors
 ///
 /// Returns a one-line message. Snapshots that members have already started continue.
-pub(crate) fn begin_snapshots_in_turn(
+pub(crate) fn start_staggered_snapshots(
     handle: &Handle,
     name: &dyn Fn() -> String,
     is_over: &dyn Fn() -> bool,
@@ -72,9 +72,9 @@ pub(crate) fn begin_snapshots_in_turn(
     let cluster_state = all_alive(handle)?;
     let members = cluster_state.topology.members.iter();
     let before = members.take_while(|it| Some(it.node()) != cluster_state.own);
-    let turn_at = before.fold(Instant::now(), |at, _| at + TURN);
-    while Instant::now() < turn_at && !is_over() {
-        std::thread::sleep(LOOK);
+    let start_at = before.fold(Instant::now(), |at, _| at + STAGGER);
+    while Instant::now() < start_at && !is_over() {
+        std::thread::sleep(POLL_INTERVAL);
     }
     if is_over() { Ok(()) } else { begin_snapshots(handle, &all_alive(handle)?, &name()) }
 }
@@ -98,12 +98,12 @@ fn begin_snapshots(
     name: &str,
 ) -> Result<(), String> {
     let drift_max = handle.node().config.cluster.clock_drift_max;
-    let cut = Timestamp::last_of(wall_time() + drift_max + ASKED_WITHIN);
+    let cut = Timestamp::last_of(wall_time() + drift_max + REQUEST_WINDOW);
     for member in &cluster_state.topology.members {
         let call = Call::Snapshot { name: name.to_owned(), cut: cut.0 };
         match block_on(super::calls::call(handle, member.node(), call)).map_err(failed)? {
-            CallAnswer::Is(true) => {}
-            CallAnswer::Failed(why) => return Err(format!("{}: {why}", member.name)),
+            CallReply::Is(true) => {}
+            CallReply::Failed(why) => return Err(format!("{}: {why}", member.name)),
             other => return Err(format!("unexpected reply from {}: {other:?}", member.name)),
         }
     }
@@ -115,18 +115,18 @@ fn failed(error: Error) -> String {
 }
 
 /// Starts this node's part of a cluster-wide snapshot.
-pub(super) fn begin(handle: &Handle, name: &str, cut: Timestamp) -> CallAnswer {
+pub(super) fn begin(handle: &Handle, name: &str, cut: Timestamp) -> CallReply {
     match start(handle, Some(name), Some(cut)) {
-        Ok(_) => CallAnswer::Is(true),
-        Err(error) => CallAnswer::Failed(error.to_string()),
+        Ok(_) => CallReply::Is(true),
+        Err(error) => CallReply::Failed(error.to_string()),
     }
 }
 
 /// Returns the outcome of this node's part of a cluster-wide snapshot.
-pub(super) fn taken(handle: &Handle, name: &str) -> CallAnswer {
+pub(super) fn taken(handle: &Handle, name: &str) -> CallReply {
     match handle.node().snapshots.outcome_of(name) {
-        None => CallAnswer::Is(false),
-        Some(Ok(path)) => CallAnswer::Path(path),
-        Some(Err(why)) => CallAnswer::Failed(why),
+        None => CallReply::Is(false),
+        Some(Ok(path)) => CallReply::Path(path),
+        Some(Err(why)) => CallReply::Failed(why),
     }
 }

@@ -13,10 +13,10 @@ use gridkv_cluster::wire::frame::{self, BODY_BYTES_MAX};
 const SHARED_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum capacity reserved up front for a new frame, in bytes.
-const ROOM_BYTES_MAX: usize = 1 << 20;
+const RESERVE_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum overhead of an entry in a body: lengths, headers and padding.
-const AROUND_BYTES_MAX: usize = 512;
+const OVERHEAD_BYTES_MAX: usize = 512;
 
 /// Queued entries of one kind.
 pub(super) struct Batches {
@@ -52,17 +52,17 @@ impl Batches {
     /// Returns the frame to which an entry of `bytes` bytes can be appended, or `None` if the entry
     /// is too large for any frame.
     pub(super) fn frame_for(&mut self, bytes: usize) -> Option<&mut Vec<u8>> {
-        if bytes > BODY_BYTES_MAX - AROUND_BYTES_MAX {
+        if bytes > BODY_BYTES_MAX - OVERHEAD_BYTES_MAX {
             return None;
         }
-        let is_shared = self.open.len() + bytes + AROUND_BYTES_MAX <= SHARED_BYTES_MAX;
+        let is_shared = self.open.len() + bytes + OVERHEAD_BYTES_MAX <= SHARED_BYTES_MAX;
         if !is_shared && !self.open.is_empty() {
             self.closed_bytes += self.open.len();
             self.closed.push(std::mem::take(&mut self.open));
         }
         if self.open.is_empty() {
-            let usual = self.usual_bytes.min(ROOM_BYTES_MAX);
-            self.open.reserve(usual.max(bytes + AROUND_BYTES_MAX));
+            let usual = self.usual_bytes.min(RESERVE_BYTES_MAX);
+            self.open.reserve(usual.max(bytes + OVERHEAD_BYTES_MAX));
             match self.tag {
                 None => {
                     frame::begin(&mut self.open);
@@ -134,6 +134,6 @@ mod tests {
         assert_eq!(bodies(&mut batches), [(1, 10)]);
         // The largest value with the longest key fits.
         let value_and_key = (512 << 20) + gridkv_core::shard::KEY_BYTES_MAX;
-        assert!(batches.frame_for(value_and_key + AROUND_BYTES_MAX).is_some());
+        assert!(batches.frame_for(value_and_key + OVERHEAD_BYTES_MAX).is_some());
     }
 }

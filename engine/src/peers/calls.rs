@@ -9,9 +9,9 @@ use gridkv_cluster::model::{NodeId, Timestamp, Version};
 use gridkv_cluster::replication::ReplicaState;
 use gridkv_cluster::state::Survey;
 use gridkv_cluster::topology::Change;
-use gridkv_cluster::topology::agreement::{Failure, Via};
+use gridkv_cluster::topology::consensus::{Failure, ReplyTo};
 use gridkv_cluster::wire::body;
-use gridkv_cluster::wire::call::{Call, CallAnswer};
+use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::wire::frame::Kind;
 use gridkv_cluster::wire::preamble::CONTROL;
 use gridkv_cluster::{Instant, Token};
@@ -27,20 +27,20 @@ use super::host::{self, PeerHost};
 use super::link::Target;
 use crate::api::handle::Handle;
 use crate::api::scan::{ordered, step_own};
-use crate::runtime::executor::Urgency;
+use crate::runtime::executor::Priority;
 use crate::runtime::node::CONTROL_CORE;
 use crate::runtime::node::Node;
 
-const PATIENCE: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of calls in flight, per direction.
 const CALL_COUNT_MAX: usize = 1_024;
 /// Maximum total size of the keys in one reply, in bytes.
-const ANSWER_BYTES_MAX: usize = 4 << 20;
+const REPLY_BYTES_MAX: usize = 4 << 20;
 
-type Caller = oneshot::Sender<Result<CallAnswer, Error>>;
+type Caller = oneshot::Sender<Result<CallReply, Error>>;
 
 /// An outgoing call that is waiting for its reply.
-struct Waiting {
+struct PendingCall {
     until: Instant,
     caller: Caller,
     /// The link on which the reply must arrive.
@@ -50,7 +50,7 @@ struct Waiting {
 /// The calls in flight.
 #[derive(Default)]
 pub(crate) struct Calls {
-    waiting: BTreeMap<u64, Waiting>,
+    waiting: BTreeMap<u64, PendingCall>,
     next: u64,
     /// Number of incoming calls being served.
     served_count: usize,
@@ -64,7 +64,7 @@ impl Control {
 }
 
 /// Runs a call on a node, which may be this one.
-pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<CallAnswer, Error> {
+pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<CallReply, Error> {
     let cluster_state = handle.cluster_state().await?;
     if cluster_state.own == Some(node) {
         return Ok(serve(handle, call).await);
@@ -83,9 +83,9 @@ pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<Ca
             let id = control.calls.next;
             let target = Target { node: Some(node), address, shard: CONTROL };
             let link = context.links.dial(target);
-            let until = context.now.at + PATIENCE;
-            control.calls.waiting.insert(id, Waiting { until, caller: sender, link });
-            context.links.push(link, Kind::Command, body::tagged(body::ASK, &call.encode(id)));
+            let until = context.now.at + CALL_TIMEOUT;
+            control.calls.waiting.insert(id, PendingCall { until, caller: sender, link });
+            context.links.push(link, Kind::Command, body::tagged(body::REQUEST, &call.encode(id)));
         });
     };
     handle.on_core(CONTROL_CORE, start).await?;
@@ -108,14 +108,14 @@ pub(crate) async fn clear_cluster(handle: &Handle) -> Result<(), Error> {
         Failure::Refused(refusal) => Error::TopologyRefused { refusal },
         Failure::Unknown(refusal) => Error::TopologyUnknown { refusal },
     })?;
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + CALL_TIMEOUT;
     let call = Call::HasCleared { timestamp: version.timestamp.0, node: version.node.0 };
     loop {
         let cluster_state = handle.cluster_state().await?;
         let mut are_cleared = true;
         for node in &cluster_state.alive {
             let answer = self::call(handle, *node, call.clone()).await;
-            are_cleared &= answer == Ok(CallAnswer::Is(true));
+            are_cleared &= answer == Ok(CallReply::Is(true));
         }
         if are_cleared {
             return Ok(());
@@ -136,13 +136,13 @@ impl Control {
         bytes: &[u8],
     ) -> Result<(), &'static str> {
         let (tag, bytes) = bytes.split_first().ok_or("empty call frame")?;
-        if *tag == body::ANSWER {
-            let (id, answer) = CallAnswer::decode(bytes)?;
+        if *tag == body::REPLY {
+            let (id, answer) = CallReply::decode(bytes)?;
             if self.calls.waiting.get(&id).is_none_or(|waiting| waiting.link != link) {
                 // The call has timed out, or was sent to another node.
                 return Ok(());
             }
-            if let Some(Waiting { caller, .. }) = self.calls.waiting.remove(&id) {
+            if let Some(PendingCall { caller, .. }) = self.calls.waiting.remove(&id) {
                 // The receiver may have been dropped.
                 let _ = caller.send(Ok(answer));
             }
@@ -155,13 +155,13 @@ impl Control {
             (self.calls.served_count >= CALL_COUNT_MAX).then_some("too many calls in flight")
         };
         if let Some(why) = refusal {
-            let answer = CallAnswer::Failed(why.to_owned());
-            context.links.push(link, Kind::Command, body::tagged(body::ANSWER, &answer.encode(id)));
+            let answer = CallReply::Failed(why.to_owned());
+            context.links.push(link, Kind::Command, body::tagged(body::REPLY, &answer.encode(id)));
             return Ok(());
         }
         self.calls.served_count += 1;
         let handle = Handle::of_command(context.node);
-        context.tasks.spawn_quietly(Urgency::Background, async move {
+        context.tasks.spawn_detached(Priority::Background, async move {
             let answer = serve(&handle, call).await;
             let reply = move |host: &mut PeerHost| {
                 host.with_control(|control, context| {
@@ -169,7 +169,7 @@ impl Control {
                     context.links.push(
                         link,
                         Kind::Command,
-                        body::tagged(body::ANSWER, &answer.encode(id)),
+                        body::tagged(body::REPLY, &answer.encode(id)),
                     );
                 });
             };
@@ -181,7 +181,7 @@ impl Control {
 }
 
 /// Serves a call from this node's local data.
-async fn serve(handle: &Handle, call: Call) -> CallAnswer {
+async fn serve(handle: &Handle, call: Call) -> CallReply {
     if matches!(call, Call::Walk { .. } | Call::Range { .. } | Call::Count) {
         let serves = |host: &mut PeerHost| {
             host.state()
@@ -192,18 +192,18 @@ async fn serve(handle: &Handle, call: Call) -> CallAnswer {
         };
         match handle.on_all_cores(serves).await {
             Ok(serve) if serve.iter().all(|it| *it) => {}
-            Ok(_) => return CallAnswer::NotServing,
-            Err(error) => return CallAnswer::Failed(error.to_string()),
+            Ok(_) => return CallReply::NotServing,
+            Err(error) => return CallReply::Failed(error.to_string()),
         }
     }
     let result = match call {
         Call::Snapshot { name, cut } => Ok(backup::begin(handle, &name, Timestamp(cut))),
         Call::SnapshotTaken(name) => Ok(backup::taken(handle, &name)),
-        Call::Report => super::reports::report(handle).await.map(CallAnswer::Report),
+        Call::Report => super::reports::report(handle).await.map(CallReply::Report),
         Call::Repair(id) => super::repair::repair_here(handle, id).await,
         // Sent by older nodes, which then show all keys to their clients.
-        Call::KnowsClientFamily(_) => Ok(CallAnswer::Is(false)),
-        Call::Count => key_count(handle).await.map(CallAnswer::Count),
+        Call::KnowsClientFamily(_) => Ok(CallReply::Is(false)),
+        Call::Count => key_count(handle).await.map(CallReply::Count),
         Call::HasCleared { timestamp, node } => {
             let version = Version { timestamp: Timestamp(timestamp), node: NodeId(node) };
             let has_cleared = move |host: &mut PeerHost| {
@@ -211,7 +211,7 @@ async fn serve(handle: &Handle, call: Call) -> CallAnswer {
                 replication.is_some_and(|replication| replication.has_cleared(version))
             };
             let cores = handle.on_all_cores(has_cleared).await;
-            cores.map(|cores| CallAnswer::Is(cores.into_iter().all(|it| it)))
+            cores.map(|cores| CallReply::Is(cores.into_iter().all(|it| it)))
         }
         Call::Walk { from, to, budget } => {
             walk(handle, Token(from), Token(to), budget as usize).await
@@ -220,11 +220,11 @@ async fn serve(handle: &Handle, call: Call) -> CallAnswer {
             let range = KeyRange { first, end };
             let found = ordered::step_own(handle, &range, budget as usize).await;
             found.map(|found| {
-                found.map_or(CallAnswer::Unordered, |(keys, next)| CallAnswer::Range(keys, next))
+                found.map_or(CallReply::Unordered, |(keys, next)| CallReply::Range(keys, next))
             })
         }
     };
-    result.unwrap_or_else(|error| CallAnswer::Failed(error.to_string()))
+    result.unwrap_or_else(|error| CallReply::Failed(error.to_string()))
 }
 
 /// Returns the number of keys on this node. Zero is reported only once no crash can bring a key
@@ -242,13 +242,13 @@ async fn walk(
     from: Token,
     to: Token,
     mut budget: usize,
-) -> Result<CallAnswer, Error> {
+) -> Result<CallReply, Error> {
     const STEP_SLOTS: usize = 2_048;
     let (mut next, mut keys, mut bytes) = (Some(from), Vec::new(), 0);
     while let Some(at) = next
         && at <= to
         && budget > 0
-        && bytes < ANSWER_BYTES_MAX
+        && bytes < REPLY_BYTES_MAX
     {
         let slots = budget.min(STEP_SLOTS);
         let (found, after) = step_own(handle, at, slots, |_| true).await?;
@@ -258,11 +258,11 @@ async fn walk(
         budget -= slots;
     }
     let next = next.filter(|next| *next <= to).map(|next| next.0);
-    Ok(CallAnswer::Keys(keys, next))
+    Ok(CallReply::Keys(keys, next))
 }
 
 /// Makes all cores stop accepting writes and report if they hold any data.
-pub(super) fn survey(node: &Arc<Node>, own: usize, via: Via) {
+pub(super) fn survey(node: &Arc<Node>, own: usize, via: ReplyTo) {
     let left = Arc::new(std::sync::atomic::AtomicUsize::new(node.ports.len()));
     let is_empty = Arc::new(std::sync::atomic::AtomicBool::new(true));
     let latest = Arc::new(std::sync::atomic::AtomicU64::new(0));

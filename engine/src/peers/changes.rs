@@ -3,7 +3,7 @@
 use gridkv_cluster::identity::PublicKey;
 use gridkv_cluster::swim::State;
 use gridkv_cluster::token::SLOT_COUNT;
-use gridkv_cluster::topology::agreement::Failure;
+use gridkv_cluster::topology::consensus::Failure;
 use gridkv_cluster::topology::{Change, Refusal};
 use gridkv_core::error::Error;
 
@@ -11,10 +11,10 @@ use super::host::PeerHost;
 use crate::api::handle::Handle;
 use crate::runtime::node::CONTROL_CORE;
 
-/// An operator request to change the cluster. It can be sent to any node; [`Order::Leave`] applies
+/// An operator request to change the cluster. It can be sent to any node; [`AdminRequest::Leave`] applies
 /// to the node that receives it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Order {
+pub(crate) enum AdminRequest {
     /// Remove this node.
     Leave {
         /// Proceed even if fewer members remain than the replication factor.
@@ -33,7 +33,7 @@ pub(crate) enum Order {
     Revoke {
         /// The public key, or the name or ID of the member that holds it.
         member: String,
-        /// As for [`Order::Remove`].
+        /// As for [`AdminRequest::Remove`].
         accepts_loss: bool,
     },
     /// Cancel a member's leave or removal.
@@ -49,7 +49,7 @@ pub(crate) enum Order {
     AcceptLoss,
 }
 
-impl Order {
+impl AdminRequest {
     /// Returns true if the operator accepts the loss of acknowledged writes.
     const fn accepts_loss(&self) -> bool {
         matches!(
@@ -65,7 +65,10 @@ impl Order {
 /// # Errors
 ///
 /// Fails if the control core does not respond.
-pub(crate) async fn order(handle: &Handle, order: Order) -> Result<Result<String, String>, Error> {
+pub(crate) async fn order(
+    handle: &Handle,
+    order: AdminRequest,
+) -> Result<Result<String, String>, Error> {
     if !handle.is_replicated() {
         return Ok(Err("this node is not part of a cluster".to_owned()));
     }
@@ -76,7 +79,7 @@ pub(crate) async fn order(handle: &Handle, order: Order) -> Result<Result<String
         Err(why) => return Ok(Err(why)),
     };
     if let Change::Revoke(key) = change {
-        super::shut_out::shut_out(handle, PublicKey(key)).await?;
+        super::ban::ban(handle, PublicKey(key)).await?;
     }
     let (sender, receiver) = oneshot::async_channel();
     let accepts_loss = order.accepts_loss();
@@ -88,14 +91,14 @@ pub(crate) async fn order(handle: &Handle, order: Order) -> Result<Result<String
     };
     handle.on_core(CONTROL_CORE, start).await?;
     let result = receiver.await.map_err(|_| Error::Interrupted)?;
-    if let (Order::Revoke { member, .. }, Err(failure)) = (&order, &result) {
+    if let (AdminRequest::Revoke { member, .. }, Err(failure)) = (&order, &result) {
         return Ok(Ok(format!(
             "the key of {member} is now banned on this node. The other members have not agreed yet \
                  ({failure}): this node keeps proposing the ban, and it takes effect on them once a majority is reachable"
         )));
     }
     let member_count = match &order {
-        Order::Replicas(..) => handle.cluster_state().await?.topology.members.len(),
+        AdminRequest::Replicas(..) => handle.cluster_state().await?.topology.members.len(),
         _ => usize::MAX,
     };
     Ok(result.map(|_| done(&order, member_count)).map_err(|failure| match failure {
@@ -111,31 +114,33 @@ pub(crate) async fn order(handle: &Handle, order: Order) -> Result<Result<String
 }
 
 /// Returns the message reported once the change has been committed.
-fn done(order: &Order, member_count: usize) -> String {
+fn done(order: &AdminRequest, member_count: usize) -> String {
     match order {
-        Order::Leave { .. } => {
+        AdminRequest::Leave { .. } => {
             "this node is migrating its data to other members and will then exit".to_owned()
         }
-        Order::Remove { member, .. } => {
+        AdminRequest::Remove { member, .. } => {
             format!("{member} will be removed once its data has been re-replicated")
         }
-        Order::Revoke { member, .. } => {
+        AdminRequest::Revoke { member, .. } => {
             format!(
                 "the key of {member} is banned on all members, with immediate effect on this node"
             )
         }
-        Order::Stay { member } => format!("{member} remains a member"),
-        Order::Replicas(count, _) if usize::from(*count) > member_count => format!(
+        AdminRequest::Stay { member } => format!("{member} remains a member"),
+        AdminRequest::Replicas(count, _) if usize::from(*count) > member_count => format!(
             "creating {member_count} replicas of each key, because the cluster has only {member_count} members; \
              the rest are created when more members join"
         ),
-        Order::Replicas(count, _) => format!("creating {count} replicas of each key"),
-        Order::AcceptLoss => "this node now counts towards quorums with the data it has".to_owned(),
+        AdminRequest::Replicas(count, _) => format!("creating {count} replicas of each key"),
+        AdminRequest::AcceptLoss => {
+            "this node now counts towards quorums with the data it has".to_owned()
+        }
     }
 }
 
 /// Translates a request into a topology change, or returns the reason why it is not possible.
-fn change_of(host: &PeerHost, order: &Order) -> Result<Change, String> {
+fn change_of(host: &PeerHost, order: &AdminRequest) -> Result<Change, String> {
     let change = find_change(host, order)?;
     let state = host.state().core.replication.as_ref().and_then(|replication| replication.state());
     let lost_count = state.map_or(0, |state| state.topology.lost_by(&change));
@@ -149,22 +154,22 @@ fn change_of(host: &PeerHost, order: &Order) -> Result<Change, String> {
     Ok(change)
 }
 
-fn find_change(host: &PeerHost, order: &Order) -> Result<Change, String> {
+fn find_change(host: &PeerHost, order: &AdminRequest) -> Result<Change, String> {
     let control = host.cluster().and_then(|cluster| cluster.control.as_ref());
     let member = &control.ok_or("this core is not the control core")?.member;
     let state = member.state().ok_or("this node is not a member of the cluster yet")?;
-    let called = |name: &str| {
-        let found = state.topology.called(name);
+    let find_member = |name: &str| {
+        let found = state.topology.find_member(name);
         found.ok_or_else(|| format!("no member is named {name:?}; see `gridkv status`"))
     };
     match order {
-        Order::Leave { is_forced } => {
+        AdminRequest::Leave { is_forced } => {
             let own = state.own.and_then(|own| state.topology.by_node(own));
             let own = own.ok_or("this node is not a member of the cluster")?;
             Ok(Change::Leave(own.id, *is_forced))
         }
-        Order::Remove { member: name, is_forced, .. } => {
-            let found = called(name)?;
+        AdminRequest::Remove { member: name, is_forced, .. } => {
+            let found = find_member(name)?;
             let is_live = |state: State| matches!(state, State::Alive | State::Suspect);
             let seen = member.swim().member(found.id());
             if !is_forced && seen.is_some_and(|it| is_live(it.state)) {
@@ -175,7 +180,7 @@ fn find_change(host: &PeerHost, order: &Order) -> Result<Change, String> {
             }
             Ok(Change::Remove(found.id))
         }
-        Order::Revoke { member: name, .. } => {
+        AdminRequest::Revoke { member: name, .. } => {
             if !control.is_some_and(|it| it.local.security.is_signing()) {
                 return Err(
                     "cannot revoke a key: node authentication is disabled (cluster_security)"
@@ -183,17 +188,17 @@ fn find_change(host: &PeerHost, order: &Order) -> Result<Change, String> {
                 );
             }
             let key = name.parse::<PublicKey>().map(|key| key.0);
-            Ok(Change::Revoke(key.or_else(|_| called(name).map(|it| it.key))?))
+            Ok(Change::Revoke(key.or_else(|_| find_member(name).map(|it| it.key))?))
         }
-        Order::Stay { member: name } => Ok(Change::Stay(called(name)?.id)),
-        Order::Replicas(count, least) => Ok(Change::Replicas(*count, *least)),
-        Order::AcceptLoss => {
+        AdminRequest::Stay { member: name } => Ok(Change::Stay(find_member(name)?.id)),
+        AdminRequest::Replicas(count, least) => Ok(Change::Replicas(*count, *least)),
+        AdminRequest::AcceptLoss => {
             let own = state.own.and_then(|own| state.topology.by_node(own));
             let own = own.ok_or("this node is not a member of the cluster")?;
             if !state.topology.behind.contains(&own.node) {
                 return Err("this node is not missing any acknowledged writes".to_owned());
             }
-            Ok(Change::Heal(own.id, own.store))
+            Ok(Change::Recovered(own.id, own.store))
         }
     }
 }

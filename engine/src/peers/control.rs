@@ -20,8 +20,8 @@ use gridkv_cluster::member::{Input, Member, MemberOutput};
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::state::Survey;
 use gridkv_cluster::token::SLOT_COUNT;
-use gridkv_cluster::topology::agreement::{Answer, Failure, Request, Tag, Via};
 use gridkv_cluster::topology::collection::Settled;
+use gridkv_cluster::topology::consensus::{Failure, ReplyTo, Request, Response, Tag};
 use gridkv_cluster::topology::slots::Filled;
 use gridkv_cluster::topology::{Change, Epoch, Topology};
 use gridkv_cluster::wire::body;
@@ -39,9 +39,9 @@ use super::links::Links;
 use super::seeds::Seeds;
 use super::state_writer::StateWriter;
 use super::status::Status;
-use super::story::news;
+use super::topology_log::describe_changes;
 use crate::api::handle::Handle;
-use crate::runtime::executor::Urgency;
+use crate::runtime::executor::Priority;
 use crate::runtime::node::CONTROL_CORE;
 use crate::runtime::node::Node;
 use crate::runtime::tasks::Tasks;
@@ -51,7 +51,7 @@ pub(super) const LISTENER: u32 = 1;
 const DATAGRAMS: u32 = 2;
 
 /// Maximum number of connections accepted, and of datagrams read, per event loop iteration.
-pub(super) const TURN_COUNT_MAX: usize = 64;
+pub(super) const BATCH_COUNT_MAX: usize = 64;
 
 /// Receives the outcome of a requested topology change.
 pub(crate) type Callback = Box<dyn FnOnce(Result<Epoch, Failure>) + Send>;
@@ -67,9 +67,9 @@ pub(crate) struct Control {
     /// Accepted connections that are waiting for their preamble.
     pub(super) arrivals: Arrivals,
     /// The link on which each pending request arrived.
-    vias: BTreeMap<Via, LinkId>,
+    vias: BTreeMap<ReplyTo, LinkId>,
     next_via: u64,
-    wishers: BTreeMap<Tag, Callback>,
+    callbacks: BTreeMap<Tag, Callback>,
     pub(super) next_tag: u64,
     /// When to propose the locally revoked keys again, if some are not yet committed to the
     /// topology.
@@ -129,7 +129,7 @@ impl Control {
             arrivals: Arrivals::new(connect_timeout),
             vias: BTreeMap::new(),
             next_via: 1,
-            wishers: BTreeMap::new(),
+            callbacks: BTreeMap::new(),
             next_tag: 1,
             propose_at: Some(Instant::ZERO),
             prove_until: None,
@@ -175,19 +175,19 @@ impl Control {
                 token => self.on_arrival(context, token),
             }
         }
-        self.look_at_arrivals(context);
+        self.poll_arrivals(context);
         self.poll_state_writer(context);
         if self.member.poll_timeout().is_some_and(|at| at <= context.now.at) {
-            self.tell_member(context, Input::Timeout);
+            self.notify_member(context, Input::Timeout);
         }
         self.seeds.turn(context.now.at, context.node, self.member.needs_seeds());
-        self.propose_shut_out(context);
-        self.end_unproven(context);
+        self.propose_bans(context);
+        self.close_unproven_links(context);
         self.expire_calls(context.now.at);
     }
 
     /// Sends the latest cluster state to the cores that do not have it yet.
-    fn tell_cores(&mut self, context: &ControlContext<'_>) {
+    fn notify_cores(&mut self, context: &ControlContext<'_>) {
         let Some(cluster_state) = &self.cluster_state else { return };
         let node = context.node;
         self.stale_cores.retain(|core| {
@@ -199,14 +199,14 @@ impl Control {
     }
 
     /// Passes an input to the membership state machine and executes its outputs.
-    pub(super) fn tell_member(&mut self, context: &mut ControlContext<'_>, input: Input<'_>) {
+    pub(super) fn notify_member(&mut self, context: &mut ControlContext<'_>, input: Input<'_>) {
         self.member.handle(context.now, input);
         self.drain(context);
     }
 
     /// Logs a change in a member's reachability. Nodes outside the topology are logged when they
     /// join.
-    fn tell_change(&self, node: &Node, member: &swim::Member) {
+    fn log_member_state(&self, node: &Node, member: &swim::Member) {
         let known = self.member.state().and_then(|state| state.topology.member(member.id));
         let Some(name) = known.map(|known| &known.name) else {
             tracing::debug!(id = %member.id, state = ?member.state, "state change of a non-member node");
@@ -225,7 +225,7 @@ impl Control {
     /// Notifies the membership state machine once its state is durable.
     fn poll_state_writer(&mut self, context: &mut ControlContext<'_>) {
         if self.state_writer.take_done() {
-            self.tell_member(context, Input::Kept);
+            self.notify_member(context, Input::Persisted);
         }
     }
 
@@ -237,7 +237,7 @@ impl Control {
         found: Result<Vec<SocketAddr>, String>,
     ) {
         if let Some(addresses) = self.seeds.resolved(index, found) {
-            self.tell_member(context, Input::Seeds(addresses));
+            self.notify_member(context, Input::Seeds(addresses));
         }
     }
 
@@ -245,29 +245,29 @@ impl Control {
     fn drain(&mut self, context: &mut ControlContext<'_>) {
         while let Some(output) = self.member.poll_output() {
             match output {
-                MemberOutput::Keep(bytes) => self.state_writer.keep(context.node, bytes),
+                MemberOutput::Persist(bytes) => self.state_writer.keep(context.node, bytes),
                 MemberOutput::Datagram { to, bytes } => {
                     let sealed = self.seal.seal(&self.local, context.now.wall, &bytes);
                     self.datagrams.send(to, &sealed);
                 }
                 MemberOutput::Exchange { to, bytes } => {
-                    let link = context.links.dial(Target::anybody_at(to));
+                    let link = context.links.dial(Target::any_node_at(to));
                     context.links.push(link, Kind::Exchange, bytes);
                 }
-                MemberOutput::Ask(to, request) => {
-                    let link = context.links.dial(Target::anybody_at(to));
-                    let request = body::tagged(body::ASK, &request.encode());
-                    context.links.push(link, Kind::Agreement, request);
+                MemberOutput::PeerRequest(to, request) => {
+                    let link = context.links.dial(Target::any_node_at(to));
+                    let request = body::tagged(body::REQUEST, &request.encode());
+                    context.links.push(link, Kind::Consensus, request);
                 }
-                MemberOutput::Answer(via, answer) => {
+                MemberOutput::Response(via, answer) => {
                     let Some(link) = self.vias.remove(&via) else { continue };
-                    let answer = body::tagged(body::ANSWER, &answer.encode());
-                    context.links.push(link, Kind::Agreement, answer);
+                    let answer = body::tagged(body::REPLY, &answer.encode());
+                    context.links.push(link, Kind::Consensus, answer);
                 }
                 MemberOutput::Survey(via) => super::calls::survey(context.node, context.core, via),
                 MemberOutput::State(state) => self.on_state(context.node, state),
                 MemberOutput::Done(tag, result) => {
-                    if let Some(callback) = self.wishers.remove(&tag) {
+                    if let Some(callback) = self.callbacks.remove(&tag) {
                         callback(result);
                     }
                 }
@@ -277,7 +277,7 @@ impl Control {
                      from the other replicas, and rejoins read and consensus quorums key by key"
                 ),
                 MemberOutput::Changed(member) => {
-                    self.tell_change(context.node, &member);
+                    self.log_member_state(context.node, &member);
                     if self.member.needs_seeds() {
                         self.seeds.seek(context.now.at);
                     }
@@ -322,15 +322,15 @@ impl Control {
     }
 
     fn on_installed(&mut self, context: &ControlContext<'_>, topology: Arc<Topology>) {
-        for text in news(self.installed.as_deref(), &topology) {
+        for text in describe_changes(self.installed.as_deref(), &topology) {
             context.node.events().note(text);
         }
         tracing::debug!(epoch = topology.epoch, "topology");
         let moving = topology.moving_count();
         let before = self.moving_since.filter(|(_, count)| moving <= *count);
         match (self.moving_since, before, moving) {
-            (Some((since, count)), _, 0) => self.tell_move(context, since, count, false),
-            (None, _, 1..) => self.tell_move(context, context.now.at, moving, true),
+            (Some((since, count)), _, 0) => self.log_migration(context, since, count, false),
+            (None, _, 1..) => self.log_migration(context, context.now.at, moving, true),
             _ => {}
         }
         self.moving_since = (moving > 0).then_some(before.unwrap_or((context.now.at, moving)));
@@ -339,15 +339,21 @@ impl Control {
 
     /// Logs the start or completion of a slot migration. On completion, includes the bytes that
     /// this node fetched.
-    fn tell_move(&self, context: &ControlContext<'_>, since: Instant, count: u16, is_begun: bool) {
+    fn log_migration(
+        &self,
+        context: &ControlContext<'_>,
+        since: Instant,
+        count: u16,
+        is_start: bool,
+    ) {
         let took = context.now.at.saturating_since(since);
         let (handle, before) = (Handle::of_command(context.node), Arc::clone(&self.fetched_before));
-        context.tasks.spawn_quietly(Urgency::Background, async move {
+        context.tasks.spawn_detached(Priority::Background, async move {
             // Fails only when a core has stopped.
             let Ok(status) = Status::collect(&handle).await else { return };
-            let fetched = status.figures.comparisons.record_bytes;
+            let fetched = status.metrics.comparisons.record_bytes;
             let before = before.swap(fetched, Ordering::Relaxed);
-            let text = if is_begun {
+            let text = if is_start {
                 format!("migrating {count} of {SLOT_COUNT} slots")
             } else {
                 let took = Duration::from_millis(u64::try_from(took.as_millis()).unwrap_or(0));
@@ -362,7 +368,7 @@ impl Control {
 
     fn receive(&mut self, context: &mut ControlContext<'_>) {
         let mut buffer = [0; 2_048];
-        for _ in 0..TURN_COUNT_MAX {
+        for _ in 0..BATCH_COUNT_MAX {
             let Some((len, from)) = self.datagrams.receive(&mut buffer) else { break };
             let local = Arc::clone(&self.local);
             let arrival = Arrival { wall: context.now.wall, from };
@@ -372,7 +378,7 @@ impl Control {
             if matches!(sender, Sender::Proven(id) if context.links.is_revoked(id)) {
                 continue;
             }
-            self.tell_member(context, Input::Datagram { from, sender, bytes });
+            self.notify_member(context, Input::Datagram { from, sender, bytes });
         }
         let descriptor = Arc::clone(self.datagrams.descriptor());
         context.ring.watch(descriptor, Interest::Readable, DATAGRAMS);
@@ -390,9 +396,9 @@ impl Control {
         let peer = peer.ok_or("the peer has not identified itself")?;
         let is_proven = self.local.security.is_signing();
         let sender = if is_proven { Sender::Proven(peer) } else { Sender::Unproven };
-        self.tell_member(context, Input::HeardByLink(peer));
+        self.notify_member(context, Input::HeardByLink(peer));
         if kind == Kind::Exchange {
-            self.tell_member(context, Input::Exchange { sender, bytes: body });
+            self.notify_member(context, Input::Exchange { sender, bytes: body });
             return Ok(());
         }
         if kind == Kind::Command {
@@ -400,18 +406,18 @@ impl Control {
         }
         let malformed = "the peer sent a malformed topology message";
         let (tag, bytes) = body.split_first().ok_or(malformed)?;
-        if *tag == body::ANSWER {
+        if *tag == body::REPLY {
             let Some(target) = context.links.get(link).and_then(|link| link.target) else {
                 return Err("the peer sent an unexpected reply");
             };
-            let answer = Answer::decode(bytes).map_err(|_| malformed)?;
-            self.tell_member(context, Input::Answer(target.address, sender, answer));
+            let answer = Response::decode(bytes).map_err(|_| malformed)?;
+            self.notify_member(context, Input::Response(target.address, sender, answer));
         } else {
             let request = Request::decode(bytes).map_err(|_| malformed)?;
-            let via = Via(self.next_via);
+            let via = ReplyTo(self.next_via);
             self.next_via += 1;
             self.vias.insert(via, link);
-            self.tell_member(context, Input::Request(via, sender, request));
+            self.notify_member(context, Input::Request(via, sender, request));
         }
         Ok(())
     }
@@ -432,14 +438,14 @@ impl PeerHost {
         // Execute the outputs that were queued at startup.
         control.drain(&mut context);
         let result = work(control, &mut context);
-        control.tell_cores(&context);
+        control.notify_cores(&context);
         Some(result)
     }
 
     /// Called when all cores have stopped accepting writes and reported if they hold any data.
-    pub(crate) fn surveyed(&mut self, via: Via, survey: Survey) {
+    pub(crate) fn surveyed(&mut self, via: ReplyTo, survey: Survey) {
         self.with_control(|control, context| {
-            control.tell_member(context, Input::Surveyed(via, survey));
+            control.notify_member(context, Input::Surveyed(via, survey));
         });
     }
 
@@ -451,7 +457,7 @@ impl PeerHost {
     /// Called when a core has fetched all the data it was missing from its peers.
     pub(super) fn on_caught_up(&mut self, core: usize, core_count: usize) {
         self.with_control(|control, context| {
-            control.tell_member(context, Input::CaughtUp { core, core_count });
+            control.notify_member(context, Input::CaughtUp { core, core_count });
         });
     }
 
@@ -460,38 +466,38 @@ impl PeerHost {
         let cluster = self.state().node.cluster_node();
         let Some(store) = cluster.and_then(|cluster| cluster.lose_store(store)) else { return };
         self.with_control(|control, context| {
-            control.tell_member(context, Input::DataLossSuspected(store));
+            control.notify_member(context, Input::DataLossSuspected(store));
         });
     }
 
     /// Called when a core has finished fetching slots that are migrating to this node.
     pub(super) fn on_filled(&mut self, filled: Vec<Filled>) {
-        self.with_control(|control, context| control.tell_member(context, Input::Filled(filled)));
+        self.with_control(|control, context| control.notify_member(context, Input::Filled(filled)));
     }
 
     /// Called when a core has completed anti-entropy for a round of tombstone garbage collection.
     pub(super) fn on_settled(&mut self, core: usize, core_count: usize, settled: Settled) {
         self.with_control(|control, context| {
-            control.tell_member(context, Input::Settled { core, core_count, settled });
+            control.notify_member(context, Input::Settled { core, core_count, settled });
         });
     }
 
     /// Proposes a topology change. `callback` receives the outcome.
     pub(crate) fn change_request(&mut self, change: Change, callback: Callback) {
-        self.want(|tag| Input::ChangeRequest(tag, change), callback);
+        self.submit_change(|tag| Input::ChangeRequest(tag, change), callback);
     }
 
     /// As [`PeerHost::change_request`], even if acknowledged writes are lost by the change.
     pub(crate) fn request_with_loss(&mut self, change: Change, callback: Callback) {
-        self.want(|tag| Input::ChangeRequestWithLoss(tag, change), callback);
+        self.submit_change(|tag| Input::ChangeRequestWithLoss(tag, change), callback);
     }
 
-    fn want(&mut self, input: impl FnOnce(Tag) -> Input<'static>, callback: Callback) {
+    fn submit_change(&mut self, input: impl FnOnce(Tag) -> Input<'static>, callback: Callback) {
         self.with_control(|control, context| {
             let tag = Tag(control.next_tag);
             control.next_tag += 1;
-            control.wishers.insert(tag, callback);
-            control.tell_member(context, input(tag));
+            control.callbacks.insert(tag, callback);
+            control.notify_member(context, input(tag));
         });
     }
 
@@ -501,22 +507,22 @@ impl PeerHost {
     }
 
     /// Probes an address at which this node's own key was seen, to detect a duplicate node.
-    pub(super) fn ask_duplicate(&mut self, address: SocketAddr) {
+    pub(super) fn probe_duplicate(&mut self, address: SocketAddr) {
         self.with_control(|control, context| {
-            control.tell_member(context, Input::DuplicateIdentity(address));
+            control.notify_member(context, Input::DuplicateIdentity(address));
         });
     }
 
     /// Called when a member of a cluster connects while this node belongs to none.
-    pub(super) fn hear_of_cluster(&mut self, from: SocketAddr, epoch: Epoch) {
+    pub(super) fn on_cluster_discovered(&mut self, from: SocketAddr, epoch: Epoch) {
         self.with_control(|control, context| {
-            control.tell_member(context, Input::Heard(from, epoch));
+            control.notify_member(context, Input::Heard(from, epoch));
         });
     }
 
     /// Notifies the other members that this node is leaving.
     pub(crate) fn leave(&mut self) {
-        self.with_control(|control, context| control.tell_member(context, Input::Leave));
+        self.with_control(|control, context| control.notify_member(context, Input::Leave));
     }
 }
 

@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn identity_is_made_once_and_stays() {
+    fn identity_is_created_once_and_persists() {
         let place = tempfile::tempdir().unwrap();
         let directory = place.path().join("new").join("data");
         let identity = load_or_create(&directory).unwrap();
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_are_none_are_refused_and_kept() {
+    fn invalid_files_are_rejected_and_left_intact() {
         let place = tempfile::tempdir().unwrap();
         for text in ["", "abc", &"0".repeat(63), &"g".repeat(64)] {
             std::fs::write(key_path(place.path()), text).unwrap();

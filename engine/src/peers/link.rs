@@ -15,7 +15,7 @@ use gridkv_cluster::identity::Handshake;
 use gridkv_cluster::model::MemberId;
 use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::frame::{FrameReader, FrameWriter, Kind, Seal};
-use gridkv_cluster::wire::message::{self, Ask, Reply};
+use gridkv_cluster::wire::message::{self, PeerRequest, Reply};
 use gridkv_cluster::wire::preamble::CONTROL;
 use gridkv_cluster::{Instant, NodeId};
 use gridkv_core::replication::Place;
@@ -26,8 +26,8 @@ use super::peers::Traffic;
 use crate::runtime::sockets::tls::Secure;
 
 /// Initial and maximum backoff between connection attempts.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of bytes queued on a link. Further messages are dropped.
 pub(super) const WAITING_BYTES_MAX: usize = 64 << 20;
 
@@ -44,7 +44,7 @@ pub(crate) struct Target {
 impl Target {
     /// Targets the control core of whichever node is at `address`. Its messages are attributed to
     /// the identity it proves.
-    pub(super) const fn anybody_at(address: SocketAddr) -> Self {
+    pub(super) const fn any_node_at(address: SocketAddr) -> Self {
         Self { node: None, address, shard: CONTROL }
     }
 }
@@ -60,7 +60,7 @@ pub(super) enum LinkState {
     /// Waiting until this time to be dialled.
     Waiting(Instant),
     Connecting(Arc<OwnedFd>, Instant),
-    Shaking(ConnectionId, Box<Handshake>, Instant),
+    Handshaking(ConnectionId, Box<Handshake>, Instant),
     Open(ConnectionId),
 }
 
@@ -116,8 +116,8 @@ impl Link {
             reader: FrameReader::default(),
             writer: FrameWriter::default(),
             messages: Batches::of_messages(),
-            commands: Batches::of_bodies(body::ASK),
-            command_replies: Batches::of_bodies(body::ANSWER),
+            commands: Batches::of_bodies(body::REQUEST),
+            command_replies: Batches::of_bodies(body::REPLY),
             others: Vec::new(),
             last_of_handshake: None,
             seal_after_handshake: None,
@@ -132,7 +132,9 @@ impl Link {
 
     pub(super) fn connection(&self) -> Option<ConnectionId> {
         match self.state {
-            LinkState::Shaking(connection, ..) | LinkState::Open(connection) => Some(connection),
+            LinkState::Handshaking(connection, ..) | LinkState::Open(connection) => {
+                Some(connection)
+            }
             LinkState::Waiting(_) | LinkState::Connecting(..) => None,
         }
     }
@@ -154,9 +156,9 @@ impl Link {
     }
 
     /// Queues a request to a replica. Returns `false` if it is too large for a frame.
-    pub(super) fn push_ask(&mut self, ask: Ask, archive: &[u8]) -> bool {
+    pub(super) fn push_request(&mut self, ask: PeerRequest, archive: &[u8]) -> bool {
         let Some(frame) = self.messages.frame_for(archive.len()) else { return false };
-        message::push_ask(ask, archive, frame);
+        message::push_request(ask, archive, frame);
         self.traffic.messages_out += 1;
         true
     }
@@ -182,7 +184,7 @@ impl Link {
         match self.state {
             LinkState::Waiting(at)
             | LinkState::Connecting(_, at)
-            | LinkState::Shaking(_, _, at) => Some(at),
+            | LinkState::Handshaking(_, _, at) => Some(at),
             LinkState::Open(_) => None,
         }
     }
@@ -190,14 +192,14 @@ impl Link {
     /// Resets a failed link and discards all queued data. A dialled link is redialled after a
     /// backoff.
     pub(super) fn fail(&mut self, now: Instant) {
-        let pause = PAUSE_MIN * (1 << self.failures.min(5));
+        let pause = BACKOFF_MIN * (1 << self.failures.min(5));
         self.failures += 1;
-        self.state = LinkState::Waiting(now + pause.min(PAUSE_MAX));
+        self.state = LinkState::Waiting(now + pause.min(BACKOFF_MAX));
         self.reader = FrameReader::default();
         self.writer = FrameWriter::default();
         self.messages = Batches::of_messages();
-        self.commands = Batches::of_bodies(body::ASK);
-        self.command_replies = Batches::of_bodies(body::ANSWER);
+        self.commands = Batches::of_bodies(body::REQUEST);
+        self.command_replies = Batches::of_bodies(body::REPLY);
         self.others.clear();
         self.last_of_handshake = None;
         self.seal_after_handshake = None;
@@ -248,9 +250,9 @@ impl Link {
     }
 
     /// Returns the final output of a failed handshake, which carries the reason for the rejection.
-    pub(super) fn take_last_words(&mut self) -> Vec<u8> {
+    pub(super) fn take_rejection(&mut self) -> Vec<u8> {
         let mut out = Vec::new();
-        if matches!(self.state, LinkState::Shaking(..)) {
+        if matches!(self.state, LinkState::Handshaking(..)) {
             self.write_handshake(0, &mut out);
         }
         out

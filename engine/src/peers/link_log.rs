@@ -10,18 +10,18 @@ use super::link::Link;
 
 /// A problem with a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Trouble {
+enum Problem {
     Unreachable,
     Refused,
 }
 
 /// Maximum number of remembered problems. Further problems are not logged.
-const TOLD_COUNT_MAX: usize = 256;
+const LOGGED_COUNT_MAX: usize = 256;
 
 /// The peer problems that have been logged and are not yet resolved.
 #[derive(Debug, Default)]
 pub(super) struct LinkLog {
-    told: BTreeSet<(SocketAddr, Trouble)>,
+    logged: BTreeSet<(SocketAddr, Problem)>,
     /// The latest problem with a dialled peer, until a connection to it succeeds.
     latest: Option<(SocketAddr, String)>,
 }
@@ -33,9 +33,9 @@ impl LinkLog {
         self.latest = Some((target.address, why.to_owned()));
         // A shard link is redialled promptly and its first failure may be just a restart. Control
         // links are discarded on failure, so they have no failure count.
-        let is_news = link.failures > 0 || target.shard == CONTROL && !link.is_open();
-        let is_news = is_news && !is_nowhere(target.address);
-        if is_news && self.note(target.address, Trouble::Unreachable) {
+        let should_log = link.failures > 0 || target.shard == CONTROL && !link.is_open();
+        let should_log = should_log && !is_nowhere(target.address);
+        if should_log && self.note(target.address, Problem::Unreachable) {
             tracing::warn!(address = %target.address, why, "peer is unreachable");
         }
     }
@@ -45,7 +45,7 @@ impl LinkLog {
         // Accepted connections come from ephemeral ports, so only the IP address is used.
         let address =
             link.target.map_or_else(|| SocketAddr::new(link.address.ip(), 0), |it| it.address);
-        if !self.note(address, Trouble::Refused) {
+        if !self.note(address, Problem::Refused) {
             return;
         }
         if let Some(target) = link.target {
@@ -58,7 +58,7 @@ impl LinkLog {
 
     /// Called when a handshake has succeeded.
     pub(super) fn forget(&mut self, address: SocketAddr) {
-        self.told.retain(|(it, _)| *it != address);
+        self.logged.retain(|(it, _)| *it != address);
         self.latest.take_if(|(it, _)| *it == address);
     }
 
@@ -68,7 +68,7 @@ impl LinkLog {
     }
 
     /// Records a problem. Returns true if it should be logged.
-    fn note(&mut self, address: SocketAddr, what: Trouble) -> bool {
-        self.told.len() < TOLD_COUNT_MAX && self.told.insert((address, what))
+    fn note(&mut self, address: SocketAddr, what: Problem) -> bool {
+        self.logged.len() < LOGGED_COUNT_MAX && self.logged.insert((address, what))
     }
 }

@@ -24,7 +24,7 @@ use gridkv_cluster::model::MemberId;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::topology::Epoch;
 use gridkv_cluster::wire::frame::{BODY_BYTES_MAX, Kind, Seal};
-use gridkv_cluster::wire::message::{self, Ask, DecodeError, Message, Reply, ReplyKind};
+use gridkv_cluster::wire::message::{self, DecodeError, Message, PeerRequest, Reply, ReplyKind};
 use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
 use gridkv_cluster::{Instant, NodeId, ShardRange, Token, WallTime};
 use gridkv_core::replication::Place;
@@ -33,12 +33,12 @@ use gridkv_net::ring::{ConnectionId, DataRing};
 
 use super::link::{Link, LinkState, Target, WAITING_BYTES_MAX};
 use super::link_log::LinkLog;
-use super::peers::{Figures, Traffic, rules};
+use super::peers::{ClusterMetrics, Traffic, rules};
 use super::transport::Carrier;
 use crate::runtime::sockets::strangers::UnidentifiedPeers;
 
 /// Time allowed for sending the rejection reason to a peer before closing.
-const LAST_WORDS: Duration = Duration::from_millis(100);
+const REJECTION_LINGER: Duration = Duration::from_millis(100);
 
 /// Maximum size of a frame between control cores, in bytes. Larger frames are dropped.
 const OTHER_BYTES_MAX: usize = BODY_BYTES_MAX - 64;
@@ -78,7 +78,7 @@ pub(crate) struct Links {
     /// Banned nodes.
     revoked: BTreeSet<MemberId>,
     /// Keys revoked through this node.
-    pub(super) shut_out: BTreeSet<PublicKey>,
+    pub(super) ban: BTreeSet<PublicKey>,
     link_log: LinkLog,
     /// An address where this node's own key was seen.
     pub(super) duplicate_at: Option<SocketAddr>,
@@ -117,7 +117,7 @@ impl Links {
             stores: BTreeMap::new(),
             stores_heard: BTreeMap::new(),
             revoked: BTreeSet::new(),
-            shut_out: BTreeSet::new(),
+            ban: BTreeSet::new(),
             link_log: LinkLog::default(),
             duplicate_at: None,
             heard: None,
@@ -146,7 +146,7 @@ impl Links {
         self.lost_traffic.retain(|node, _| is_member(node));
         self.revoked =
             cluster_state.topology.revoked.iter().map(|key| PublicKey(*key).id()).collect();
-        self.revoked.extend(self.shut_out.iter().map(PublicKey::id));
+        self.revoked.extend(self.ban.iter().map(PublicKey::id));
         self.cut_revoked();
         let address_of = |node| cluster_state.topology.by_node(node).map(|member| member.address);
         let is_gone =
@@ -167,8 +167,8 @@ impl Links {
     }
 
     /// Bans a key on this core, regardless of the committed topology.
-    pub(super) fn shut_out(&mut self, key: PublicKey) {
-        self.shut_out.insert(key);
+    pub(super) fn ban(&mut self, key: PublicKey) {
+        self.ban.insert(key);
         self.revoked.insert(key.id());
         self.cut_revoked();
     }
@@ -209,14 +209,14 @@ impl Links {
         self.carrier.tls.is_some()
     }
 
-    /// Adds the link counters to `figures`.
-    pub(super) fn count(&self, figures: &mut Figures) {
-        figures.bytes_in += self.bytes_in;
-        figures.bytes_out += self.bytes_out;
-        figures.frames_in += self.frames_in;
-        figures.frames_out += self.frames_out;
-        figures.refused += self.refused + self.unauthenticated.turned_away_count();
-        figures.turned_away += self.unauthenticated.turned_away_count();
+    /// Adds the link counters to `metrics`.
+    pub(super) fn count(&self, metrics: &mut ClusterMetrics) {
+        metrics.bytes_in += self.bytes_in;
+        metrics.bytes_out += self.bytes_out;
+        metrics.frames_in += self.frames_in;
+        metrics.frames_out += self.frames_out;
+        metrics.refused += self.refused + self.unauthenticated.evicted_count();
+        metrics.evicted += self.unauthenticated.evicted_count();
     }
 
     /// Allocates a ring token for a link.
@@ -286,14 +286,14 @@ impl Links {
     }
 
     /// Queues a request on the link to a peer's shard. Returns `false` if it will not arrive.
-    pub(super) fn send(&mut self, to: Place, ask: Ask, archive: &[u8]) -> bool {
+    pub(super) fn send(&mut self, to: Place, ask: PeerRequest, archive: &[u8]) -> bool {
         let id = self.dial(to.into());
         let link = self.links.get_mut(&id).expect("the link exists");
         if link.is_failing() || link.waiting_bytes() > WAITING_BYTES_MAX {
             return false;
         }
         let was_empty = link.waiting_bytes() == 0;
-        let is_taken = link.push_ask(ask, archive);
+        let is_taken = link.push_request(ask, archive);
         if was_empty && is_taken {
             self.queue.push(id);
         }
@@ -320,7 +320,7 @@ impl Links {
     pub(super) fn refuse_all(&mut self, id: LinkId, body: &[u8]) -> Result<(), DecodeError> {
         let kind = ReplyKind::Refused { epoch: 0, reason: message::Reason::Epoch };
         for message in message::read(body) {
-            if let Message::Ask(Ask { request: request @ 1.., .. }, _) = message? {
+            if let Message::PeerRequest(PeerRequest { request: request @ 1.., .. }, _) = message? {
                 self.reply(id, Reply::new(request, kind), &[]);
             }
         }
@@ -403,7 +403,7 @@ impl Links {
     /// Dials the links that are due and abandons connection attempts that have timed out.
     pub(super) fn run_timers(&mut self, ring: &mut DataRing, now: Instant) -> Vec<Change> {
         let mut changes = Vec::new();
-        self.turn_out_late(ring, now);
+        self.evict_expired(ring, now);
         self.closing.retain(|(connection, at)| {
             if *at <= now {
                 ring.close(*connection);
@@ -430,11 +430,11 @@ impl Links {
             let link = self.links.get(&id).expect("the link exists");
             if matches!(link.state, LinkState::Waiting(_)) {
                 if let Err(error) = self.connect(ring, id, now) {
-                    self.tell_failure(id, &error.to_string());
+                    self.log_failure(id, &error.to_string());
                     changes.extend(self.lose(ring, id, now));
                 }
             } else {
-                self.tell_failure(id, "connection timed out");
+                self.log_failure(id, "connection timed out");
                 changes.extend(self.lose(ring, id, now));
             }
         }
@@ -471,7 +471,7 @@ impl Links {
         let socket = match self.carrier.finish_dial(socket, preamble) {
             Ok(socket) => socket,
             Err(error) => {
-                self.tell_failure(id, &error.to_string());
+                self.log_failure(id, &error.to_string());
                 return self.lose(ring, id, now);
             }
         };
@@ -481,7 +481,7 @@ impl Links {
             Handshake::initiate(&self.local, self.hello, random(), target.shard);
         let link = self.links.get_mut(&id).expect("the link exists");
         let until = now + self.carrier.connect_timeout;
-        link.state = LinkState::Shaking(connection, Box::new(handshake), until);
+        link.state = LinkState::Handshaking(connection, Box::new(handshake), until);
         link.proven_key = proven_key;
         link.secure = self.carrier.tls.as_ref().map(|tls| Box::new(tls.dial()));
         link.others.insert(0, (Kind::Handshake, first));
@@ -502,7 +502,7 @@ impl Links {
     ) -> Result<Option<Change>, String> {
         let local = Arc::clone(&self.local);
         let Some(link) = self.links.get_mut(&id) else { return Ok(None) };
-        let LinkState::Shaking(connection, handshake, _) = &mut link.state else {
+        let LinkState::Handshaking(connection, handshake, _) = &mut link.state else {
             return Err("the peer repeated its handshake".to_owned());
         };
         let connection = *connection;
@@ -600,12 +600,12 @@ impl Links {
         let node = self.node_of(id);
         let link = self.links.get_mut(&id)?;
         let node = node.or_else(|| link.target?.node);
-        let last = link.take_last_words();
+        let last = link.take_rejection();
         match link.connection() {
             Some(connection) if !last.is_empty() && !ring.is_sending(connection) => {
                 self.by_slot[connection.slot()] = None;
                 ring.send(connection, link.seal(last));
-                self.closing.push((connection, now + LAST_WORDS));
+                self.closing.push((connection, now + REJECTION_LINGER));
             }
             _ => close(ring, link, id),
         }
@@ -634,14 +634,14 @@ impl Links {
     }
 
     /// Logs why a peer is unreachable.
-    pub(super) fn tell_failure(&mut self, id: LinkId, why: &str) {
+    pub(super) fn log_failure(&mut self, id: LinkId, why: &str) {
         if let Some(link) = self.links.get(&id) {
             self.link_log.on_failure(link, why);
         }
     }
 
     /// Logs why a handshake failed.
-    pub(super) fn tell_refusal(&mut self, id: LinkId, why: &str) {
+    pub(super) fn log_refusal(&mut self, id: LinkId, why: &str) {
         if let Some(link) = self.links.get(&id) {
             self.link_log.on_refusal(link, why);
         }
@@ -677,7 +677,9 @@ impl Links {
 pub(super) fn close(ring: &mut DataRing, link: &Link, id: LinkId) {
     match &link.state {
         LinkState::Connecting(..) => ring.unwatch(id.0),
-        LinkState::Shaking(connection, ..) | LinkState::Open(connection) => ring.close(*connection),
+        LinkState::Handshaking(connection, ..) | LinkState::Open(connection) => {
+            ring.close(*connection)
+        }
         LinkState::Waiting(_) => {}
     }
 }

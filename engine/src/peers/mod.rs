@@ -16,10 +16,10 @@
 //!   persists Paxos promises before they are sent
 //! - [`pubsub`]: published messages, and invalidations for client-side caches
 //! - [`redis_view`]: the cluster as presented to Redis clients
-//! - [`changes`]: topology changes requested by operators; [`shut_out`]: banned keys
+//! - [`changes`]: topology changes requested by operators; [`ban`]: banned keys
 //! - [`spans`]: exports traced operations to the log and to OpenTelemetry
 //! - [`calls`]: other RPCs between nodes; [`reports`]: status reports from members
-//! - [`story`]: human-readable descriptions of topology changes
+//! - [`topology_log`]: human-readable descriptions of topology changes
 //!
 //! # Invariants
 //!
@@ -28,6 +28,7 @@
 
 mod arrivals;
 pub(crate) mod backup;
+mod ban;
 mod batches;
 mod calls;
 pub(crate) mod changes;
@@ -48,12 +49,11 @@ pub(crate) mod reports;
 pub(crate) mod scan;
 mod seeds;
 mod shared;
-mod shut_out;
 mod spans;
 pub(crate) mod start;
 mod state_writer;
 pub(crate) mod status;
-mod story;
+mod topology_log;
 pub(crate) mod traffic;
 mod transport;
 pub(crate) mod trust;
@@ -115,8 +115,8 @@ impl Cluster {
 
     /// Returns true if the announcer has work to do.
     #[inline]
-    pub(crate) fn has_news(&self, directory: &Directory) -> bool {
-        self.announcer.as_ref().is_some_and(|it| self.has_answers || it.has_news(directory))
+    pub(crate) fn has_changes(&self, directory: &Directory) -> bool {
+        self.announcer.as_ref().is_some_and(|it| self.has_answers || it.has_changes(directory))
     }
 
     /// Returns the time of the next timer.

@@ -9,7 +9,7 @@ use gridkv_core::replication::ReplicationSetup;
 use gridkv_storage::KeyRange;
 
 use super::host::PeerHost;
-use super::redis_view::Copies;
+use super::redis_view::ReplicaCounts;
 use super::start::ClusterNode;
 use super::status::{MemberStatus, Status, why_no_member};
 use super::{backup, calls, control, scan};
@@ -20,12 +20,12 @@ use crate::runtime::mailbox::{Message, Port};
 use crate::runtime::node::{CONTROL_CORE, Node};
 use crate::runtime::plugin::{Cluster, Pending, ScanStep};
 use crate::runtime::shutdown::is_full;
-use crate::runtime::startup::LOOK;
+use crate::runtime::startup::POLL_INTERVAL;
 use crate::runtime::state::CoreState;
 
 /// Time allowed for the other members to learn that the node is stopping, and to receive the
 /// replies to their earlier requests.
-const HEARD_AFTER: Duration = Duration::from_millis(250);
+const LEAVE_GRACE: Duration = Duration::from_millis(250);
 
 pub(crate) struct Operations;
 
@@ -37,7 +37,7 @@ impl Cluster for Operations {
     fn members<'a>(&self, handle: &'a Handle) -> Pending<'a, Result<Vec<ClusterMember>, Error>> {
         Box::pin(async {
             let members = Status::collect(handle).await?.members.into_iter();
-            let tell = |it: MemberStatus| ClusterMember {
+            let start_draining = |it: MemberStatus| ClusterMember {
                 name: it.id,
                 address: it.address,
                 clients: it.clients,
@@ -46,7 +46,7 @@ impl Cluster for Operations {
                 share: it.share,
                 is_self: it.is_self,
             };
-            Ok(members.map(tell).collect())
+            Ok(members.map(start_draining).collect())
         })
     }
 
@@ -61,7 +61,11 @@ impl Cluster for Operations {
     ) -> Pending<'a, Result<Vec<String>, Error>> {
         Box::pin(async move {
             let status = Status::collect(handle).await?;
-            Ok(if is_serving { degradations(handle.node(), &status) } else { absent(&status) })
+            Ok(if is_serving {
+                degradations(handle.node(), &status)
+            } else {
+                unreachable_members(&status)
+            })
         })
     }
 
@@ -93,7 +97,7 @@ impl Cluster for Operations {
         name: &dyn Fn() -> String,
         is_over: &dyn Fn() -> bool,
     ) -> Result<(), String> {
-        backup::begin_snapshots_in_turn(handle, name, is_over)
+        backup::start_staggered_snapshots(handle, name, is_over)
     }
 
     /// Transfers this node's role as proposer to other nodes and notifies the members that it is
@@ -105,22 +109,22 @@ impl Cluster for Operations {
         let mut stale_cores: Vec<&Port> = node.ports.iter().filter(|_| is_accompanied).collect();
         while !stale_cores.is_empty() && Instant::now() < deadline {
             stale_cores.retain(|port| {
-                let tell = |state: &mut CoreState| {
+                let start_draining = |state: &mut CoreState| {
                     state
                         .core
                         .replication
                         .iter_mut()
                         .for_each(|replication| replication.set_draining(true));
                 };
-                is_full(&port.try_post(Message::Call(Box::new(tell))))
+                is_full(&port.try_post(Message::Call(Box::new(start_draining))))
             });
-            sleep(LOOK);
+            sleep(POLL_INTERVAL);
         }
         while !control::try_post(node, PeerHost::leave) && Instant::now() < deadline {
-            sleep(LOOK);
+            sleep(POLL_INTERVAL);
         }
         if is_accompanied {
-            sleep(HEARD_AFTER);
+            sleep(LEAVE_GRACE);
         }
     }
 
@@ -135,26 +139,26 @@ impl Cluster for Operations {
 
 /// Returns the cluster problems that degrade the node without making it unready.
 fn degradations(node: &Node, status: &Status) -> Vec<String> {
-    let mut lacks = absent(status);
+    let mut problems = unreachable_members(status);
     let quorums = node.config.cluster.quorums();
     let copies = status.leaders.as_ref().map(|leaders| leaders.copies(quorums));
-    if let Some(Copies { least, wanted, are_same, is_last }) = copies
+    if let Some(ReplicaCounts { least, wanted, are_same, is_last }) = copies
         && least < wanted
     {
         let keys = if are_same { "every key has" } else { "some keys have" };
-        lacks.push(format!("{keys} {least} of {wanted} replicas"));
+        problems.push(format!("{keys} {least} of {wanted} replicas"));
         if is_last {
-            lacks.push("one more loss stops writes".to_owned());
+            problems.push("one more loss stops writes".to_owned());
         }
     }
     for (name, report) in node.reports().latest() {
-        lacks.extend(report.troubles.iter().map(|trouble| format!("{name}: {trouble}")));
+        problems.extend(report.troubles.iter().map(|trouble| format!("{name}: {trouble}")));
     }
-    lacks
+    problems
 }
 
 /// Returns one line for each dead or suspected member.
-fn absent(status: &Status) -> Vec<String> {
+fn unreachable_members(status: &Status) -> Vec<String> {
     let of_member = |member: &MemberStatus| {
         let since = member.silent_seconds.map_or_else(String::new, |seconds| {
             format!(" for {}", humantime::format_duration(Duration::from_secs(seconds)))

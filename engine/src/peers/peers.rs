@@ -33,7 +33,7 @@ impl AddAssign for Traffic {
 
 /// Metrics of the links between this node and one member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct PeerFigures {
+pub(crate) struct PeerMetrics {
     pub(crate) traffic: Traffic,
     /// Number of open links.
     pub(crate) link_count: u64,
@@ -43,7 +43,7 @@ pub(crate) struct PeerFigures {
     pub(crate) round_trip: Option<Duration>,
 }
 
-impl AddAssign for PeerFigures {
+impl AddAssign for PeerMetrics {
     fn add_assign(&mut self, other: Self) {
         self.traffic += other.traffic;
         self.link_count += other.link_count;
@@ -54,18 +54,18 @@ impl AddAssign for PeerFigures {
 
 impl Links {
     /// Returns the metrics of this core's links, by member.
-    pub(super) fn figures(&self, ring: &mut DataRing) -> BTreeMap<NodeId, PeerFigures> {
+    pub(super) fn metrics(&self, ring: &mut DataRing) -> BTreeMap<NodeId, PeerMetrics> {
         let lost = self.lost_traffic.iter().map(|(node, traffic)| {
-            (*node, PeerFigures { traffic: *traffic, ..PeerFigures::default() })
+            (*node, PeerMetrics { traffic: *traffic, ..PeerMetrics::default() })
         });
-        let mut all: BTreeMap<NodeId, PeerFigures> = lost.collect();
+        let mut all: BTreeMap<NodeId, PeerMetrics> = lost.collect();
         for (id, link) in self.iter() {
             let Some(node) = self.node_of(id).or_else(|| link.target?.node) else { continue };
             let connection = link.connection();
             let socket = connection.and_then(|it| ring.socket(it));
             let round_trip = socket.and_then(|it| self.carrier.streams.round_trip(it));
             let unsent = connection.map_or(0, |it| ring.unsent_bytes(it));
-            *all.entry(node).or_default() += PeerFigures {
+            *all.entry(node).or_default() += PeerMetrics {
                 traffic: link.traffic,
                 link_count: link.is_open().into(),
                 queued_bytes: (link.waiting_bytes() + unsent) as u64,
@@ -78,7 +78,7 @@ impl Links {
 
 /// Cluster counters, summed over all cores.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Figures {
+pub(crate) struct ClusterMetrics {
     pub(crate) replication: Stats,
     pub(crate) op_count: u64,
     pub(crate) promise_count: u64,
@@ -89,16 +89,16 @@ pub(crate) struct Figures {
     pub(crate) frames_out: u64,
     pub(crate) refused: u64,
     /// Connections evicted before they authenticated.
-    pub(crate) turned_away: u64,
+    pub(crate) evicted: u64,
     pub(crate) swim: swim::Stats,
-    pub(crate) handed_over: u64,
+    pub(crate) forwarded_count: u64,
     pub(crate) local_health: u32,
     pub(crate) datagrams_refused: u64,
     pub(crate) comparisons: anti_entropy::Stats,
 }
 
 /// Maximum number of unauthenticated connections per step, in total and per address.
-const STRANGER_COUNT_MAX: usize = 256;
+const UNAUTHENTICATED_COUNT_MAX: usize = 256;
 const COUNT_PER_ADDRESS: usize = 128;
 /// Time allowed for the first bytes when slots are scarce. A peer sends them as soon as it has
 /// connected.
@@ -106,7 +106,7 @@ const SILENCE_MAX: Duration = Duration::from_millis(300);
 /// Returns the limits for unauthenticated peers, with `patience` as the timeout of each step.
 pub(super) const fn rules(patience: Duration) -> Rules {
     Rules {
-        count_max: STRANGER_COUNT_MAX,
+        count_max: UNAUTHENTICATED_COUNT_MAX,
         count_per_address: COUNT_PER_ADDRESS,
         silence_max: SILENCE_MAX,
         patience,

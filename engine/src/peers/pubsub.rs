@@ -41,8 +41,9 @@ fn link_to(links: &mut Links, core: &Core, to: NodeId) -> Option<LinkId> {
 
 /// Queues a control message or a batch of invalidations. Returns `false` if it will not arrive.
 fn send(links: &mut Links, core: &Core, to: NodeId, message: &PeerMessage) -> bool {
-    let has_room = |link: &mut Link| !link.is_failing() && link.waiting_bytes() <= LINK_BYTES_MAX;
-    let id = link_to(links, core, to).filter(|id| links.get(*id).is_some_and(has_room));
+    let has_capacity =
+        |link: &mut Link| !link.is_failing() && link.waiting_bytes() <= LINK_BYTES_MAX;
+    let id = link_to(links, core, to).filter(|id| links.get(*id).is_some_and(has_capacity));
     id.map(|id| links.push(id, Kind::PubSub, message.encode())).is_some()
 }
 
@@ -88,7 +89,7 @@ impl PeerHost {
             }
         }
         if let Some(announcer) = announcer
-            && (std::mem::take(has_answers) || routing.is_due || announcer.has_news(directory))
+            && (std::mem::take(has_answers) || routing.is_due || announcer.has_changes(directory))
         {
             let others = |state: &ClusterState| {
                 state.alive.iter().copied().filter(|it| Some(*it) != state.own).collect()

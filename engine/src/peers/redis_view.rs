@@ -26,7 +26,7 @@ use crate::runtime::node::CONTROL_CORE;
 
 /// The number of reachable replicas per key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Copies {
+pub(crate) struct ReplicaCounts {
     /// The lowest count of any key.
     pub(crate) least: usize,
     pub(crate) wanted: usize,
@@ -95,7 +95,7 @@ impl Leaders {
     }
 
     /// Counts the reachable replicas and checks if one more failure can be tolerated.
-    pub(crate) fn copies(&self, quorums: Quorums) -> Copies {
+    pub(crate) fn copies(&self, quorums: Quorums) -> ReplicaCounts {
         let wanted = usize::from(self.topology.replica_count);
         let (mut least, mut most, mut is_last) = (usize::MAX, 0, false);
         for (from, _) in self.runs() {
@@ -108,7 +108,7 @@ impl Leaders {
                 !quorums.are_met(set, self.copies_min, is_left)
             });
         }
-        Copies { least, wanted, are_same: least == most, is_last }
+        ReplicaCounts { least, wanted, are_same: least == most, is_last }
     }
 
     /// Returns this node's share of a cluster-wide key count. The shares of all leaders add up to
@@ -354,13 +354,13 @@ mod tests {
     /// Returns the view of `own` in a cluster of `count` members with two replicas per key. Members
     /// in `silent` accept no clients.
     fn leaders(count: u16, own: u16, heard: &[u16], silent: &[u16]) -> Leaders {
-        let newcomer = |number| {
+        let joining = |number| {
             let clients = member(number).clients.filter(|_| !silent.contains(&number));
             Member { clients, ..member(number) }
         };
-        let mut topology = Topology::first(7, [7; 16], 2, newcomer(1));
+        let mut topology = Topology::first(7, [7; 16], 2, joining(1));
         for number in 2..=count {
-            let change = Change::Join(newcomer(number));
+            let change = Change::Join(joining(number));
             topology = topology.after(&change).expect("it can join").expect("it is new");
         }
         let cluster_state = ClusterState {
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_count_add_up_whoever_is_there() {
+    fn key_count_shares_add_up() {
         for (count, heard) in [(1, &[1][..]), (3, &[1, 2, 3]), (5, &[1, 2, 3, 4, 5]), (5, &[2, 5])]
         {
             for keys in [0, 1, 2, 16_383, 1_000_003, u64::MAX / 2] {
@@ -389,13 +389,13 @@ mod tests {
     }
 
     #[test]
-    fn copies_that_do_not_answer_are_missed() {
+    fn unreachable_replicas_are_not_counted() {
         // New members do not hold replicas yet.
         let copies =
             |count, heard: &[u16]| leaders(count, 1, heard, &[]).copies(Quorums::default());
-        let one = Copies { least: 1, wanted: 2, are_same: true, is_last: true };
+        let one = ReplicaCounts { least: 1, wanted: 2, are_same: true, is_last: true };
         assert_eq!((copies(1, &[1]), copies(3, &[1, 2, 3])), (one, one));
-        assert_eq!(copies(3, &[2, 3]), Copies { least: 0, is_last: false, ..one });
+        assert_eq!(copies(3, &[2, 3]), ReplicaCounts { least: 0, is_last: false, ..one });
     }
 
     /// A slot's leader is its first replica that is reachable and accepts clients.

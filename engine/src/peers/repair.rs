@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use gridkv_cluster::anti_entropy::Obstacle;
 use gridkv_cluster::wire::VERSION_REPAIR;
-use gridkv_cluster::wire::call::{Call, CallAnswer};
+use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_core::error::Error;
 use serde::Serialize;
@@ -32,7 +32,7 @@ pub(crate) async fn repair(handle: &Handle, id: u64) -> Result<RepairStatus, Err
             vec!["is unreachable".to_owned()]
         } else if !is_own && member.version < VERSION_REPAIR {
             vec!["runs an older protocol; run `gridkv repair` there".to_owned()]
-        } else if let Ok(CallAnswer::Repair(pending, problems)) =
+        } else if let Ok(CallReply::Repair(pending, problems)) =
             super::calls::call(handle, member.node(), Call::Repair(id)).await
         {
             status.pending = status.pending.saturating_add(pending);
@@ -46,7 +46,7 @@ pub(crate) async fn repair(handle: &Handle, id: u64) -> Result<RepairStatus, Err
 }
 
 /// Starts or polls this node's part of the repair `id`.
-pub(super) async fn repair_here(handle: &Handle, id: u64) -> Result<CallAnswer, Error> {
+pub(super) async fn repair_here(handle: &Handle, id: u64) -> Result<CallReply, Error> {
     let topology = handle.cluster_state().await?.topology;
     let repair = move |host: &mut PeerHost| {
         let now = host.state().instant();
@@ -58,7 +58,7 @@ pub(super) async fn repair_here(handle: &Handle, id: u64) -> Result<CallAnswer, 
         .filter_map(|(peer, obstacle)| Some(describe(*obstacle, &topology.by_node(*peer)?.name)))
         .collect();
     let pending = cores.iter().map(|core| core.pending_count as u64).sum();
-    Ok(CallAnswer::Repair(pending, problems.into_iter().collect()))
+    Ok(CallReply::Repair(pending, problems.into_iter().collect()))
 }
 
 fn describe(obstacle: Obstacle, peer: &str) -> String {

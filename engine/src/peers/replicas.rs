@@ -17,14 +17,14 @@ pub(crate) enum Undelivered {
 impl PeerHost {
     /// Handles link events and due replication work until none is left. Returns true if there was
     /// any.
-    pub(crate) fn turn_cluster(&mut self) -> bool {
+    pub(crate) fn poll_cluster(&mut self) -> bool {
         if !self.state().is_replicated() {
             return false;
         }
         let now = self.state().time();
-        let mut has_work = self.turn_links(now);
+        let mut has_work = self.poll_links(now);
         // Clients that receive replies may issue more requests.
-        while self.tell_machine(now, |replication, shards| replication.turn(now, shards))
+        while self.drive_replication(now, |replication, shards| replication.turn(now, shards))
             == Some(true)
         {
             has_work = true;
@@ -35,14 +35,14 @@ impl PeerHost {
         has_work
     }
 
-    /// Runs `tell` on the replication state machine and executes its outputs. Returns `None` if the
+    /// Runs `step` on the replication state machine and executes its outputs. Returns `None` if the
     /// core has no such machine.
-    pub(super) fn tell_machine<T>(
+    pub(super) fn drive_replication<T>(
         &mut self,
         now: Now,
-        tell: impl FnOnce(&mut Replication, &mut Shards) -> T,
+        step: impl FnOnce(&mut Replication, &mut Shards) -> T,
     ) -> Option<T> {
-        let result = self.parts().0.core.replicate(tell);
+        let result = self.parts().0.core.replicate(step);
         self.drain(now);
         result
     }
@@ -52,7 +52,7 @@ impl PeerHost {
     pub(crate) fn perform(&mut self, output: ReplicationOutput) -> Option<Undelivered> {
         let cluster = self.cluster_mut();
         match output {
-            ReplicationOutput::Ask { to, ask, mutation } => {
+            ReplicationOutput::PeerRequest { to, ask, mutation } => {
                 let is_sent = cluster.links.send(to, ask, &mutation);
                 return (!is_sent).then_some(Undelivered::To(to.node));
             }
@@ -60,7 +60,7 @@ impl PeerHost {
                 let is_sent = cluster.links.send_command(to, &entry);
                 return (!is_sent).then_some(Undelivered::Command(id));
             }
-            ReplicationOutput::Answer { link, reply, record } => {
+            ReplicationOutput::Response { link, reply, record } => {
                 cluster.links.reply(link, reply, record.as_deref().unwrap_or_default());
             }
             ReplicationOutput::CommandReply { link, entry } => {
@@ -73,9 +73,10 @@ impl PeerHost {
             }
             ReplicationOutput::Settled(settled) => {
                 let (core, core_count) = (self.state().id, self.state().node.ports.len());
-                let told = move |control: &mut Self| control.on_settled(core, core_count, settled);
+                let notify =
+                    move |control: &mut Self| control.on_settled(core, core_count, settled);
                 // If the mailbox is full, the output is emitted again later.
-                let _ = control::try_post(&self.state().node, told);
+                let _ = control::try_post(&self.state().node, notify);
             }
             ReplicationOutput::DataLossSuspected(store) => {
                 // If the mailbox is full, the output is emitted again later.
@@ -83,18 +84,18 @@ impl PeerHost {
                     core.on_data_loss_suspected(store);
                 });
             }
-            ReplicationOutput::CaughtUp { unsure_count } => {
-                if unsure_count > 0 {
+            ReplicationOutput::CaughtUp { unverified_count } => {
+                if unverified_count > 0 {
                     tracing::warn!(
-                        parts = unsure_count,
+                        parts = unverified_count,
                         "no replica of these key ranges is known to have all acknowledged \
                          writes; writes that none of them has are lost"
                     );
                 }
                 let (core, core_count) = (self.state().id, self.state().node.ports.len());
                 // If the mailbox is full, the output is emitted again later.
-                let told = move |control: &mut Self| control.on_caught_up(core, core_count);
-                let _ = control::try_post(&self.state().node, told);
+                let notify = move |control: &mut Self| control.on_caught_up(core, core_count);
+                let _ = control::try_post(&self.state().node, notify);
             }
         }
         None

@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::wire::VERSION_REPORTS;
-use gridkv_cluster::wire::call::{Call, CallAnswer, Report};
+use gridkv_cluster::wire::call::{Call, CallReply, Report};
 use gridkv_core::error::Error;
 use gridkv_core::shard::Shard;
 
@@ -16,7 +16,7 @@ use crate::api::handle::Handle;
 use crate::telemetry::metrics::Totals;
 
 /// Age at which a report expires.
-const KNOWN_FOR: Duration = Duration::from_secs(30);
+const REPORT_TTL: Duration = Duration::from_secs(30);
 /// Time limit for one round of polling all members.
 const ROUND_MAX: Duration = Duration::from_secs(2);
 
@@ -37,13 +37,13 @@ impl Reports {
     /// Returns the reports that have not expired.
     pub(crate) fn latest(&self) -> Vec<(String, Report)> {
         let reports = self.others.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_new = |(_, (at, _)): &(&String, &(Instant, Report))| at.elapsed() < KNOWN_FOR;
+        let is_new = |(_, (at, _)): &(&String, &(Instant, Report))| at.elapsed() < REPORT_TTL;
         reports.iter().filter(is_new).map(|(name, (_, it))| (name.clone(), it.clone())).collect()
     }
 }
 
 /// Requests a report from every reachable member.
-pub(crate) async fn ask_others(handle: &Handle) -> Result<(), Error> {
+pub(crate) async fn poll_reports(handle: &Handle) -> Result<(), Error> {
     let cluster_state = handle.cluster_state().await?;
     let begun = Instant::now();
     let others =
@@ -54,7 +54,7 @@ pub(crate) async fn ask_others(handle: &Handle) -> Result<(), Error> {
         if begun.elapsed() > ROUND_MAX {
             break;
         }
-        if let Ok(CallAnswer::Report(report)) =
+        if let Ok(CallReply::Report(report)) =
             super::calls::call(handle, member.node(), Call::Report).await
         {
             reports.insert(member.name.clone(), (Instant::now(), report));
@@ -84,7 +84,7 @@ pub(crate) async fn report(handle: &Handle) -> Result<Report, Error> {
         troubles.push("a write-ahead log has failed; restart the node".to_owned());
     }
     troubles.extend(cores.iter().find_map(|(_, full)| *full).map(str::to_owned));
-    troubles.extend(handle.node().snapshots.upload_trouble());
+    troubles.extend(handle.node().snapshots.upload_problem());
     let totals = Totals::collect(handle).await?;
     let free_bytes = handle.node().snapshots.free_bytes();
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "approximate")]

@@ -3,10 +3,10 @@
 use gridkv_cluster::Token;
 use gridkv_cluster::replication::Why;
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::wire::call::{Call, CallAnswer};
+use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_core::error::Error;
-use gridkv_core::walk::WalkStep;
+use gridkv_core::walk::ScanStep;
 use gridkv_core::walk::replicated::{Candidate, ReplicatedStep};
 use gridkv_storage::KeyRange;
 
@@ -20,7 +20,7 @@ pub(crate) async fn step(
     from: Token,
     budget: usize,
     leaders: Option<&Leaders>,
-) -> Result<WalkStep<Token>, Error> {
+) -> Result<ScanStep<Token>, Error> {
     let quorums = handle.node().config.cluster.quorums();
     let is_led = |token| leaders.is_none_or(|leaders| leaders.is_own(token));
     let step =
@@ -34,7 +34,7 @@ pub(super) async fn step_range(
     handle: &Handle,
     range: &KeyRange,
     budget: usize,
-) -> Result<Option<WalkStep<Vec<u8>>>, Error> {
+) -> Result<Option<ScanStep<Vec<u8>>>, Error> {
     let quorums = handle.node().config.cluster.quorums();
     let step =
         ask(handle, |state| ReplicatedStep::by_key(state, quorums, range.clone(), budget)).await?;
@@ -87,7 +87,7 @@ pub(crate) async fn key_count(handle: &Handle) -> Result<u64, Error> {
     let cluster_state = handle.cluster_state().await?;
     let (mut copies, mut shares) = (0, 0.0);
     for node in &cluster_state.alive {
-        if let Ok(CallAnswer::Count(count)) = super::calls::call(handle, *node, Call::Count).await {
+        if let Ok(CallReply::Count(count)) = super::calls::call(handle, *node, Call::Count).await {
             copies += count;
             shares += cluster_state.placement.share(*node);
         }
@@ -108,7 +108,7 @@ pub(crate) async fn is_empty(handle: &Handle) -> Result<bool, Error> {
         return Ok(false);
     }
     for node in &cluster_state.alive {
-        if super::calls::call(handle, *node, Call::Count).await != Ok(CallAnswer::Count(0)) {
+        if super::calls::call(handle, *node, Call::Count).await != Ok(CallReply::Count(0)) {
             return Ok(false);
         }
     }

@@ -17,8 +17,8 @@ use super::control;
 use crate::runtime::node::Node;
 
 /// Resolution intervals while the node is searching for peers, and after it has found some.
-const PAUSE_SEEKING: Duration = Duration::from_secs(1);
-const PAUSE_FOUND: Duration = Duration::from_secs(30);
+const INTERVAL_SEEKING: Duration = Duration::from_secs(1);
+const INTERVAL_FOUND: Duration = Duration::from_secs(30);
 /// Maximum number of addresses tried per name.
 const ADDRESS_COUNT_MAX: usize = 32;
 
@@ -29,7 +29,7 @@ struct Seed {
     /// Wakes the resolver thread, if the seed is a host name.
     resolver: Option<Sender<()>>,
     /// True if the resolution failure has been logged.
-    is_told: bool,
+    is_logged: bool,
 }
 
 pub(super) struct Seeds {
@@ -44,7 +44,7 @@ impl Seeds {
             endpoint: endpoint.clone(),
             addresses: endpoint.address().into_iter().collect(),
             resolver: None,
-            is_told: false,
+            is_logged: false,
         });
         let seeds: Vec<Seed> = seeds.collect();
         let has_name = seeds.iter().any(|seed| seed.endpoint.address().is_none());
@@ -61,11 +61,11 @@ impl Seeds {
     }
 
     /// Starts resolving the host names if that is due. The results are posted to the control core.
-    pub(super) fn turn(&mut self, now: Instant, node: &Arc<Node>, is_seeking: bool) {
+    pub(super) fn turn(&mut self, now: Instant, node: &Arc<Node>, needs_contact: bool) {
         if self.due_at.is_none_or(|due_at| now < due_at) {
             return;
         }
-        self.due_at = Some(now + if is_seeking { PAUSE_SEEKING } else { PAUSE_FOUND });
+        self.due_at = Some(now + if needs_contact { INTERVAL_SEEKING } else { INTERVAL_FOUND });
         for (index, seed) in self.seeds.iter_mut().enumerate() {
             if seed.endpoint.address().is_some() {
                 continue;
@@ -79,7 +79,7 @@ impl Seeds {
 
     /// Brings the next resolution forward to the interval used while searching for peers.
     pub(super) fn seek(&mut self, now: Instant) {
-        self.due_at = self.due_at.map(|due_at| due_at.min(now + PAUSE_SEEKING));
+        self.due_at = self.due_at.map(|due_at| due_at.min(now + INTERVAL_SEEKING));
     }
 
     /// Stores the resolved addresses of a name. If they changed, returns the addresses of all
@@ -94,14 +94,14 @@ impl Seeds {
             Ok(addresses) if !addresses.is_empty() => addresses,
             found => {
                 // Keep using the previous addresses.
-                if !std::mem::replace(&mut seed.is_told, true) {
+                if !std::mem::replace(&mut seed.is_logged, true) {
                     let why = found.err().unwrap_or_else(|| "it has no address".to_owned());
                     tracing::warn!(seed = %seed.endpoint, why, "cannot resolve seed host name");
                 }
                 return None;
             }
         };
-        seed.is_told = false;
+        seed.is_logged = false;
         // A DNS server may return them in a different order each time.
         addresses.sort_unstable();
         addresses.dedup();

@@ -10,14 +10,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use gridkv_cluster::identity::{Hello, Identity, Local};
 use gridkv_cluster::swim::{self, Swim};
 use gridkv_cluster::topology::Member;
-use gridkv_cluster::topology::agreement::{self, Agreement, Forming, Own};
+use gridkv_cluster::topology::consensus::{self, Consensus, Forming, Own};
 use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::{Instant, Now, TokenKey, WallTime, member};
 use gridkv_core::replication;
 use gridkv_net::ring::DataRing;
 use gridkv_net::transport::{Datagrams, Registry};
 use gridkv_storage::directory::{Directory, TOPOLOGY};
-use gridkv_storage::disk::is_no_room;
+use gridkv_storage::disk::is_out_of_space;
 use gridkv_storage::{Durability, Eviction, Retention};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -25,9 +25,9 @@ use super::control::{Control, ControlSetup};
 use super::links::{Links, random};
 use super::seeds::{Seeds, resolve};
 use super::transport::Carrier;
-use super::{Cluster, coordinator_config, identity_files, shut_out, state_writer, trust};
+use super::{Cluster, ban, coordinator_config, identity_files, state_writer, trust};
 use crate::config::{ClusterConfig, Config};
-use crate::error::{OpenError, wrong};
+use crate::error::{OpenError, invalid_option};
 use crate::runtime::node::CONTROL_CORE;
 
 /// This file exists while the node may have acknowledged writes that are not on disk. Finding it at
@@ -91,15 +91,15 @@ impl ClusterNode {
         check(config)?;
         let address = announced(options, bind)?;
         let identity = identity_files::load_or_create(path)
-            .map_err(|error| wrong("data", &error.to_string()))?;
+            .map_err(|error| invalid_option("data", &error.to_string()))?;
         let security = trust::security(config, &identity, path)?;
         let local = Local { identity, security, cluster: options.name.clone() };
-        local.check().map_err(|error| wrong("cluster_name", &error.to_string()))?;
+        local.check().map_err(|error| invalid_option("cluster_name", &error.to_string()))?;
         // An in-memory store gets a new ID at each start.
         let store = match config.is_on_disk().then(|| count_losses(path)) {
             Some(Ok(losses)) => identity_files::first_store(directory.id()).wrapping_add(losses),
             // The loss is recorded at a later start. Until then, each start uses a new store ID.
-            Some(Err(error)) if is_no_room(&error) => number(&random()),
+            Some(Err(error)) if is_out_of_space(&error) => number(&random()),
             Some(Err(source)) => {
                 return Err(OpenError::Data { path: path.display().to_string(), source });
             }
@@ -139,9 +139,9 @@ impl ClusterNode {
     }
 
     /// Returns the cluster's token secret, if the node has been a member before.
-    pub(crate) fn kept_token_secret(&self) -> Option<[u8; TokenKey::BYTES]> {
+    pub(crate) fn persisted_token_secret(&self) -> Option<[u8; TokenKey::BYTES]> {
         // An invalid file is reported later, when the consensus state is loaded from it.
-        agreement::kept_token_secret(&std::fs::read(&self.file).ok()?)
+        consensus::persisted_token_secret(&std::fs::read(&self.file).ok()?)
     }
 
     /// Records that the node acknowledges writes before they are on disk, so that the next start
@@ -236,10 +236,10 @@ impl ClusterNode {
         let peer_waiting = Arc::clone(carrier.streams.peer_waiting());
         let mut cluster =
             Cluster::new(core, Links::new(Arc::clone(&self.local), self.hello, carrier));
-        for key in shut_out::load(self.directory())
-            .map_err(|error| wrong("data", &format!("cannot read the revoked keys: {error}")))?
-        {
-            cluster.links.shut_out(key);
+        for key in ban::load(self.directory()).map_err(|error| {
+            invalid_option("data", &format!("cannot read the revoked keys: {error}"))
+        })? {
+            cluster.links.ban(key);
         }
         if core == CONTROL_CORE {
             cluster.control = Some(Box::new(self.control(&config.cluster, peer_waiting, ring)?));
@@ -285,8 +285,8 @@ impl ClusterNode {
             member: self.member.clone(),
             seeds: seeds.addresses(),
             forming: match (options.bootstrap, options.join.is_empty()) {
-                (true, true) => Forming::AtOnce,
-                (true, false) | (false, true) => Forming::Unheard,
+                (true, true) => Forming::Immediately,
+                (true, false) | (false, true) => Forming::AfterListening,
                 (false, false) => Forming::Never,
             },
             replica_count: options.replica_count,
@@ -302,27 +302,27 @@ impl ClusterNode {
                 return Err(OpenError::Data { path: self.file.display().to_string(), source });
             }
         };
-        if let Some(spoken) = kept.as_deref().and_then(agreement::kept_version)
+        if let Some(spoken) = kept.as_deref().and_then(consensus::persisted_version)
             && spoken > options.protocol
         {
             let problem = format!("the cluster already uses version {spoken} and cannot downgrade");
-            return Err(wrong("protocol", &problem));
+            return Err(invalid_option("protocol", &problem));
         }
         let cluster_id = number(&random()).max(1);
         let seed = number(&random());
-        let agreement = Agreement::new(own, kept.as_deref(), cluster_id, seed, Instant::ZERO)
+        let consensus = Consensus::new(own, kept.as_deref(), cluster_id, seed, Instant::ZERO)
             .map_err(|_| {
                 let path = self.file.display();
                 let problem =
                     "is damaged or from another version; restore it, or join as a new node";
-                wrong("data", &format!("{path} {problem}"))
+                invalid_option("data", &format!("{path} {problem}"))
             })?;
         let now = Now::new(Instant::ZERO, crate::runtime::clock::wall_time());
         let parts = ControlSetup {
             member: member::Member::new(
                 now,
                 swim,
-                agreement,
+                consensus,
                 member::Config { evict_after: options.evict_after },
             ),
             local: Arc::clone(&self.local),
@@ -395,7 +395,7 @@ pub(crate) fn check_alone(config: &Config) -> Result<(), OpenError> {
         ("cluster_announce", options.announce.is_some()),
     ];
     let given = given.into_iter().find(|(_, is_given)| *is_given);
-    given.map_or(Ok(()), |(option, _)| Err(wrong(option, problem)))
+    given.map_or(Ok(()), |(option, _)| Err(invalid_option(option, problem)))
 }
 
 /// Returns the address advertised to other nodes. Blocks if a host name must be resolved.
@@ -404,11 +404,11 @@ fn announced(options: &ClusterConfig, bind: SocketAddr) -> Result<SocketAddr, Op
         if bind.ip().to_canonical().is_unspecified() {
             let problem = "other nodes cannot connect to a wildcard address; specify a reachable one \
                            here or in `cluster_announce`";
-            return Err(wrong("cluster", problem));
+            return Err(invalid_option("cluster", problem));
         }
         return Ok(bind);
     };
-    let unresolved = |why: &str| wrong("cluster_announce", &format!("{endpoint}: {why}"));
+    let unresolved = |why: &str| invalid_option("cluster_announce", &format!("{endpoint}: {why}"));
     let found = resolve(endpoint).map_err(|error| unresolved(&error.to_string()))?;
     let found = found.into_iter().filter(|it| !it.ip().to_canonical().is_unspecified());
     let found: Vec<SocketAddr> = found.collect();
@@ -431,13 +431,13 @@ fn check(config: &Config) -> Result<(), OpenError> {
     let options = &config.cluster;
     if options.has_read_leases && options.request_timeout <= options.clock_drift_max {
         let problem = "a write may wait up to `max_clock_drift` for a lease, so `request_timeout` must be longer";
-        return Err(wrong("read_leases", problem));
+        return Err(invalid_option("read_leases", problem));
     }
     if config.announce.is_some()
         && config.listen.iter().all(|it| it.tcp().is_none())
         && config.tls.address.is_none()
     {
-        return Err(wrong("announce", "needs `listen`: this node accepts no clients"));
+        return Err(invalid_option("announce", "needs `listen`: this node accepts no clients"));
     }
     if config.eviction != Eviction::Refuse {
         let is_cache = config.retention == Retention::Cache;
@@ -445,13 +445,13 @@ fn check(config: &Config) -> Result<(), OpenError> {
             if is_cache { ("storage", "a cache") } else { ("eviction", config.eviction.name()) };
         let problem =
             format!("{what} evicts keys that replicas would restore; use a standalone node");
-        return Err(wrong(option, &problem));
+        return Err(invalid_option(option, &problem));
     }
     if options.probe_timeout * 2 > options.probe_interval {
-        return Err(wrong("probe_timeout", "must be at most half of `probe_interval`"));
+        return Err(invalid_option("probe_timeout", "must be at most half of `probe_interval`"));
     }
     if options.exchange_interval < options.probe_interval {
-        return Err(wrong("exchange_interval", "must be at least `probe_interval`"));
+        return Err(invalid_option("exchange_interval", "must be at least `probe_interval`"));
     }
     for (option, quorum) in [
         ("min_copies", options.copies_min),
@@ -459,7 +459,7 @@ fn check(config: &Config) -> Result<(), OpenError> {
         ("read_quorum", options.read_quorum),
     ] {
         if quorum.is_some_and(|quorum| quorum > options.replica_count) {
-            return Err(wrong(option, "must be at most `replicas`"));
+            return Err(invalid_option(option, "must be at most `replicas`"));
         }
     }
     let majority = options.replica_count / 2 + 1;
@@ -468,7 +468,7 @@ fn check(config: &Config) -> Result<(), OpenError> {
     if write + read <= options.replica_count {
         let problem = "plus `read_quorum` must be greater than `replicas`, \
                        or quorum reads miss acknowledged writes; use consistency level `one` for weaker reads";
-        return Err(wrong("write_quorum", problem));
+        return Err(invalid_option("write_quorum", problem));
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use gridkv_storage::disk::is_no_room;
+use gridkv_storage::disk::is_out_of_space;
 use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with};
 
 use super::control;
@@ -114,11 +114,11 @@ fn run(file: &Path, work: &Receiver<Vec<u8>>, state: &AtomicU8, node: &Weak<Node
 /// Writes the file and returns the resulting state, or `None` if the node stops first. Retries
 /// while the disk is full, which is safe because no promise is sent before it is durable.
 fn write(file: &Path, bytes: &[u8], work: &Receiver<Vec<u8>>) -> Option<u8> {
-    let mut is_told = false;
+    let mut is_logged = false;
     loop {
         match write_durably(file, bytes) {
-            Err(error) if is_no_room(&error) => {
-                if !std::mem::replace(&mut is_told, true) {
+            Err(error) if is_out_of_space(&error) => {
+                if !std::mem::replace(&mut is_logged, true) {
                     let file = file.display();
                     tracing::error!(%file, "the disk is full; this node cannot take part in topology changes");
                 }

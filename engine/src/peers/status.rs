@@ -15,7 +15,7 @@ use gridkv_core::error::Error;
 use serde::Serialize;
 
 use super::host::PeerHost;
-use super::peers::{Figures, PeerFigures, Traffic};
+use super::peers::{ClusterMetrics, PeerMetrics, Traffic};
 use super::redis_view::Leaders;
 use crate::api::handle::Handle;
 use crate::runtime::node::CONTROL_CORE;
@@ -129,7 +129,7 @@ pub(crate) struct Status {
     /// Members that will leave once their data has migrated.
     pub(crate) leaving: Vec<String>,
     #[serde(skip)]
-    pub(crate) figures: Figures,
+    pub(crate) metrics: ClusterMetrics,
     /// The leader of each slot, once there is a topology.
     #[serde(skip)]
     pub(crate) leaders: Option<Leaders>,
@@ -141,10 +141,10 @@ struct CoreStatus {
     lags: Vec<(NodeId, u64, u64)>,
     skews: Vec<(NodeId, i64)>,
     compared: BTreeMap<NodeId, Compared>,
-    peers: BTreeMap<NodeId, PeerFigures>,
+    peers: BTreeMap<NodeId, PeerMetrics>,
     lacking: usize,
     now: Instant,
-    figures: Figures,
+    metrics: ClusterMetrics,
 }
 
 /// The status of the control core.
@@ -158,7 +158,7 @@ struct ControlStatus {
     silent: BTreeMap<u64, u64>,
     moving_since: Option<(u64, u16)>,
     own: u64,
-    figures: Figures,
+    metrics: ClusterMetrics,
 }
 
 impl Status {
@@ -167,9 +167,9 @@ impl Status {
         let control = handle.on_core(CONTROL_CORE, control_status).await?;
         let node = handle.node();
         let name = node.cluster_node().map_or("", |cluster| cluster.name());
-        let mut figures = Figures::default();
+        let mut metrics = ClusterMetrics::default();
         for core in &cores {
-            figures.add(&core.figures);
+            metrics.add(&core.metrics);
         }
         let mut status = Self {
             node: name.to_owned(),
@@ -188,13 +188,13 @@ impl Status {
             moving: 0,
             moving_since: None,
             leaving: Vec::new(),
-            figures,
+            metrics,
             leaders: None,
         };
         let Some(control) = control else { return Ok(status) };
         status.standing = if control.is_listening { "forming" } else { "joining" };
         status.refused.clone_from(&control.refused);
-        status.figures.add(&control.figures);
+        status.metrics.add(&control.metrics);
         let mut skews = BTreeMap::new();
         for (node, skew) in cores.iter().flat_map(|core| &core.skews) {
             skews.insert(*node, *skew);
@@ -234,7 +234,7 @@ impl Status {
             control.members.iter().map(|member| (member.id.0, member)).collect();
         if let Some(cluster_state) = &control.cluster_state {
             let standing = match cluster_state.replica_state {
-                ReplicaState::Serving | ReplicaState::Doubtful => "serving",
+                ReplicaState::Serving | ReplicaState::Verifying => "serving",
                 ReplicaState::Frozen => "frozen",
                 ReplicaState::Empty => "empty",
                 ReplicaState::Behind => "behind",
@@ -324,12 +324,12 @@ impl Status {
 
 /// Aggregates the link metrics of all cores, by member.
 fn peers_of(cores: &[CoreStatus], cluster_state: &ClusterState) -> Vec<PeerStatus> {
-    let mut all = BTreeMap::<NodeId, PeerFigures>::new();
-    for (node, figures) in cores.iter().flat_map(|core| &core.peers) {
-        *all.entry(*node).or_default() += *figures;
+    let mut all = BTreeMap::<NodeId, PeerMetrics>::new();
+    for (node, metrics) in cores.iter().flat_map(|core| &core.peers) {
+        *all.entry(*node).or_default() += *metrics;
     }
-    let status = |(node, figures): (NodeId, PeerFigures)| {
-        let PeerFigures { traffic, link_count, queued_bytes, round_trip } = figures;
+    let status = |(node, metrics): (NodeId, PeerMetrics)| {
+        let PeerMetrics { traffic, link_count, queued_bytes, round_trip } = metrics;
         let micros = |it: Duration| u64::try_from(it.as_micros()).unwrap_or(u64::MAX);
         let round_trip_us = round_trip.map(micros);
         let id = cluster_state.topology.by_node(node)?.name.clone();
@@ -362,9 +362,9 @@ fn core_status(host: &mut PeerHost) -> CoreStatus {
     });
     let shards: Vec<ShardStatus> = shards.collect();
     let mut status = CoreStatus {
-        figures: Figures {
+        metrics: ClusterMetrics {
             promise_count: shards.iter().map(|shard| shard.promises as u64).sum(),
-            ..Figures::default()
+            ..ClusterMetrics::default()
         },
         shards,
         lags: Vec::new(),
@@ -387,14 +387,14 @@ fn core_status(host: &mut PeerHost) -> CoreStatus {
     status.compared = replication.compared(status.now);
     let (whole_count, count) = replication.whole_count();
     status.lacking = if replication.is_behind() { count - whole_count } else { 0 };
-    let figures = &mut status.figures;
-    figures.replication = coordinator.stats();
-    figures.op_count = coordinator.op_count() as u64;
-    figures.lost_count = coordinator.lost_count();
-    figures.handed_over = replication.handed_count();
-    figures.comparisons = replication.comparison_stats();
-    cluster.links.count(figures);
-    status.peers = cluster.links.figures(ring);
+    let metrics = &mut status.metrics;
+    metrics.replication = coordinator.stats();
+    metrics.op_count = coordinator.op_count() as u64;
+    metrics.lost_count = coordinator.lost_count();
+    metrics.forwarded_count = replication.forwarded_count();
+    metrics.comparisons = replication.comparison_stats();
+    cluster.links.count(metrics);
+    status.peers = cluster.links.metrics(ring);
     status
 }
 
@@ -421,13 +421,13 @@ fn control_status(host: &mut PeerHost) -> Option<ControlStatus> {
         silent: control.member.silent().map(|(id, since)| (id.0, seconds(since))).collect(),
         moving_since: control.moving_since.map(|(since, count)| (seconds(since), count)),
         own,
-        figures: Figures {
+        metrics: ClusterMetrics {
             swim: *control.member.swim().stats(),
             local_health: control.member.swim().local_health(),
-            refused: control.arrivals.refused_count + control.arrivals.turned_away_count(),
-            turned_away: control.arrivals.turned_away_count(),
+            refused: control.arrivals.refused_count + control.arrivals.evicted_count(),
+            evicted: control.arrivals.evicted_count(),
             datagrams_refused: datagrams.refused() + impostors,
-            ..Figures::default()
+            ..ClusterMetrics::default()
         },
     })
 }
@@ -450,7 +450,7 @@ pub(crate) fn why_no_member(host: &mut PeerHost) -> Option<String> {
     })
 }
 
-impl Figures {
+impl ClusterMetrics {
     fn add(&mut self, other: &Self) {
         self.replication.add(&other.replication);
         self.op_count += other.op_count;
@@ -461,9 +461,9 @@ impl Figures {
         self.frames_in += other.frames_in;
         self.frames_out += other.frames_out;
         self.refused += other.refused;
-        self.handed_over += other.handed_over;
+        self.forwarded_count += other.forwarded_count;
         self.datagrams_refused += other.datagrams_refused;
-        self.turned_away += other.turned_away;
+        self.evicted += other.evicted;
         self.comparisons.add(&other.comparisons);
         if other.swim != swim::Stats::default() {
             self.swim = other.swim;
@@ -481,19 +481,19 @@ impl Status {
         // Exclude nodes that were replaced or have not joined yet.
         let members = || self.members.iter().filter(|it| it.node != 0);
         let count = |state: &str| members().filter(|it| it.state == state).count() as u64;
-        let (figures, stats) = (&self.figures, &self.figures.replication);
+        let (metrics, stats) = (&self.metrics, &self.metrics.replication);
         let skew = self.members.iter().filter_map(|it| it.clock_skew_ms).map(i64::unsigned_abs);
         let lag = self.lag.iter().map(|lag| lag.writes);
         let uncompared = self.compared.iter().filter(|it| it.compared < it.parts).count() as u64;
-        let comparisons = &figures.comparisons;
+        let comparisons = &metrics.comparisons;
         vec![
             ("epoch", "gauge", "Topology epoch.", self.epoch),
             ("protocol_version", "gauge", "Peer protocol version in use.", self.protocol.into()),
             ("members_alive", "gauge", "Reachable members.", count("alive")),
             ("members_suspect", "gauge", "Suspected members.", count("suspect")),
             ("members_dead", "gauge", "Unreachable members.", count("dead")),
-            ("operations", "gauge", "Replicated operations in flight.", figures.op_count),
-            ("promises", "gauge", "Per-key Paxos promises held.", figures.promise_count),
+            ("operations", "gauge", "Replicated operations in flight.", metrics.op_count),
+            ("promises", "gauge", "Per-key Paxos promises held.", metrics.promise_count),
             ("lag_writes", "gauge", "Largest lag of a peer, in writes.", lag.max().unwrap_or(0)),
             ("uncompared", "gauge", "Members awaiting their first anti-entropy.", uncompared),
             ("moving_slots", "gauge", "Slots being migrated.", u64::from(self.moving)),
@@ -502,30 +502,30 @@ impl Status {
             ("fetched_total", "counter", "Records fetched by anti-entropy.", comparisons.records),
             ("fetched_bytes_total", "counter", "Record bytes fetched.", comparisons.record_bytes),
             ("clock_skew_ms", "gauge", "Largest clock skew of a member.", skew.max().unwrap_or(0)),
-            ("local_health", "gauge", "SWIM health; 0 is best.", u64::from(figures.local_health)),
+            ("local_health", "gauge", "SWIM health; 0 is best.", u64::from(metrics.local_health)),
             ("begun_total", "counter", "Replicated operations started.", stats.begun),
             ("not_applied_total", "counter", "Operations rejected.", stats.not_applied),
             ("unknown_total", "counter", "Operations with an unknown outcome.", stats.unknown),
             ("repairs_total", "counter", "Stale replicas fixed by read repair.", stats.repairs),
             ("caught_up_total", "counter", "Writes resent to lagging peers.", stats.caught_up),
-            ("lost_writes_total", "counter", "Writes dropped from catch-up.", figures.lost_count),
+            ("lost_writes_total", "counter", "Writes dropped from catch-up.", metrics.lost_count),
             ("rounds_total", "counter", "Consensus rounds.", stats.rounds),
             ("changes_total", "counter", "Read-modify-write operations.", stats.changes),
-            ("handed_over_total", "counter", "Commands forwarded.", figures.handed_over),
+            ("handed_over_total", "counter", "Commands forwarded.", metrics.forwarded_count),
             ("retries_total", "counter", "Consensus retries.", stats.retries),
             ("lease_reads_total", "counter", "Reads under a lease.", stats.lease_reads),
             ("long_reads_total", "counter", "Reads that took two rounds.", stats.long_reads),
-            ("link_bytes_in_total", "counter", "Bytes received from peers.", figures.bytes_in),
-            ("link_bytes_out_total", "counter", "Bytes sent to peers.", figures.bytes_out),
-            ("link_frames_in_total", "counter", "Frames from peers.", figures.frames_in),
-            ("link_frames_out_total", "counter", "Frames to peers.", figures.frames_out),
-            ("links_refused_total", "counter", "Connections refused.", figures.refused),
-            ("strangers_turned_away_total", "counter", "Evicted before auth.", figures.turned_away),
-            ("datagrams_refused_total", "counter", "Datagrams refused.", figures.datagrams_refused),
-            ("probes_total", "counter", "SWIM probes sent.", figures.swim.probe_count),
-            ("probes_failed_total", "counter", "Failed probes.", figures.swim.failed_probe_count),
-            ("suspicions_total", "counter", "Suspicions raised.", figures.swim.suspicion_count),
-            ("refutations_total", "counter", "Suspicions refuted.", figures.swim.refutation_count),
+            ("link_bytes_in_total", "counter", "Bytes received from peers.", metrics.bytes_in),
+            ("link_bytes_out_total", "counter", "Bytes sent to peers.", metrics.bytes_out),
+            ("link_frames_in_total", "counter", "Frames from peers.", metrics.frames_in),
+            ("link_frames_out_total", "counter", "Frames to peers.", metrics.frames_out),
+            ("links_refused_total", "counter", "Connections refused.", metrics.refused),
+            ("strangers_turned_away_total", "counter", "Evicted before auth.", metrics.evicted),
+            ("datagrams_refused_total", "counter", "Datagrams refused.", metrics.datagrams_refused),
+            ("probes_total", "counter", "SWIM probes sent.", metrics.swim.probe_count),
+            ("probes_failed_total", "counter", "Failed probes.", metrics.swim.failed_probe_count),
+            ("suspicions_total", "counter", "Suspicions raised.", metrics.swim.suspicion_count),
+            ("refutations_total", "counter", "Suspicions refuted.", metrics.swim.refutation_count),
         ]
     }
 }

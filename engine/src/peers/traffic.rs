@@ -27,7 +27,7 @@ impl PeerHost {
     }
 
     /// Handles link events and timers. Returns true if there were any events.
-    pub(super) fn turn_links(&mut self, now: Now) -> bool {
+    pub(super) fn poll_links(&mut self, now: Now) -> bool {
         let events = std::mem::take(&mut self.cluster_mut().events);
         let ready = std::mem::take(&mut self.cluster_mut().ready);
         let has_work = !events.is_empty() || !ready.is_empty();
@@ -45,12 +45,12 @@ impl PeerHost {
         if let Some(address) = self.links().0.duplicate_at.take() {
             // If the mailbox is full, the message is dropped and the duplicate is detected again
             // later.
-            let ask = host::message(move |host| host.ask_duplicate(address));
+            let ask = host::message(move |host| host.probe_duplicate(address));
             let _ = self.state().node.ports[CONTROL_CORE].try_post(ask);
         }
         if let Some((address, epoch)) = self.links().0.heard.take() {
             // As above: the peer reconnects.
-            let hear = host::message(move |host| host.hear_of_cluster(address, epoch));
+            let hear = host::message(move |host| host.on_cluster_discovered(address, epoch));
             let _ = self.state().node.ports[CONTROL_CORE].try_post(hear);
         }
         for token in &ready {
@@ -82,25 +82,25 @@ impl PeerHost {
             }
             Some(Change::Lost(None)) => {}
             Some(Change::Lost(Some(node))) => {
-                self.tell_machine(now, |replication, shards| {
+                self.drive_replication(now, |replication, shards| {
                     replication.on_lost(now, shards, node);
                 });
             }
         }
-        self.tell_failing(now);
+        self.report_failing_links(now);
     }
 
     /// Notifies the replication state machine of the unreachable peers.
-    fn tell_failing(&mut self, now: Now) {
+    fn report_failing_links(&mut self, now: Now) {
         let (unopened, failing) = self.links().0.unopened();
-        self.tell_machine(now, |replication, shards| {
+        self.drive_replication(now, |replication, shards| {
             replication.on_links(now, shards, failing, unopened);
         });
     }
 
     fn lose_link(&mut self, now: Now, id: LinkId, why: &str) {
         let (links, ring) = self.links();
-        links.tell_failure(id, why);
+        links.log_failure(id, why);
         let change = links.lose(ring, id, now.at);
         self.on_change(now, change);
     }
@@ -133,7 +133,7 @@ impl PeerHost {
             // explains the mismatch.
             let is_encrypted = links.is_encrypted();
             let why = preamble.and_then(|it| it.difference(is_encrypted)).unwrap_or(why);
-            links.tell_refusal(id, &why);
+            links.log_refusal(id, &why);
             let change = links.lose(ring, id, now.at);
             self.on_change(now, change);
         } else if let Some(link) = links.get(id) {
@@ -186,7 +186,7 @@ impl PeerHost {
                     return refused.map(|()| 0).map_err(|error| error.to_string());
                 };
                 let remote = WallTime::from_millis(frame.wall_ms);
-                let read = self.tell_machine(now, |replication, shards| {
+                let read = self.drive_replication(now, |replication, shards| {
                     replication.on_heard(now, node, remote);
                     replication.on_messages(now, shards, node, id, frame.body)
                 });
@@ -204,18 +204,19 @@ impl PeerHost {
             Kind::Command if !links.is_control(id) => {
                 let node = links.node_of(id).ok_or("the peer is not a member")?;
                 let body = body()?;
-                let read = self.tell_machine(now, |replication, shards| match body.split_first() {
-                    Some((&body::ASK, commands)) => {
-                        replication.on_commands(now, shards, id, commands)
-                    }
-                    Some((&body::ANSWER, replies)) => {
-                        replication.on_command_replies(now, shards, node, replies)
-                    }
-                    _ => Err("malformed command frame"),
-                });
+                let read =
+                    self.drive_replication(now, |replication, shards| match body.split_first() {
+                        Some((&body::REQUEST, commands)) => {
+                            replication.on_commands(now, shards, id, commands)
+                        }
+                        Some((&body::REPLY, replies)) => {
+                            replication.on_command_replies(now, shards, node, replies)
+                        }
+                        _ => Err("malformed command frame"),
+                    });
                 Ok(read.unwrap_or(Ok(0))?)
             }
-            kind @ (Kind::Agreement | Kind::Exchange | Kind::Command) => {
+            kind @ (Kind::Consensus | Kind::Exchange | Kind::Command) => {
                 let body = body()?;
                 let taken = self.with_control(|it, context| it.take_frame(context, id, kind, body));
                 let nobody = "the peer sent a control message to a data core";
@@ -245,10 +246,10 @@ impl PeerHost {
         }
         self.links().0.set_topology(&cluster_state, own);
         self.take_token_key(cluster_state.placement.token_key());
-        self.tell_machine(now, |replication, shards| {
+        self.drive_replication(now, |replication, shards| {
             replication.on_state(now, shards, cluster_state);
         });
-        self.tell_failing(now);
+        self.report_failing_links(now);
         // Messages must reach a member from the moment it is considered alive.
         self.parts().0.routing.is_due = true;
     }

@@ -13,8 +13,8 @@ use gridkv_net::transport::{
 
 use super::link::Link;
 use crate::config::{ClusterConfig, ClusterSecurity};
-use crate::error::{OpenError, wrong};
-use crate::runtime::sockets::listen::{failure, once_free};
+use crate::error::{OpenError, invalid_option};
+use crate::runtime::sockets::listen::{failure, retry_while_in_use};
 use crate::runtime::sockets::tls::{Nodes, nodes};
 
 /// The transport that a node's cores use to reach peers.
@@ -42,12 +42,13 @@ impl Carrier {
         local: &Local,
     ) -> Result<(Self, Box<dyn Datagrams>), OpenError> {
         let transport = registry.get(&options.transport);
-        let transport = transport.map_err(|error| wrong("transport", &error.to_string()))?;
+        let transport =
+            transport.map_err(|error| invalid_option("transport", &error.to_string()))?;
         let encryption = transport.encryption();
         if encryption == Encryption::Tls && !local.security.is_signing() {
             let name = &options.transport;
             let problem = format!("{name} requires node authentication; see `cluster_secret`");
-            return Err(wrong("transport", &problem));
+            return Err(invalid_option("transport", &problem));
         }
         let is_tls_wanted = match encryption {
             Encryption::Optional => options.security == ClusterSecurity::Tls,
@@ -61,7 +62,7 @@ impl Carrier {
             peer_timeout: options.peer_timeout,
             keepalive: options.keepalive,
         };
-        let opened = once_free(|| transport.open(&opened));
+        let opened = retry_while_in_use(|| transport.open(&opened));
         let Endpoint { streams, datagrams } = opened.map_err(failure(&bind, "cluster"))?;
         let proves_keys = encryption == Encryption::Own;
         let connect_timeout = options.connect_timeout;

@@ -24,8 +24,8 @@ use super::identity_files;
 use super::start::ClusterNode;
 use crate::api::handle::Handle;
 use crate::config::{ClusterConfig, ClusterSecurity, Config};
-use crate::error::{OpenError, wrong};
-use crate::runtime::executor::Urgency;
+use crate::error::{OpenError, invalid_option};
+use crate::runtime::executor::Priority;
 use crate::runtime::node::Node;
 
 /// Prefix of a secret that is read from a file.
@@ -59,14 +59,15 @@ pub(super) fn security(
         return Ok(Security::Off);
     }
     let key = |text: &String| {
-        text.parse::<PublicKey>().map_err(|error| wrong("trusted_keys", &error.to_string()))
+        text.parse::<PublicKey>()
+            .map_err(|error| invalid_option("trusted_keys", &error.to_string()))
     };
     if !options.cluster_key.is_empty() {
         let keys = vec![key(&options.cluster_key)?];
         let certificate = identity_files::load_certificate(directory)
-            .map_err(|error| wrong("cluster_key", &error.to_string()))?;
+            .map_err(|error| invalid_option("cluster_key", &error.to_string()))?;
         let missing = "this node has no certificate; run gridkv keygen DIR --cluster-key FILE";
-        let certificate = certificate.ok_or_else(|| wrong("cluster_key", missing))?;
+        let certificate = certificate.ok_or_else(|| invalid_option("cluster_key", missing))?;
         return Ok(Security::Sign(Trust::ClusterKeys { keys, certificate }));
     }
     if !options.trusted_keys.is_empty() {
@@ -82,18 +83,18 @@ pub(super) fn security(
         let secrets = if options.secret.is_empty() {
             vec![secret]
         } else {
-            secrets(&secret).map_err(|problem| wrong("cluster_secret", &problem))?
+            secrets(&secret).map_err(|problem| invalid_option("cluster_secret", &problem))?
         };
-        return Ok(sharing(&secrets, identity, &options.name));
+        return Ok(shared_secret_security(&secrets, identity, &options.name));
     }
     if options.security != ClusterSecurity::Auto {
         let problem = "sign and tls need `cluster_secret`, `trusted_keys` or `cluster_key`";
-        return Err(wrong("cluster_security", problem));
+        return Err(invalid_option("cluster_security", problem));
     }
     if is_open && config.acl_file.is_some() {
         let problem = "is required: clients must authenticate, but any host that can reach the cluster address could \
                        read and modify all keys. Set `cluster_security = off` to allow this";
-        return Err(wrong("cluster_secret", problem));
+        return Err(invalid_option("cluster_secret", problem));
     }
     if is_open {
         tracing::warn!(
@@ -124,7 +125,7 @@ fn secrets(text: &str) -> Result<Vec<String>, String> {
 }
 
 /// Trusts every node that knows one of the secrets. This node authenticates with the first.
-fn sharing(secrets: &[String], identity: &Identity, cluster: &str) -> Security {
+fn shared_secret_security(secrets: &[String], identity: &Identity, cluster: &str) -> Security {
     let keys: Vec<Identity> = secrets.iter().map(|secret| cluster_key(secret, cluster)).collect();
     let certificate = Certificate::issue(&keys[0], identity.public(), cluster);
     let keys = keys.iter().map(Identity::public).collect();
@@ -137,7 +138,7 @@ fn sharing(secrets: &[String], identity: &Identity, cluster: &str) -> Security {
 /// # Errors
 ///
 /// Returns the reason why the options are rejected.
-pub(crate) async fn trusting(
+pub(crate) async fn reload_trust(
     node: &Arc<Node>,
     options: &ClusterConfig,
 ) -> Result<Arc<Local>, String> {
@@ -147,7 +148,7 @@ pub(crate) async fn trusting(
         let cluster =
             node.cluster_node().ok_or_else(|| "this node is not part of a cluster".to_owned());
         // The receiver is gone if the client has disconnected.
-        let _ = sender.send(cluster.and_then(|cluster| cluster.trusting(&options)));
+        let _ = sender.send(cluster.and_then(|cluster| cluster.reload_trust(&options)));
     };
     let thread = std::thread::Builder::new().name("gridkv-trust".to_owned()).spawn(derive);
     thread.map_err(|error| error.to_string())?;
@@ -162,7 +163,7 @@ impl ClusterNode {
         is_certified && options.secret.is_empty() && options.cluster_key.is_empty()
     }
 
-    fn trusting(&self, options: &ClusterConfig) -> Result<Arc<Local>, String> {
+    fn reload_trust(&self, options: &ClusterConfig) -> Result<Arc<Local>, String> {
         let local = self.local();
         let is_listing = matches!(local.security, Security::Sign(Trust::Keys(_)));
         let is_certified = !options.cluster_key.is_empty();
@@ -181,7 +182,7 @@ impl ClusterNode {
         } else {
             let secrets = secrets(&options.secret)?;
             tracing::info!(count = secrets.len(), "reloaded the cluster secrets");
-            sharing(&secrets, &local.identity, &local.cluster)
+            shared_secret_security(&secrets, &local.identity, &local.cluster)
         };
         Ok(Arc::new(Local { security, ..Local::clone(local) }))
     }
@@ -196,7 +197,7 @@ impl PeerHost {
         cluster.links.trust(local);
         let Some(control) = &mut cluster.control else { return };
         let before = std::mem::replace(&mut control.local, Arc::clone(local));
-        if local.security.is_without_a_key_of(&before.security) {
+        if local.security.has_dropped_key_from(&before.security) {
             control.seal.ask_for_certificates();
             // Allow enough time for each member to probe every other member twice.
             let members = control.member.state().map_or(0, |state| state.topology.members.len());
@@ -210,14 +211,14 @@ impl Control {
     /// Closes the links of peers that have not proven knowledge of a currently valid secret in
     /// time. Members prove it in their datagrams, so their links and the requests on them are not
     /// interrupted.
-    pub(super) fn end_unproven(&mut self, context: &ControlContext<'_>) {
+    pub(super) fn close_unproven_links(&mut self, context: &ControlContext<'_>) {
         if self.prove_until.is_none_or(|at| context.now.at < at) {
             return;
         }
         self.prove_until = None;
         let proven: Arc<BTreeSet<MemberId>> = Arc::new(self.seal.certified().collect());
         let handle = Handle::of_command(context.node);
-        context.tasks.spawn_quietly(Urgency::Background, async move {
+        context.tasks.spawn_detached(Priority::Background, async move {
             let end = move |host: &mut PeerHost| {
                 if let Some(cluster) = host.peer_parts().1 {
                     cluster.links.keep_only(&proven);

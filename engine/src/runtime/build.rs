@@ -19,7 +19,7 @@ use gridkv_storage::{Options, Registry, Reporting, Storage, Tombstones};
 
 use crate::api::closure;
 use crate::config::RuntimeKind;
-use crate::error::{OpenError, wrong};
+use crate::error::{OpenError, invalid_option};
 use crate::runtime::clock::SystemClock;
 use crate::runtime::cpus;
 use crate::runtime::data::Data;
@@ -31,7 +31,7 @@ use crate::runtime::state::CoreState;
 use crate::runtime::tasks::Tasks;
 use crate::telemetry::counters::Counters;
 use crate::telemetry::rates::Rates;
-use crate::telemetry::turns::Turns;
+use crate::telemetry::turns::LoopTimings;
 use crate::telemetry::waits::Queues;
 
 /// Builds everything that a core owns. Must run on the core's thread.
@@ -49,7 +49,7 @@ pub(super) fn build_core<D: Driver>(
         core_of(id, node, node.layout.shards_of(id).map(open).collect::<Result<_, _>>()?);
     core.shards.iter_mut().try_for_each(|shard| open_views(shard, node, &io))?;
     let now = Instant::now();
-    let turns = Rc::new(Turns::new(now, node.config.latency_threshold));
+    let turns = Rc::new(LoopTimings::new(now, node.config.latency_threshold));
     let state = CoreState {
         id,
         node: Arc::clone(node),
@@ -126,7 +126,7 @@ fn open_views(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenErr
     if config.shared_reads.is_none()
         && !is_ordered
         && node.on_removal.is_none()
-        && !node.may_have_near_caches()
+        && !node.may_have_tracking_clients()
     {
         return Ok(());
     }
@@ -145,7 +145,10 @@ fn open_views(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenErr
     });
     let reporting = shard.open_views(ViewOptions { read_index, is_ordered, listener });
     if reporting == Reporting::Nothing && node.on_removal.is_some() {
-        return Err(wrong("storage", "`on_removal` needs a backend with `Records::observe`"));
+        return Err(invalid_option(
+            "storage",
+            "`on_removal` needs a backend with `Records::observe`",
+        ));
     }
     let loaded: Result<(), Box<dyn std::error::Error>> =
         shard.load_keys(|| Ok(io.drive(io.has_submissions() || io.in_flight() > 0)?));

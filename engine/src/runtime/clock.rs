@@ -37,7 +37,7 @@ impl Clock for SystemClock {
         read(ClockId::MonotonicCoarse)
     }
 
-    fn processor(&self) -> Duration {
+    fn cpu_time(&self) -> Duration {
         read(ClockId::ThreadCPUTime)
     }
 }

@@ -36,14 +36,14 @@ fn parse_release(release: &str) -> Option<(u32, u32, u32)> {
 
 /// The CPUs that an engine runs on, one per core. While this value exists, other engines on the
 /// machine see them as claimed.
-pub(crate) struct Places {
+pub(crate) struct CpuClaims {
     pub(crate) cpus: Vec<usize>,
     _claims: Vec<UnixDatagram>,
 }
 
 /// Selects one CPU per core from those available to the process. Prefers CPUs with the fewest cores
 /// of other engines, and distinct physical cores.
-pub(crate) fn choose(cores: &Cores) -> Result<Places, OpenError> {
+pub(crate) fn choose(cores: &Cores) -> Result<CpuClaims, OpenError> {
     let allowed = allowed();
     let refuse = |option, problem| Err(OpenError::Option { option, problem });
     let (wanted, count) = match cores {
@@ -68,7 +68,7 @@ pub(crate) fn choose(cores: &Cores) -> Result<Places, OpenError> {
             None => (cpus.clone(), cpus.len()),
         },
     };
-    Ok(claim(&wanted, count, take_seat))
+    Ok(claim(&wanted, count, claim_slot))
 }
 
 /// Claims `count` of the CPUs: first those that no engine uses, then those with one core, and so
@@ -77,13 +77,13 @@ fn claim(
     wanted: &[usize],
     count: usize,
     take: impl Fn(usize, usize) -> Option<UnixDatagram>,
-) -> Places {
+) -> CpuClaims {
     let (mut chosen, mut claims) = (Vec::with_capacity(count), Vec::with_capacity(count));
-    for seat in 0..SEAT_COUNT {
+    for slot in 0..SLOTS_PER_CPU {
         for cpu in wanted {
             if chosen.len() < count
                 && !chosen.contains(cpu)
-                && let Some(claim) = take(*cpu, seat)
+                && let Some(claim) = take(*cpu, slot)
             {
                 chosen.push(*cpu);
                 claims.push(claim);
@@ -96,16 +96,16 @@ fn claim(
     // In the order of `wanted`.
     let place = |cpu: &usize| wanted.iter().position(|wanted| wanted == cpu);
     chosen.sort_by_key(place);
-    Places { cpus: chosen, _claims: claims }
+    CpuClaims { cpus: chosen, _claims: claims }
 }
 
 /// Maximum number of engine cores that are counted per CPU.
-const SEAT_COUNT: usize = 16;
+const SLOTS_PER_CPU: usize = 16;
 
 /// Claims a slot on a CPU, unless another engine on this machine holds it. A slot is a socket in
 /// the abstract namespace, which the kernel releases when the process exits.
-fn take_seat(cpu: usize, seat: usize) -> Option<UnixDatagram> {
-    let name = format!("gridkv-cpu-{cpu}-{seat}");
+fn claim_slot(cpu: usize, slot: usize) -> Option<UnixDatagram> {
+    let name = format!("gridkv-cpu-{cpu}-{slot}");
     let address = SocketAddr::from_abstract_name(name).ok()?;
     UnixDatagram::bind_addr(&address).ok()
 }
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn kernel_release_is_read_with_whatever_follows_it() {
+    fn kernel_release_is_parsed_with_any_suffix() {
         assert_eq!(parse_release("6.18.44-fc-v769"), Some((6, 18, 44)));
         assert_eq!(parse_release("6.1"), Some((6, 1, 0)));
         assert_eq!(parse_release("unknown"), None);
@@ -184,10 +184,10 @@ mod tests {
     }
 
     #[test]
-    fn engines_keep_out_of_each_others_way() {
+    fn engines_prefer_unclaimed_cpus() {
         let taken = std::cell::RefCell::new(BTreeSet::from([(0, 0), (2, 0), (2, 1)]));
-        let take = |cpu, seat| {
-            taken.borrow_mut().insert((cpu, seat)).then(|| UnixDatagram::unbound().unwrap())
+        let take = |cpu, slot| {
+            taken.borrow_mut().insert((cpu, slot)).then(|| UnixDatagram::unbound().unwrap())
         };
         assert_eq!(claim(&[0, 2, 1, 3], 1, take).cpus, [1]);
         assert_eq!(claim(&[0, 2, 1, 3], 2, take).cpus, [0, 3]);
@@ -196,11 +196,11 @@ mod tests {
     }
 
     #[test]
-    fn processor_is_freed_when_its_engine_ends() {
+    fn cpu_slot_is_released_on_drop() {
         let cpu = 1_000_000 + usize::try_from(std::process::id()).unwrap();
-        let seat = take_seat(cpu, 0);
-        assert!(seat.is_some() && take_seat(cpu, 0).is_none());
-        drop(seat);
-        assert!(take_seat(cpu, 0).is_some());
+        let slot = claim_slot(cpu, 0);
+        assert!(slot.is_some() && claim_slot(cpu, 0).is_none());
+        drop(slot);
+        assert!(claim_slot(cpu, 0).is_some());
     }
 }

@@ -2,8 +2,8 @@
 
 use gridkv_cluster::TokenKey;
 use gridkv_storage::DiskOptions;
-use gridkv_storage::directory::{Directory, New};
-use gridkv_storage::disk::{IoPort, SharedRoom, SyncMethod, probe};
+use gridkv_storage::directory::{Directory, DirectorySettings};
+use gridkv_storage::disk::{IoPort, SharedSpace, SyncMethod, probe};
 
 use crate::config::Config;
 use crate::error::OpenError;
@@ -12,7 +12,7 @@ use crate::error::OpenError;
 pub(crate) struct Data {
     directory: Directory,
     method: SyncMethod,
-    room: SharedRoom,
+    space: SharedSpace,
 }
 
 impl Data {
@@ -24,7 +24,7 @@ impl Data {
     /// `shards` option.
     pub(crate) fn open(config: &Config, shard_count: u16) -> Result<Self, OpenError> {
         let token_secret = random_secret();
-        let new = New { shard_count, segment_bytes: config.segment, token_secret };
+        let new = DirectorySettings { shard_count, segment_bytes: config.segment, token_secret };
         #[cfg_attr(
             not(feature = "file"),
             expect(unused_mut, reason = "only `file` gets more shards")
@@ -70,7 +70,7 @@ impl Data {
             path = %config.data.display(), shards = directory.shard_count(), sync = ?method,
             "data directory"
         );
-        Ok(Self { directory, method, room: SharedRoom::default() })
+        Ok(Self { directory, method, space: SharedSpace::default() })
     }
 
     pub(crate) fn shard_count(&self) -> u16 {
@@ -91,7 +91,7 @@ impl Data {
             segment_bytes: self.directory.segment_bytes(),
             sync_method: self.method,
             scrub_interval: config.scrub_interval.unwrap_or_default(),
-            room: self.room.clone(),
+            space: self.space.clone(),
         }
     }
 }

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_lite::FutureExt;
-use gridkv_core::forward::Mail;
+use gridkv_core::core_forwarding::Mail;
 use gridkv_net::ring::Wait;
 
 use super::executor::{self, Watched};
@@ -24,7 +24,7 @@ use super::routing;
 use super::state::CoreState;
 use crate::config::Idle;
 use crate::runtime::spin::{self, AdaptiveSpin};
-use crate::telemetry::turns::{Phase, Watch};
+use crate::telemetry::turns::{Phase, Stopwatch};
 
 /// Interval at which timers are checked.
 const TICK: Duration = Duration::from_millis(100);
@@ -35,7 +35,7 @@ const MESSAGE_COUNT_MAX: usize = 256;
 const REQUEST_COUNT_MAX: usize = 1_024;
 
 /// Maximum number of messages deferred while the disk queue is full.
-const PUT_OFF_COUNT_MAX: usize = 1_024;
+const DEFERRED_COUNT_MAX: usize = 1_024;
 
 /// Time allowed for work in progress to finish at shutdown, and the polling interval.
 const FINISH_LIMIT: Duration = Duration::from_secs(1);
@@ -44,19 +44,19 @@ const FINISH_STEP: Duration = Duration::from_millis(1);
 /// Number of index slots scanned for expired records: per tick, per chunk, and per iteration while
 /// many are expired. Every record found may have to be freed.
 const EXPIRY_BUDGET_TICK: usize = 16 << 10;
-const EXPIRY_BUDGET_PIECE: usize = 256;
-const EXPIRY_BUDGET_TURN: usize = 256;
+const EXPIRY_BUDGET_CHUNK: usize = 256;
+const EXPIRY_BUDGET_ITERATION: usize = 256;
 
 /// An iteration that has run this long scans no further chunk.
-const EXPIRY_TIME_TURN: Duration = Duration::from_micros(500);
+const EXPIRY_TIME_ITERATION: Duration = Duration::from_micros(500);
 
-struct Pump<'a, D> {
+struct EventLoop<'a, D> {
     driver: &'a mut D,
     mailbox: &'a Mailbox,
     /// Key operations that arrived while the disk queue was full. They run first once it has
     /// capacity. Other messages are handled immediately, because replies free capacity and a
     /// blocked core must still respond to status requests.
-    put_off: VecDeque<Message>,
+    deferred: VecDeque<Message>,
     activity: Box<dyn Watched>,
     bell: Box<dyn Watched>,
     /// The application thread that hosts the core, if any.
@@ -75,7 +75,7 @@ struct Pump<'a, D> {
     /// start of the current spin.
     has_called: bool,
     callers: AdaptiveSpin,
-    looks_since: Option<Instant>,
+    spinning_since: Option<Instant>,
 }
 
 /// Descriptors that wake a core sleeping in its executor.
@@ -99,10 +99,10 @@ pub(crate) async fn run(
     host: Option<Rc<Host>>,
 ) {
     let next_tick = driver.state().now + TICK;
-    let mut pump = Pump {
+    let mut event_loop = EventLoop {
         driver,
         mailbox,
-        put_off: VecDeque::new(),
+        deferred: VecDeque::new(),
         activity: executor::watch(alarms.activity),
         bell: executor::watch(alarms.bell),
         host,
@@ -114,24 +114,24 @@ pub(crate) async fn run(
         is_stopping: false,
         has_called: false,
         callers: AdaptiveSpin::default(),
-        looks_since: None,
+        spinning_since: None,
     };
     let mut wait = Wait::No;
-    while !pump.driver.state().node.quit.load(Ordering::Acquire) {
-        let is_busy = pump.turn(wait);
-        if pump.driver.state().tasks.are_running() || pump.host.is_some() {
-            pump.run_tasks(is_busy).await;
+    while !event_loop.driver.state().node.quit.load(Ordering::Acquire) {
+        let is_busy = event_loop.turn(wait);
+        if event_loop.driver.state().tasks.are_running() || event_loop.host.is_some() {
+            event_loop.run_tasks(is_busy).await;
             wait = Wait::No;
         } else {
-            wait = pump.choose_wait(is_busy);
+            wait = event_loop.choose_wait(is_busy);
         }
     }
-    let state = pump.driver.state();
+    let state = event_loop.driver.state();
     state.node.ports[state.id].set_closing();
-    pump.finish();
+    event_loop.finish();
 }
 
-impl<D: Driver> Pump<'_, D> {
+impl<D: Driver> EventLoop<'_, D> {
     /// Runs one iteration. Returns true if more work is ready.
     fn turn(&mut self, wait: Wait) -> bool {
         let (state, ring) = self.driver.parts();
@@ -149,7 +149,7 @@ impl<D: Driver> Pump<'_, D> {
             submitting = state.now.saturating_duration_since(self.ended_at);
             turns.note(Phase::Kernel, submitting);
         }
-        let mut watch = Watch::start(state.now);
+        let mut watch = Stopwatch::start(state.now);
         state.read_wall_clock();
         let has_served = self.driver.serve();
         watch.lap(&turns, Phase::Clients, has_served);
@@ -167,11 +167,11 @@ impl<D: Driver> Pump<'_, D> {
         let has_turned = self.driver.serve_peers() || has_turned;
         watch.lap(&turns, Phase::Cluster, has_turned);
         self.start_io();
-        self.driver.parts().0.show_changes();
-        let is_behind = self.send();
+        self.driver.parts().0.publish_changes();
+        let has_unposted = self.send();
         // Clients unblocked during the send may have written, and no further iteration is
         // guaranteed to follow.
-        self.driver.parts().0.show_changes();
+        self.driver.parts().0.publish_changes();
         self.ended_at = watch.end(&turns, Phase::Replies);
         self.driver.handle(DriverEvent::IterationEnd(self.ended_at));
         let is_drained = self.is_stopping && self.driver.is_drained();
@@ -184,13 +184,13 @@ impl<D: Driver> Pump<'_, D> {
         if is_drained
             && !state.tasks.are_running()
             && state.core.is_settled()
-            && self.put_off.is_empty()
+            && self.deferred.is_empty()
         {
             state.node.ports[state.id].set_drained();
         }
         has_run
             || has_turned
-            || is_behind
+            || has_unposted
             || state.core.has_work()
             || taken.has_more
             || self.expiry_left > 0
@@ -206,9 +206,9 @@ impl<D: Driver> Pump<'_, D> {
         self.driver.handle(DriverEvent::BeforePost);
         let (state, _) = self.driver.parts();
         let node = &state.node;
-        let is_behind = state.core.post(|core, mail| node.ports[core].offer(mail));
+        let has_unposted = state.core.post(|core, mail| node.ports[core].offer(mail));
         self.driver.handle(DriverEvent::Flush);
-        is_behind
+        has_unposted
     }
 
     /// Lets the stores write the records of this iteration. Returns whether they may have more to do.
@@ -246,8 +246,9 @@ impl<D: Driver> Pump<'_, D> {
     fn finish(&mut self) {
         while self.take_messages().count > 0 {}
         let deadline = Instant::now() + FINISH_LIMIT;
-        let is_over =
-            |pump: &Self| pump.driver.state().core.is_settled() && pump.put_off.is_empty();
+        let is_over = |event_loop: &Self| {
+            event_loop.driver.state().core.is_settled() && event_loop.deferred.is_empty()
+        };
         while !is_over(self) && Instant::now() < deadline {
             self.turn(Wait::AtMost(FINISH_STEP));
         }
@@ -256,7 +257,7 @@ impl<D: Driver> Pump<'_, D> {
         let now = state.time();
         state.core.close(now);
         self.driver.drain(now);
-        self.driver.parts().0.show_changes();
+        self.driver.parts().0.publish_changes();
         self.driver.handle(DriverEvent::Flush);
         let (_, ring) = self.driver.parts();
         ring.turn(Wait::No).expect("the data ring is valid");
@@ -314,30 +315,30 @@ impl<D: Driver> Pump<'_, D> {
     fn should_spin(&mut self) -> bool {
         let now = self.driver.state().now;
         if std::mem::take(&mut self.has_called) {
-            if self.looks_since.take().is_some() {
+            if self.spinning_since.take().is_some() {
                 self.callers.won();
             }
-            self.looks_since = self.callers.may_look().then_some(now);
+            self.spinning_since = self.callers.should_attempt().then_some(now);
         }
-        let Some(since) = self.looks_since else { return false };
-        if now.saturating_duration_since(since) < spin::LOOK {
+        let Some(since) = self.spinning_since else { return false };
+        if now.saturating_duration_since(since) < spin::SPIN_TIME {
             return true;
         }
         self.callers.lost();
-        self.looks_since = None;
+        self.spinning_since = None;
         false
     }
 
     /// Returns true if the mailbox may be read. While keys are locked it always may, because the
     /// message that unlocks them can be behind any number of others.
     fn may_read_mail(&self) -> bool {
-        self.put_off.len() < PUT_OFF_COUNT_MAX || self.driver.state().core.has_locks()
+        self.deferred.len() < DEFERRED_COUNT_MAX || self.driver.state().core.has_locks()
     }
 
     /// Returns true if there are messages to handle or data to send to subscribers.
     fn has_mail(&self) -> bool {
-        let may_go_on = !self.put_off.is_empty() && !self.driver.state().core.is_full();
-        may_go_on
+        let can_resume = !self.deferred.is_empty() && !self.driver.state().core.is_full();
+        can_resume
             || self.has_more_for_subscribers()
             || (!self.mailbox.receiver.is_empty() && self.may_read_mail())
     }
@@ -386,7 +387,7 @@ impl<D: Driver> Pump<'_, D> {
     }
 
     /// Handles a bounded number of messages, containing a bounded number of requests.
-    fn take_messages(&mut self) -> Taken {
+    fn take_messages(&mut self) -> Drained {
         let (mut taken, mut requests) = (0, 0);
         let effort = self.driver.state().core.effort().clone();
         effort.renew();
@@ -395,7 +396,7 @@ impl<D: Driver> Pump<'_, D> {
         };
         while !is_enough(taken, requests)
             && !self.driver.state().core.is_full()
-            && let Some(message) = self.put_off.pop_front()
+            && let Some(message) = self.deferred.pop_front()
         {
             taken += 1;
             requests += request_count(&message);
@@ -404,9 +405,9 @@ impl<D: Driver> Pump<'_, D> {
         while !is_enough(taken, requests) && self.may_read_mail() {
             let Ok(message) = self.mailbox.receiver.try_recv() else { break };
             taken += 1;
-            let must_wait = self.driver.state().core.is_full() || !self.put_off.is_empty();
+            let must_wait = self.driver.state().core.is_full() || !self.deferred.is_empty();
             if must_wait && is_about_keys(&message) {
-                self.put_off.push_back(message);
+                self.deferred.push_back(message);
             } else {
                 requests += request_count(&message);
                 self.take_message(message);
@@ -414,9 +415,9 @@ impl<D: Driver> Pump<'_, D> {
         }
         if taken > 0 {
             let state = self.driver.state();
-            state.node.ports[state.id].made_room();
+            state.node.ports[state.id].notify_capacity();
         }
-        Taken { count: taken, has_more: is_enough(taken, requests) }
+        Drained { count: taken, has_more: is_enough(taken, requests) }
     }
 
     fn take_message(&mut self, message: Message) {
@@ -434,15 +435,17 @@ impl<D: Driver> Pump<'_, D> {
                 call(state);
             }
             Message::Call(call) => call(state),
-            Message::Mail(Mail::Requests(mut batch)) => {
+            Message::Mail(Mail::RequestBatch(mut batch)) => {
                 state.core.serve(&mut batch);
                 if batch.count() > 0 {
                     // The rest of the batch continues in the next iteration, ahead of later key
                     // operations.
-                    self.put_off.push_front(Message::Mail(Mail::Requests(batch)));
+                    self.deferred.push_front(Message::Mail(Mail::RequestBatch(batch)));
                 }
             }
-            Message::Mail(Mail::Answers(batch)) => self.driver.handle(DriverEvent::Replies(batch)),
+            Message::Mail(Mail::ReplyBatch(batch)) => {
+                self.driver.handle(DriverEvent::Replies(batch))
+            }
             Message::Mail(Mail::Steps(steps)) => state.core.take_steps(steps),
             Message::Stats(call) => {
                 let mut stats = state.snapshot();
@@ -480,9 +483,9 @@ impl<D: Driver> Pump<'_, D> {
             self.next_tick = state.now + TICK;
             state.routing.is_due = true;
             state.turns.tick(state.now);
-            state.rates.look(state.now, &state.counters);
+            state.rates.sample(state.now, &state.counters);
             if state.id == 0 {
-                state.node.snapshots.keep_schedule(&state.node);
+                state.node.snapshots.start_if_due(&state.node);
             }
             self.driver.handle(DriverEvent::Timer);
             self.expiry_left = EXPIRY_BUDGET_TICK;
@@ -492,17 +495,17 @@ impl<D: Driver> Pump<'_, D> {
             // Most slots have nothing to collect, so the whole budget usually fits in one
             // iteration.
             loop {
-                self.expiry_left = self.expiry_left.saturating_sub(EXPIRY_BUDGET_PIECE);
-                let collected = state.core.collect_expired(state.time(), EXPIRY_BUDGET_PIECE);
-                self.many_expired |= collected >= EXPIRY_BUDGET_PIECE / 16;
+                self.expiry_left = self.expiry_left.saturating_sub(EXPIRY_BUDGET_CHUNK);
+                let collected = state.core.collect_expired(state.time(), EXPIRY_BUDGET_CHUNK);
+                self.many_expired |= collected >= EXPIRY_BUDGET_CHUNK / 16;
                 // Even a busy core scans one chunk per iteration, so the scan always completes.
-                if self.expiry_left == 0 || state.now.elapsed() >= EXPIRY_TIME_TURN {
+                if self.expiry_left == 0 || state.now.elapsed() >= EXPIRY_TIME_ITERATION {
                     break true;
                 }
             }
         } else if self.many_expired {
-            let collected = state.core.collect_expired(state.time(), EXPIRY_BUDGET_TURN);
-            self.many_expired = collected >= EXPIRY_BUDGET_TURN / 16;
+            let collected = state.core.collect_expired(state.time(), EXPIRY_BUDGET_ITERATION);
+            self.many_expired = collected >= EXPIRY_BUDGET_ITERATION / 16;
             true
         } else {
             false
@@ -524,7 +527,7 @@ fn spin_once(state: &CoreState) -> Wait {
 }
 
 /// The result of reading the mailbox.
-struct Taken {
+struct Drained {
     count: usize,
     has_more: bool,
 }
@@ -532,7 +535,7 @@ struct Taken {
 /// Returns the number of requests in a message.
 fn request_count(message: &Message) -> usize {
     match message {
-        Message::Mail(Mail::Requests(batch)) => batch.count(),
+        Message::Mail(Mail::RequestBatch(batch)) => batch.count(),
         _ => 0,
     }
 }
@@ -541,7 +544,7 @@ fn request_count(message: &Message) -> usize {
 fn is_about_keys(message: &Message) -> bool {
     match message {
         Message::Job(job) => job.token().is_some(),
-        Message::Mail(Mail::Requests(_)) | Message::Items(_) => true,
+        Message::Mail(Mail::RequestBatch(_)) | Message::Items(_) => true,
         _ => false,
     }
 }

@@ -6,7 +6,7 @@
 //!   core                   `-> one iteration ->'   (its shards are lent)
 //! ```
 //!
-//! While the thread blocks on a future ([`Host::run_beside`]), the core runs as if it had its own
+//! While the thread blocks on a future ([`Host::drive_with`]), the core runs as if it had its own
 //! thread.
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -20,21 +20,21 @@ use std::time::Duration;
 
 use rustix::event::epoll;
 
-use super::executor::{self, Executor, Urgency};
+use super::executor::{self, Executor, Priority};
 use super::tasks::ShardAccess;
 use crate::runtime::event_loop::Alarms;
 use crate::runtime::node::Node;
 use crate::runtime::plugin::Driver;
 use crate::runtime::spin;
-use crate::runtime::startup::{Seat, leave, note_end};
+use crate::runtime::startup::{CoreLaunch, leave, note_end};
 
 /// How the host thread lets the core run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RunMode {
-    Rest,
-    Turn,
+    Paused,
+    SingleIteration,
     /// The core runs as many iterations as it needs.
-    Free,
+    Continuous,
 }
 
 /// State shared by a core and the application thread that hosts it.
@@ -54,7 +54,7 @@ pub(crate) struct Host {
 impl Host {
     const fn new() -> Self {
         Self {
-            mode: Cell::new(RunMode::Rest),
+            mode: Cell::new(RunMode::Paused),
             rest: Cell::new(None),
             has_ended: Cell::new(false),
             core: RefCell::new(None),
@@ -81,20 +81,20 @@ impl Host {
     }
 
     /// Called after each event loop iteration. Returns when the thread grants the next one or, in
-    /// continuous mode, when `by_itself` completes.
-    pub(crate) async fn pause(&self, rest: Duration, by_itself: impl Future<Output = ()>) {
+    /// continuous mode, when `wakeup` completes.
+    pub(crate) async fn pause(&self, rest: Duration, wakeup: impl Future<Output = ()>) {
         self.rest.set(Some(rest));
         wake(&self.thread);
-        let mut by_itself = pin!(by_itself);
+        let mut wakeup = pin!(wakeup);
         std::future::poll_fn(|context| {
             *self.core.borrow_mut() = Some(context.waker().clone());
             match self.mode.get() {
-                RunMode::Rest => Poll::Pending,
-                RunMode::Turn => {
-                    self.mode.set(RunMode::Rest);
+                RunMode::Paused => Poll::Pending,
+                RunMode::SingleIteration => {
+                    self.mode.set(RunMode::Paused);
                     Poll::Ready(())
                 }
-                RunMode::Free => by_itself.as_mut().poll(context),
+                RunMode::Continuous => wakeup.as_mut().poll(context),
             }
         })
         .await;
@@ -104,17 +104,17 @@ impl Host {
     /// stopped.
     async fn turn(&self) -> Option<Duration> {
         self.rest.set(None);
-        self.mode.set(RunMode::Turn);
+        self.mode.set(RunMode::SingleIteration);
         wake(&self.core);
         self.wait(|| self.rest.get()).await
     }
 
     /// Runs the core continuously until the future completes.
-    async fn run_beside<T>(&self, thread: impl Future<Output = T>) -> T {
-        self.mode.set(RunMode::Free);
+    async fn drive_with<T>(&self, thread: impl Future<Output = T>) -> T {
+        self.mode.set(RunMode::Continuous);
         wake(&self.core);
         let result = thread.await;
-        self.mode.set(RunMode::Rest);
+        self.mode.set(RunMode::Paused);
         result
     }
 
@@ -124,14 +124,14 @@ impl Host {
         assert!(never.is_none());
     }
 
-    /// Waits until `told` returns a value or the core has stopped.
-    async fn wait<T>(&self, told: impl Fn() -> Option<T>) -> Option<T> {
+    /// Waits until `check` returns a value or the core has stopped.
+    async fn wait<T>(&self, check: impl Fn() -> Option<T>) -> Option<T> {
         std::future::poll_fn(|context| {
             if self.has_ended.get() {
                 return Poll::Ready(None);
             }
             *self.thread.borrow_mut() = Some(context.waker().clone());
-            told().map_or(Poll::Pending, |it| Poll::Ready(Some(it)))
+            check().map_or(Poll::Pending, |it| Poll::Ready(Some(it)))
         })
         .await
     }
@@ -159,11 +159,11 @@ pub(crate) struct Hosted {
 
 impl Hosted {
     /// Starts a core on the current thread. Returns `None` after reporting a startup error.
-    pub(crate) fn start<D: Driver>(seat: Seat) -> Option<Self> {
-        let (id, node, host) = (seat.id, Arc::clone(&seat.node), Rc::new(Host::new()));
+    pub(crate) fn start<D: Driver>(launch: CoreLaunch) -> Option<Self> {
+        let (id, node, host) = (launch.id, Arc::clone(&launch.node), Rc::new(Host::new()));
         spin::set_core(true);
         // Do not pin the thread, because threads that it spawns would inherit the affinity.
-        let Some((executor, core)) = seat.build::<D>(None, Some(Rc::clone(&host))) else {
+        let Some((executor, core)) = launch.build::<D>(None, Some(Rc::clone(&host))) else {
             leave(id, &node);
             spin::set_core(false);
             return None;
@@ -176,7 +176,7 @@ impl Hosted {
                 leave(id, &node);
                 host.end();
             };
-            executor::spawn(Urgency::Client, core);
+            executor::spawn(Priority::Client, core);
             hosted.host.turn().await
         });
         Some(hosted)
@@ -206,8 +206,8 @@ impl Hosted {
     }
 
     /// Runs a future to completion while driving the core.
-    pub(crate) fn run_beside<T>(&self, future: impl Future<Output = T>) -> T {
-        self.run(self.host.run_beside(future))
+    pub(crate) fn drive_with<T>(&self, future: impl Future<Output = T>) -> T {
+        self.run(self.host.drive_with(future))
     }
 
     /// Runs the executor until `future` completes.
@@ -217,7 +217,7 @@ impl Hosted {
 
     /// Runs the core until the node has quit.
     pub(crate) fn finish(&self) {
-        self.run_beside(self.host.ended());
+        self.drive_with(self.host.ended());
         spin::set_core(false);
     }
 }

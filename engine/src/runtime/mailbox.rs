@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use crossbeam_channel::{Receiver, Sender, TrySendError};
 use event_listener::Event;
+use gridkv_core::core_forwarding::Mail;
 use gridkv_core::error::Error;
-use gridkv_core::forward::Mail;
 use gridkv_core::job::Job;
 use gridkv_net::ring::Doorbell;
 
@@ -70,7 +70,7 @@ pub(crate) struct Port {
     receiver: Receiver<Message>,
     bell: Arc<Doorbell>,
     /// Notified when a full mailbox has free capacity again.
-    room: Event,
+    capacity_freed: Event,
     stopped: AtomicBool,
     drained: AtomicBool,
     closing: AtomicBool,
@@ -88,7 +88,7 @@ impl Port {
             sender,
             receiver: receiver.clone(),
             bell,
-            room: Event::new(),
+            capacity_freed: Event::new(),
             stopped: AtomicBool::new(false),
             drained: AtomicBool::new(false),
             closing: AtomicBool::new(false),
@@ -142,19 +142,19 @@ impl Port {
                 Err(TrySendError::Full(back)) => message = back,
             }
             // Register and then retry, so that capacity freed in between is not missed.
-            let room = self.room.listen();
+            let capacity_freed = self.capacity_freed.listen();
             match self.try_post(message) {
                 Ok(()) => return Ok(()),
                 Err(TrySendError::Disconnected(_)) => return Err(Error::Closed),
                 Err(TrySendError::Full(back)) => message = back,
             }
-            room.await;
+            capacity_freed.await;
         }
     }
 
     /// Wakes the senders waiting for capacity, after the core has received messages.
-    pub(crate) fn made_room(&self) {
-        self.room.notify(usize::MAX);
+    pub(crate) fn notify_capacity(&self) {
+        self.capacity_freed.notify(usize::MAX);
     }
 
     /// Returns true if the core has stopped.
@@ -172,7 +172,7 @@ impl Port {
         self.stopped.store(true, Ordering::Release);
         fence(Ordering::SeqCst);
         self.discard();
-        self.made_room();
+        self.notify_capacity();
     }
 
     fn discard(&self) {

@@ -11,13 +11,13 @@ use gridkv_core::shards::Layout;
 use gridkv_net::ring::Config as RingConfig;
 use gridkv_storage::read_index::IndexReader;
 
-use crate::api::changes::Followed;
+use crate::api::changes::ChangeLogs;
 use crate::api::closure::OnRemoval;
 use crate::api::keyspaces::Keyspaces;
 use crate::api::loads::Loads;
 use crate::backup::snapshot::Snapshots;
 use crate::config::Config;
-use crate::runtime::cpus::Places;
+use crate::runtime::cpus::CpuClaims;
 use crate::runtime::fork::Process;
 use crate::runtime::mailbox::Port;
 use crate::runtime::plugin::{Cluster, Plugin};
@@ -47,7 +47,7 @@ pub(crate) struct Node {
     /// The hash keys from which tokens are computed.
     pub(crate) token_keys: TokenKeys,
     /// The CPU of each core, by core index.
-    pub(crate) places: Places,
+    pub(crate) places: CpuClaims,
     pub(crate) started_at: Instant,
     /// Resident set size in bytes once all cores had started, excluding recovered records.
     pub(crate) startup_bytes: AtomicU64,
@@ -59,7 +59,7 @@ pub(crate) struct Node {
     pub(crate) longest_value: Arc<AtomicUsize>,
     pub(crate) snapshots: Snapshots,
     /// The change logs, if the change stream is enabled.
-    pub(crate) followed: Option<Followed>,
+    pub(crate) followed: Option<ChangeLogs>,
     /// Read index readers by shard. Empty without `shared_reads`.
     pub(crate) index_readers: Vec<OnceLock<IndexReader>>,
     pub(crate) pubsub: PubSub,
@@ -94,7 +94,7 @@ impl Node {
     }
 
     /// Returns true if a client of this or another node can use client-side caching.
-    pub(crate) const fn may_have_near_caches(&self) -> bool {
+    pub(crate) const fn may_have_tracking_clients(&self) -> bool {
         self.is_replicated() || !self.config.listen.is_empty() || self.config.tls.address.is_some()
     }
 }

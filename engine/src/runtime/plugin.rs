@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::{Now, Token, TokenKey, WallTime};
+use gridkv_core::core_forwarding::ReplyBatch;
 use gridkv_core::error::Error;
-use gridkv_core::forward::Answers;
 use gridkv_core::replication::ReplicationSetup;
 use gridkv_net::ring::DataRing;
 use gridkv_storage::KeyRange;
@@ -142,7 +142,7 @@ pub(crate) trait Cluster: Send + Sync {
 #[cfg_attr(not(feature = "node"), expect(dead_code, reason = "the standalone driver ignores them"))]
 pub(crate) enum DriverEvent {
     /// Another core has replied to requests that this one forwarded.
-    Replies(Answers),
+    Replies(ReplyBatch),
     /// The plugin has posted a message to this core.
     Message(Box<dyn Any + Send>),
     /// Commands that ran as tasks have completed.

@@ -104,7 +104,7 @@ fn route_now(driver: &mut impl Driver) {
     driver.handle(DriverEvent::Route(now));
     let (state, _) = driver.parts();
     state.routing.is_due = false;
-    if state.routing.router.poll_room() {
+    if state.routing.router.poll_decongested() {
         std::mem::take(&mut state.routing.held).into_iter().for_each(|call| call(state));
         driver.handle(DriverEvent::SpaceFreed);
     }

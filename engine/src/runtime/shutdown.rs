@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::TrySendError;
 
 use crate::runtime::mailbox::{Message, Port};
-use crate::runtime::startup::{LOOK, Threads};
+use crate::runtime::startup::{POLL_INTERVAL, Threads};
 
 /// Time allowed for clients to read their replies at shutdown. It also bounds the delay caused by
 /// an unresponsive core.
@@ -29,7 +29,7 @@ impl Threads {
             if self.node.ports.iter().all(is_over) || Instant::now() >= deadline {
                 return;
             }
-            sleep(LOOK);
+            sleep(POLL_INTERVAL);
         }
     }
 }

@@ -14,27 +14,27 @@ use std::time::{Duration, Instant};
 use crate::config::Idle;
 
 /// The maximum time to spin.
-pub(crate) const LOOK: Duration = Duration::from_micros(20);
+pub(crate) const SPIN_TIME: Duration = Duration::from_micros(20);
 
 /// While spinning is unsuccessful, it is attempted only once in this many waits.
-const PASS_COUNT: u8 = 64;
+const RETRY_PERIOD: u8 = 64;
 const SCORE_MAX: i8 = 8;
 
 /// Tracks how often recent spins have succeeded.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct AdaptiveSpin {
     score: i8,
-    passed_count: u8,
+    skipped_count: u8,
 }
 
 impl AdaptiveSpin {
     /// Returns whether to spin for this wait.
-    pub(crate) const fn may_look(&mut self) -> bool {
+    pub(crate) const fn should_attempt(&mut self) -> bool {
         if self.score >= 0 {
             return true;
         }
-        self.passed_count = (self.passed_count + 1) % PASS_COUNT;
-        self.passed_count == 0
+        self.skipped_count = (self.skipped_count + 1) % RETRY_PERIOD;
+        self.skipped_count == 0
     }
 
     /// Records that the reply arrived while spinning.
@@ -49,7 +49,7 @@ impl AdaptiveSpin {
 }
 
 thread_local! {
-    static SPIN: Cell<AdaptiveSpin> = const { Cell::new(AdaptiveSpin { score: 0, passed_count: 0 }) };
+    static SPIN: Cell<AdaptiveSpin> = const { Cell::new(AdaptiveSpin { score: 0, skipped_count: 0 }) };
     /// True if this thread blocks until its single call completes.
     static IS_BLOCKED: Cell<bool> = const { Cell::new(false) };
     /// The number of calls that this thread has started to wait for.
@@ -93,10 +93,10 @@ pub(crate) fn wait_for<F: Future + Unpin>(
     mut answer: F,
 ) -> impl Future<Output = F::Output> {
     let mut number = None;
-    let mut has_looked = matches!(idle, Idle::Park | Idle::Batch(_)) || is_core();
+    let mut has_spun = matches!(idle, Idle::Park | Idle::Batch(_)) || is_core();
     std::future::poll_fn(move |context| {
         let output = Pin::new(&mut answer).poll(context);
-        if output.is_ready() || has_looked {
+        if output.is_ready() || has_spun {
             return output;
         }
         let is_blocked = IS_BLOCKED.get();
@@ -106,9 +106,9 @@ pub(crate) fn wait_for<F: Future + Unpin>(
             context.waker().wake_by_ref();
             return Poll::Pending;
         };
-        has_looked = true;
+        has_spun = true;
         let is_alone = CALL_COUNT.get() == number;
-        match is_alone.then(|| look(idle, &mut answer)).flatten() {
+        match is_alone.then(|| spin_for(idle, &mut answer)).flatten() {
             Some(output) => Poll::Ready(output),
             // Spinning replaced the waker, so register it again.
             None => Pin::new(&mut answer).poll(context),
@@ -116,14 +116,14 @@ pub(crate) fn wait_for<F: Future + Unpin>(
     })
 }
 
-fn look<F: Future + Unpin>(idle: Idle, answer: &mut F) -> Option<F::Output> {
+fn spin_for<F: Future + Unpin>(idle: Idle, answer: &mut F) -> Option<F::Output> {
     let mut spin = SPIN.get();
-    let may_look = idle != Idle::Auto || spin.may_look();
+    let should_attempt = idle != Idle::Auto || spin.should_attempt();
     let mut output = None;
-    if may_look {
+    if should_attempt {
         let mut context = Context::from_waker(Waker::noop());
         let started = Instant::now();
-        while output.is_none() && started.elapsed() < LOOK {
+        while output.is_none() && started.elapsed() < SPIN_TIME {
             match Pin::new(&mut *answer).poll(&mut context) {
                 Poll::Ready(ready) => output = Some(ready),
                 Poll::Pending => std::hint::spin_loop(),
@@ -144,19 +144,19 @@ mod tests {
     fn useless_spinning_backs_off_until_it_pays() {
         let mut spin = AdaptiveSpin::default();
         for _ in 0..10 {
-            assert!(spin.may_look());
+            assert!(spin.should_attempt());
             spin.won();
         }
-        let mut looks = 0;
+        let mut attempts = 0;
         for _ in 0..1_000 {
-            if spin.may_look() {
-                looks += 1;
+            if spin.should_attempt() {
+                attempts += 1;
                 spin.lost();
             }
         }
-        assert!((10..30).contains(&looks), "{looks}");
-        while !spin.may_look() {}
+        assert!((10..30).contains(&attempts), "{attempts}");
+        while !spin.should_attempt() {}
         spin.won();
-        assert!(spin.may_look() && spin.may_look());
+        assert!(spin.should_attempt() && spin.should_attempt());
     }
 }

@@ -10,7 +10,7 @@ use super::plugin::{Driver, Guard, Opened, Plugin};
 use super::state::CoreState;
 use crate::api::handle::Handle;
 use crate::config::Config;
-use crate::error::{OpenError, wrong};
+use crate::error::{OpenError, invalid_option};
 
 const NEEDS_NODE: &str = "requires the feature `node` of the crate gridkv";
 
@@ -33,11 +33,14 @@ impl Plugin for Standalone {
             ("join", !config.cluster.join.is_empty()),
         ];
         let set = options.into_iter().find(|(_, is_set)| *is_set);
-        set.map_or_else(|| Ok(Opened::default()), |(option, _)| Err(wrong(option, NEEDS_NODE)))
+        set.map_or_else(
+            || Ok(Opened::default()),
+            |(option, _)| Err(invalid_option(option, NEEDS_NODE)),
+        )
     }
 
     fn start_admin(&self, _: SocketAddr, _: Handle) -> Result<Guard, OpenError> {
-        Err(wrong("admin", NEEDS_NODE))
+        Err(invalid_option("admin", NEEDS_NODE))
     }
 }
 

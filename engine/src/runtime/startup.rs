@@ -20,7 +20,7 @@ use gridkv_net::ring::Doorbell;
 use gridkv_storage::Registry;
 
 use super::build::{build_core, describe};
-use crate::api::changes::Followed;
+use crate::api::changes::ChangeLogs;
 use crate::api::closure::OnRemoval;
 use crate::api::handle::Handle;
 use crate::api::loads::Loads;
@@ -32,7 +32,7 @@ use crate::runtime::clock::wall_time;
 use crate::runtime::cpus;
 use crate::runtime::data::{Data, random_secret};
 use crate::runtime::event_loop;
-use crate::runtime::executor::{self, Executor, Urgency};
+use crate::runtime::executor::{self, Executor, Priority};
 use crate::runtime::fork::Process;
 use crate::runtime::host::{Host, Hosted};
 use crate::runtime::mailbox::{Mailbox, Message, Port};
@@ -53,7 +53,7 @@ const QUIT_LIMIT: Duration = Duration::from_secs(5);
 const CLOSE_LIMIT: Duration = Duration::from_secs(60);
 
 /// Polling interval during shutdown.
-pub(crate) const LOOK: Duration = Duration::from_millis(1);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The components that the embedding application adds to a node.
 #[derive(Default)]
@@ -113,7 +113,7 @@ fn token_key(of_cluster: Option<[u8; TokenKey::BYTES]>, data: Option<&Data>) -> 
 }
 
 /// The arguments for starting a core.
-pub(crate) struct Seat {
+pub(crate) struct CoreLaunch {
     pub(crate) id: usize,
     cpu: usize,
     pub(crate) node: Arc<Node>,
@@ -138,7 +138,7 @@ impl Threads {
         extensions: Extensions,
         is_host: bool,
     ) -> Result<(Self, Option<Hosted>), OpenError> {
-        know_backend(&mut config, &extensions.registry)?;
+        apply_backend_retention(&mut config, &extensions.registry)?;
         let places = cpus::choose(&config.cores)?;
         let core_count = places.cpus.len();
         let (data, shard_count) = open_data(&config, core_count)?;
@@ -159,7 +159,7 @@ impl Threads {
             plugin,
             extensions: plugin_state,
             cluster,
-            followed: config.change_log.map(|_| Followed::new(shard_count, core_count)),
+            followed: config.change_log.map(|_| ChangeLogs::new(shard_count, core_count)),
             pubsub: PubSub::new(core_count, config.cluster.address.is_some()),
             token_keys: TokenKeys::new(token_key(token_secret, data.as_deref())),
             ports,
@@ -201,11 +201,11 @@ impl Threads {
     ) -> Result<Option<Hosted>, OpenError> {
         let (registry, services): (_, Arc<[Service]>) = (Arc::new(registry), services.into());
         let (started, starts) = crossbeam_channel::unbounded();
-        let mut own_seat = None;
+        let mut hosted_launch = None;
         for (id, mailbox) in mailboxes.into_iter().enumerate() {
             let listeners: io::Result<Vec<OwnedFd>> =
                 listeners.iter().map(OwnedFd::try_clone).collect();
-            let seat = Seat {
+            let launch = CoreLaunch {
                 id,
                 cpu: self.node.places.cpus[id],
                 node: Arc::clone(&self.node),
@@ -217,17 +217,17 @@ impl Threads {
                 started: started.clone(),
             };
             if self.hosted == Some(id) {
-                own_seat = Some(seat);
+                hosted_launch = Some(launch);
                 continue;
             }
             let thread = std::thread::Builder::new()
                 .name(format!("gridkv-core-{id}"))
-                .spawn(move || run_core::<D>(seat))
+                .spawn(move || run_core::<D>(launch))
                 .map_err(|error| core_error(id, &error))?;
             self.threads.push(thread);
         }
         drop(started);
-        let hosted = own_seat.and_then(Hosted::start::<D>);
+        let hosted = hosted_launch.and_then(Hosted::start::<D>);
         let mut results: Vec<_> = starts.iter().collect();
         if results.len() < self.node.ports.len() && results.iter().all(Result::is_ok) {
             let reason = "a core panicked".to_owned();
@@ -276,7 +276,7 @@ impl Threads {
             let port = &self.node.ports[core];
             let limit = || if port.is_closing() { CLOSE_LIMIT } else { QUIT_LIMIT };
             while !has_ended() && quit_at.elapsed() < limit() {
-                std::thread::sleep(LOOK);
+                std::thread::sleep(POLL_INTERVAL);
             }
             has_ended()
         };
@@ -304,11 +304,11 @@ impl Threads {
         }
         panicked.sort_unstable();
         panicked.dedup();
-        let is_well = panicked.is_empty() && hung.is_empty();
+        let is_clean = panicked.is_empty() && hung.is_empty();
         if let Some(cluster) = self.node.cluster {
-            cluster.close(&self.node, is_well);
+            cluster.close(&self.node, is_clean);
         }
-        if is_well { Ok(()) } else { Err(ShutdownError { panicked, hung }) }
+        if is_clean { Ok(()) } else { Err(ShutdownError { panicked, hung }) }
     }
 }
 
@@ -322,11 +322,11 @@ impl Drop for Threads {
 }
 
 /// The main function of a core's thread.
-fn run_core<D: Driver>(seat: Seat) {
-    let (id, node) = (seat.id, Arc::clone(&seat.node));
-    let cpu = node.config.is_pinned.then_some(seat.cpu);
+fn run_core<D: Driver>(launch: CoreLaunch) {
+    let (id, node) = (launch.id, Arc::clone(&launch.node));
+    let cpu = node.config.is_pinned.then_some(launch.cpu);
     spin::set_core(true);
-    if let Some((executor, core)) = seat.build::<D>(cpu, None) {
+    if let Some((executor, core)) = launch.build::<D>(cpu, None) {
         note_end(id, &executor.run(core));
     }
     leave(id, &node);
@@ -339,7 +339,7 @@ pub(crate) fn note_end(core: usize, ended: &std::thread::Result<()>) {
     }
 }
 
-impl Seat {
+impl CoreLaunch {
     /// Builds a core on the current thread. Returns an executor and a future that runs the core to
     /// completion on it, or `None` after reporting a startup error.
     pub(crate) fn build<D: Driver>(
@@ -357,8 +357,8 @@ impl Seat {
             Ok((executor, core)) => {
                 let run = async move {
                     let (sender, ended) = oneshot::async_channel();
-                    let core = Box::pin(seat_core(core, mailbox, host, node, services, started));
-                    executor::spawn(Urgency::Client, async { drop(sender.send(core.await)) });
+                    let core = Box::pin(drive_core(core, mailbox, host, node, services, started));
+                    executor::spawn(Priority::Client, async { drop(sender.send(core.await)) });
                     ended.await.unwrap_or_else(|error| Err(Box::new(error)))
                 };
                 Some((executor, run))
@@ -385,7 +385,7 @@ fn start_services(state: &CoreState, node: &Arc<Node>, services: &[Service]) {
 }
 
 /// Runs a core to completion and returns its panic, if any.
-async fn seat_core(
+async fn drive_core(
     mut core: impl Driver,
     mailbox: Mailbox,
     host: Option<Rc<Host>>,
@@ -428,13 +428,13 @@ pub(crate) fn leave(id: usize, node: &Node) {
     while !stale_cores.is_empty() && !node.quit.load(Ordering::Acquire) {
         stale_cores.retain(|port| is_full(&port.try_post(Message::CoreStopped(id))));
         if !stale_cores.is_empty() {
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
 
 /// Looks up the configured backend and applies its retention to `config`.
-fn know_backend(config: &mut Config, registry: &Registry) -> Result<(), OpenError> {
+fn apply_backend_retention(config: &mut Config, registry: &Registry) -> Result<(), OpenError> {
     let retention = registry.retention(&config.storage);
     config.set_retention(retention.map_err(|error| OpenError::Storage(describe(&error)))?)
 }

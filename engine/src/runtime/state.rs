@@ -15,7 +15,7 @@ use crate::config::Config;
 use crate::runtime::node::Node;
 use crate::telemetry::counters::Counters;
 use crate::telemetry::rates::{PerSecond, Rates};
-use crate::telemetry::turns::{Longest, Turns};
+use crate::telemetry::turns::{Longest, LoopTimings};
 use crate::telemetry::waits::Queues;
 
 /// The state of one core that exists with every plugin.
@@ -32,7 +32,7 @@ pub(crate) struct CoreState {
     pub(crate) queues: Queues,
     pub(crate) rates: Rates,
     pub(crate) tasks: Rc<Tasks>,
-    pub(crate) turns: Rc<Turns>,
+    pub(crate) turns: Rc<LoopTimings>,
     pub(crate) now: Instant,
     /// With read leases, the time at which the latest message was received. It may be later than
     /// the start of the iteration, and than the expiry of a lease.

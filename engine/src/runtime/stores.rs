@@ -26,11 +26,11 @@ impl CoreState {
     }
 
     /// Publishes to the change stream the new changes that a crash can no longer undo.
-    pub(crate) fn show_changes(&mut self) {
+    pub(crate) fn publish_changes(&mut self) {
         if let Some(followed) = &self.node.followed {
             // Visit every shard, because each has its own change log.
             let shown =
-                self.core.shards.iter_mut().filter_map(|it| it.show_changes().then_some(()));
+                self.core.shards.iter_mut().filter_map(|it| it.publish_changes().then_some(()));
             if shown.count() > 0 {
                 followed.announce();
                 let node = &self.node;

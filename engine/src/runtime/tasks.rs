@@ -19,8 +19,8 @@ use gridkv_core::reply_to::ReplySlot;
 use gridkv_core::shard::Shard;
 use gridkv_net::ring::Doorbell;
 
-use super::executor::{self, Urgency};
-use crate::telemetry::turns::{Phase, Turns};
+use super::executor::{self, Priority};
+use crate::telemetry::turns::{LoopTimings, Phase};
 
 /// The reply of a task, as a sequence of buffers.
 pub(crate) type Pieces = Vec<Vec<u8>>;
@@ -64,7 +64,7 @@ pub(crate) fn check_yielding() -> impl Future<Output = Result<(), Error>> {
 
 /// Times each step of a task.
 fn timed<T>(
-    turns: Rc<Turns>,
+    turns: Rc<LoopTimings>,
     name: Option<&'static str>,
     task: impl Future<Output = T> + 'static,
 ) -> impl Future<Output = T> + 'static {
@@ -90,7 +90,7 @@ pub(crate) struct Tasks {
     panicked: Cell<bool>,
     done: RefCell<Vec<(ReplySlot, Pieces)>>,
     bell: Arc<Doorbell>,
-    turns: Rc<Turns>,
+    turns: Rc<LoopTimings>,
     /// The core's shards, while tasks run.
     lent: RefCell<LentShards>,
     /// The shutdown flag, and the wakers of the tasks waiting for it.
@@ -99,7 +99,7 @@ pub(crate) struct Tasks {
 }
 
 impl Tasks {
-    pub(crate) fn new(bell: Arc<Doorbell>, turns: Rc<Turns>) -> Self {
+    pub(crate) fn new(bell: Arc<Doorbell>, turns: Rc<LoopTimings>) -> Self {
         Self {
             running: Cell::new(0),
             panicked: Cell::new(false),
@@ -137,7 +137,7 @@ impl Tasks {
             drop(running);
         };
         let work = timed(Rc::clone(&self.turns), Some("service"), work);
-        executor::spawn(Urgency::Service, work);
+        executor::spawn(Priority::Service, work);
     }
 
     /// Lends the shards to tasks, or takes them back. No task is borrowing them, because none holds
@@ -180,7 +180,7 @@ impl Tasks {
     pub(crate) fn spawn(
         self: &Rc<Self>,
         reply_slot: ReplySlot,
-        urgency: Urgency,
+        priority: Priority,
         name: &'static str,
         command: impl Future<Output = Pieces> + 'static,
     ) {
@@ -196,13 +196,13 @@ impl Tasks {
             tasks.running.set(tasks.running.get() - 1);
             tasks.bell.ring();
         };
-        executor::spawn(urgency, task);
+        executor::spawn(priority, task);
     }
 
     /// Spawns a task that no client is waiting for.
-    pub(crate) fn spawn_quietly(
+    pub(crate) fn spawn_detached(
         self: &Rc<Self>,
-        urgency: Urgency,
+        priority: Priority,
         work: impl Future<Output = ()> + 'static,
     ) {
         self.begin();
@@ -215,7 +215,7 @@ impl Tasks {
             tasks.running.set(tasks.running.get() - 1);
             tasks.bell.ring();
         };
-        executor::spawn(urgency, task);
+        executor::spawn(priority, task);
     }
 
     /// Takes the replies of completed tasks.
@@ -284,7 +284,7 @@ impl ShardAccess {
         let tasks = &self.running.0;
         let mut lent = tasks.lent.try_borrow_mut().expect("shard access is not reentrant");
         let shard = lent.shard_of(token).ok_or(Error::Closed)?;
-        let shard = Used(shard);
+        let shard = ShardGuard(shard);
         let result = work(shard.0);
         if shard.0.needs_turns() {
             // Wake the event loop to write the changes to disk and publish them.
@@ -303,9 +303,9 @@ impl ShardAccess {
 }
 
 /// A guard for a shard in use by a task. If the task panics, its unfinished work is discarded.
-struct Used<'a>(&'a mut Shard);
+struct ShardGuard<'a>(&'a mut Shard);
 
-impl Drop for Used<'_> {
+impl Drop for ShardGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.abandon();

@@ -45,16 +45,20 @@ impl Server {
             let _ = if is_secure { Ok(0) } else { rustix::io::write(&socket, text) };
         };
         state.base.counters.connections_received += 1;
-        let core = core_for_newcomer(state);
+        let core = core_for_new_client(state);
         let Some(core) = core.filter(|_| !self.is_stopping) else {
             state.base.counters.connections_rejected += 1;
             return say(b"-ERR max number of clients reached\r\n");
         };
         let Some(address) = peer_address(&socket, &listener.address) else { return };
-        let is_near = address.ip().to_canonical().is_loopback();
+        let is_local = address.ip().to_canonical().is_loopback();
         let is_known =
             is_secure && state.settings.tls.client_certificates == ClientCertificates::Required;
-        if !is_near && !is_known && state.settings.is_protected && state.shared.users.are_open() {
+        if !is_local
+            && !is_known
+            && state.settings.is_protected
+            && state.shared.users.allow_anonymous()
+        {
             state.base.counters.connections_rejected += 1;
             return say(PROTECTED);
         }
@@ -86,7 +90,7 @@ impl Server {
                 local.and_then(|it| it.try_into().ok()).map(ClientAddress::Tcp)
             }
         };
-        self.make_room(state);
+        self.evict_pre_auth(state);
         let id = self.ring.adopt(socket);
         let client = Client {
             id: state.shared.next_client_id.fetch_add(1, Ordering::Relaxed),
@@ -96,7 +100,7 @@ impl Server {
             library_name: Vec::new(),
             library_version: Vec::new(),
             protocol: Protocol::Resp2,
-            is_authenticated: state.shared.users.are_open(),
+            is_authenticated: state.shared.users.allow_anonymous(),
             user: state.shared.users.get(DEFAULT).unwrap_or_default(),
             users_version: state.shared.users.version(),
             wrong_password_count: 0,
@@ -143,7 +147,7 @@ pub(super) fn post_or_return<T: Send + 'static>(port: &Port, message: T) -> Opti
 /// Selects the core for a new client. The kernel may deliver a connection to any core, so this
 /// picks the one with the fewest clients. At the client limit it picks the core with the most
 /// unauthenticated clients, which evicts one of them, or returns `None` if there are none.
-fn core_for_newcomer(state: &ServerState) -> Option<usize> {
+fn core_for_new_client(state: &ServerState) -> Option<usize> {
     let (ports, loads) = (&state.node.ports, &state.shared.loads);
     // A stopped core has disconnected its clients.
     let running = (0..ports.len()).filter(|core| !ports[*core].is_stopped());
@@ -152,8 +156,8 @@ fn core_for_newcomer(state: &ServerState) -> Option<usize> {
         let load = |core: &usize| (loads[*core].client_count(), *core != state.id);
         return running.min_by_key(load).or(Some(state.id));
     }
-    let strangers = running.map(|core| (loads[core].stranger_count(), core)).max();
-    strangers.filter(|(count, _)| *count > 0).map(|(_, core)| core)
+    let pre_auth = running.map(|core| (loads[core].pre_auth_count(), core)).max();
+    pre_auth.filter(|(count, _)| *count > 0).map(|(_, core)| core)
 }
 
 /// Returns the address of a client that connected to `listener`, or `None` if it has disconnected.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::{Instant, Now};
-use gridkv_core::account::{Kept, Unread};
+use gridkv_core::account::{ClientMemory, Unread};
 use gridkv_core::machine::CoreOutput;
 use gridkv_core::pubsub::router::Delivery;
 use gridkv_core::replication::Lookups;
@@ -69,7 +69,7 @@ impl Driver for ServerCore {
         let unread = Unread::default();
         let state = ServerState {
             shared: shared.expect("the server plugin has opened the node"),
-            kept: Kept::default(),
+            kept: ClientMemory::default(),
             unread: unread.clone(),
             cluster,
             paused: None,
@@ -110,7 +110,7 @@ impl Driver for ServerCore {
 
     #[inline]
     fn serve_peers(&mut self) -> bool {
-        self.state.is_replicated() && self.peers().turn_cluster()
+        self.state.is_replicated() && self.peers().poll_cluster()
     }
 
     /// Clients that receive their replies continue with their next requests.
@@ -120,7 +120,7 @@ impl Driver for ServerCore {
             while let Some(output) = self.state.core.poll_output() {
                 let Self { state, server } = self;
                 match output {
-                    CoreOutput::Part(reply_slot, part, bytes) => {
+                    CoreOutput::ReplyPart(reply_slot, part, bytes) => {
                         server.deliver(state, reply_slot, part, &bytes);
                     }
                     CoreOutput::Reply(reply_slot, mut reply) => {
@@ -151,7 +151,7 @@ impl Driver for ServerCore {
         let Self { server, state } = self;
         match event {
             DriverEvent::Replies(batch) => {
-                for (reply_slot, part, bytes) in state.core.take_answers(&batch) {
+                for (reply_slot, part, bytes) in state.core.take_replies(&batch) {
                     server.deliver(state, reply_slot, part, bytes);
                 }
                 server.wake_stalled(state);
@@ -169,9 +169,9 @@ impl Driver for ServerCore {
             }
             DriverEvent::Timer => self.on_timer(),
             DriverEvent::BeforePost => {
-                server.visit_users(state);
-                server.tell_subscribers(state);
-                server.wake_if_room(state);
+                server.refresh_users(state);
+                server.notify_subscribers(state);
+                server.wake_if_capacity(state);
             }
             DriverEvent::Flush => server.flush(state),
             DriverEvent::IterationEnd(at) => state.latencies.end_turn(at),
@@ -187,7 +187,7 @@ impl Driver for ServerCore {
     #[inline]
     fn has_announcements(&self) -> bool {
         let directory = self.state.routing.router.directory();
-        self.state.cluster.as_ref().is_some_and(|cluster| cluster.has_news(directory))
+        self.state.cluster.as_ref().is_some_and(|cluster| cluster.has_changes(directory))
     }
 
     #[inline]

@@ -17,14 +17,14 @@ const SIZE_CLASS_BYTES_MAX: usize = 512 << 10;
 pub(super) fn append(input: &mut Vec<u8>, bytes: &[u8], announced_len: usize) {
     let len = input.len() + bytes.len();
     if len > input.capacity() && announced_len.max(len) > SLACK_BYTES {
-        let mut room = 1 << len.next_power_of_two().ilog2().next_multiple_of(2);
-        if room > SIZE_CLASS_BYTES_MAX {
-            room = announced_len.max(len) + SLACK_BYTES;
-            while room / 4 >= len.max(SIZE_CLASS_BYTES_MAX + 1) {
-                room /= 4;
+        let mut reserved = 1 << len.next_power_of_two().ilog2().next_multiple_of(2);
+        if reserved > SIZE_CLASS_BYTES_MAX {
+            reserved = announced_len.max(len) + SLACK_BYTES;
+            while reserved / 4 >= len.max(SIZE_CLASS_BYTES_MAX + 1) {
+                reserved /= 4;
             }
         }
-        input.reserve(room - input.len());
+        input.reserve(reserved - input.len());
     }
     input.extend_from_slice(bytes);
 }
@@ -50,9 +50,9 @@ mod tests {
     fn copied(len: usize, announced_len: impl Fn(usize) -> usize) -> usize {
         let (mut input, mut copied) = (CHUNK.to_vec(), 0);
         while input.len() < len {
-            let (before, room) = (input.len(), input.capacity());
+            let (before, reserved) = (input.len(), input.capacity());
             append(&mut input, &CHUNK, announced_len(before));
-            copied += if input.capacity() == room { 0 } else { before };
+            copied += if input.capacity() == reserved { 0 } else { before };
             assert!(input.capacity() <= 8 * input.len(), "room follows what has arrived");
             input = rest_of(input, 0);
         }

@@ -6,18 +6,18 @@ use std::time::Duration;
 use gridkv_core::acl::denied::Reason;
 use gridkv_core::error::Error;
 
-use super::commands::latency::taken;
+use super::commands::latency::request_stats;
 use crate::api::handle::Handle;
 use crate::api::health::HealthVerdict;
 use crate::peers::status::{PeerStatus, Status};
 use crate::telemetry::metrics::{metric, seconds};
-use crate::telemetry::requests::latencies::{Sizes, Taken};
+use crate::telemetry::requests::latencies::{RequestStats, Sizes};
 
 /// Returns the metrics in the Prometheus text format.
 pub(super) async fn collect(handle: &Handle) -> Result<String, Error> {
     let mut text = String::new();
     write_access(&mut text, handle);
-    write_taken(&mut text, &taken(handle).await?);
+    write_request_histograms(&mut text, &request_stats(handle).await?);
     if handle.is_replicated()
         && let Ok(status) = Status::collect(handle).await
     {
@@ -96,11 +96,11 @@ const BUCKETS_MICROS: [u32; 16] = [
 ];
 
 /// Writes histograms of request latency by command family, and of request and reply sizes.
-fn write_taken(out: &mut String, taken: &Taken) {
+fn write_request_histograms(out: &mut String, request_stats: &RequestStats) {
     let name = "gridkv_request_seconds";
     let help = "Time from reading a request to sending its reply.";
     let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} histogram");
-    for (family, times) in taken.families() {
+    for (family, times) in request_stats.families() {
         for micros in BUCKETS_MICROS {
             let count = times.histogram.count_between(0, u64::from(micros) * 1_000);
             let bound = f64::from(micros) / 1e6;
@@ -111,8 +111,8 @@ fn write_taken(out: &mut String, taken: &Taken) {
         let _ = writeln!(out, "{name}_sum{{family=\"{family}\"}} {}", seconds(times.nanos));
         let _ = writeln!(out, "{name}_count{{family=\"{family}\"}} {count}");
     }
-    write_sizes(out, "request_bytes", "Sizes of requests.", &taken.requests);
-    write_sizes(out, "reply_bytes", "Sizes of replies.", &taken.replies);
+    write_sizes(out, "request_bytes", "Sizes of requests.", &request_stats.requests);
+    write_sizes(out, "reply_bytes", "Sizes of replies.", &request_stats.replies);
 }
 
 fn write_sizes(out: &mut String, name: &str, help: &str, sizes: &Sizes) {

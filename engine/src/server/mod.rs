@@ -38,7 +38,7 @@ use std::time::{Duration, Instant};
 
 use gridkv_cluster::Token;
 use gridkv_core::account::Unread;
-use gridkv_core::reply_to::{Part, ReplySlot};
+use gridkv_core::reply_to::{ReplyPart, ReplySlot};
 use gridkv_core::resp::peek_key;
 use gridkv_core::transaction::Transaction;
 use gridkv_net::ring::{ConnectionId, DataRing, Event, Received};
@@ -58,7 +58,7 @@ use crate::telemetry::waits::Reason;
 const LINGER: Duration = Duration::from_secs(1);
 
 /// Maximum number of clients accepted per iteration. A full backlog takes several.
-const ACCEPT_COUNT_TURN: usize = 64;
+const ACCEPT_COUNT_MAX: usize = 64;
 
 /// Maximum number of receives per iteration whose records are prefetched together.
 const PEEK_COUNT_MAX: usize = 64;
@@ -86,18 +86,18 @@ pub(crate) struct Server {
     /// Accepted clients that are not served yet, with the index of their listener.
     accepted: VecDeque<(OwnedFd, usize)>,
     /// Connections with pending TLS handshake data, handled one per iteration.
-    beginning: VecDeque<ConnectionId>,
+    handshakes: VecDeque<ConnectionId>,
     input_bytes: usize,
     /// Clients that have yet to authenticate, and their share of `input_bytes`.
     unauthenticated: UnidentifiedPeers<ConnectionId, Instant>,
-    stranger_bytes: usize,
+    pre_auth_bytes: usize,
     /// Bytes of unread replies of all clients.
     unread: Unread,
     /// Set if a connection is paused by too many waiting requests, or by unread replies.
     was_full: bool,
     is_crowded: bool,
     /// The start of the current iteration.
-    turn_at: Instant,
+    iteration_at: Instant,
     pool: Vec<Vec<u8>>,
     is_stopping: bool,
     /// The version of the user table that has been applied to all clients.
@@ -116,14 +116,14 @@ impl Server {
             stalled: Vec::new(),
             ready: Vec::new(),
             accepted: VecDeque::new(),
-            beginning: VecDeque::new(),
+            handshakes: VecDeque::new(),
             input_bytes: 0,
             unauthenticated: strangers::none(),
-            stranger_bytes: 0,
+            pre_auth_bytes: 0,
             unread,
             was_full: false,
             is_crowded: false,
-            turn_at: Instant::now(),
+            iteration_at: Instant::now(),
             pool: Vec::new(),
             is_stopping: false,
             users_version: 0,
@@ -147,7 +147,7 @@ impl Server {
         !self.ready.is_empty()
             || !self.queue.is_empty()
             || !self.accepted.is_empty()
-            || !self.beginning.is_empty()
+            || !self.handshakes.is_empty()
             || self.ring.has_events()
     }
 
@@ -155,7 +155,7 @@ impl Server {
     pub(crate) fn handle_events(&mut self, state: &mut ServerState) -> bool {
         let mut has_served = !self.accepted.is_empty();
         state.core.effort().renew();
-        self.turn_at = state.now;
+        self.iteration_at = state.now;
         self.prefetch_received(state);
         while !state.core.effort().is_spent()
             && let Some(event) = self.ring.next_event()
@@ -175,11 +175,11 @@ impl Server {
                 }
             }
         }
-        for _ in 0..ACCEPT_COUNT_TURN {
+        for _ in 0..ACCEPT_COUNT_MAX {
             let Some((socket, listener)) = self.accepted.pop_front() else { break };
             self.on_accepted(state, socket, listener);
         }
-        self.begin_one(state) || has_served
+        self.advance_handshake(state) || has_served
     }
 
     /// Prefetches the record for the first request of each client, so that the cache misses of
@@ -236,7 +236,7 @@ impl Server {
     /// Serves a connection from its buffered input.
     fn serve(&mut self, state: &mut ServerState, id: ConnectionId) {
         let Some(mut session) = self.take(id) else { return };
-        if session.is_beginning() {
+        if session.is_handshaking() {
             return self.put(session);
         }
         let input = std::mem::take(&mut session.input);
@@ -259,7 +259,7 @@ impl Server {
         self.demand.note(id.slot());
         session.replies.lend(&mut self.pool);
         let before = session.input.len();
-        let pause = if session.is_beginning() {
+        let pause = if session.is_handshaking() {
             session.input.extend_from_slice(bytes);
             Pause::Input
         } else {
@@ -273,7 +273,7 @@ impl Server {
     /// Accounts for a session's buffered input after a receive, and puts the session back.
     fn end_intake(&mut self, mut session: Box<Session>, before: usize, pause: Pause) {
         self.input_bytes = self.input_bytes - before + session.input.len();
-        self.note_beginning(&mut session);
+        self.queue_handshake(&mut session);
         let (id, has_hung_up) = (session.connection, session.has_hung_up());
         self.settle(session, pause);
         if has_hung_up {
@@ -291,20 +291,20 @@ impl Server {
             session.input = Vec::new();
         }
         // During the TLS handshake, received data is handled later.
-        if session.is_paused == is_served && !session.is_beginning() {
+        if session.is_paused == is_served && !session.is_handshaking() {
             session.is_paused = !is_served;
             if is_served { self.ring.resume(id) } else { self.ring.pause(id) }
         }
         match pause {
             Pause::Input | Pause::Replies => {}
-            Pause::Turn => {
+            Pause::Yield => {
                 if !std::mem::replace(&mut session.is_ready, true) {
                     self.ready.push(id);
                 }
             }
-            Pause::Room | Pause::Full | Pause::Crowded => {
-                self.was_full |= pause != Pause::Room;
-                self.is_crowded |= pause == Pause::Crowded;
+            Pause::Blocked | Pause::Full | Pause::UnreadLimit => {
+                self.was_full |= pause != Pause::Blocked;
+                self.is_crowded |= pause == Pause::UnreadLimit;
                 if !std::mem::replace(&mut session.is_stalled, true) {
                     self.stalled.push(id);
                 }
@@ -323,11 +323,11 @@ impl Server {
         // reached.
         let unread_max = state.settings.waiting_limit.saturating_mul(2);
         if self.unread.bytes() > unread_max {
-            self.cut_unread(state, unread_max, state.now);
+            self.disconnect_slow_readers(state, unread_max, state.now);
         }
-        self.cut_unfinished(state);
-        state.shared.loads[state.id].set_stranger_count(self.unauthenticated.len());
-        state.counters.stranger_disconnects = self.unauthenticated.turned_away_count();
+        self.enforce_input_limit(state);
+        state.shared.loads[state.id].set_pre_auth_count(self.unauthenticated.len());
+        state.counters.pre_auth_disconnects = self.unauthenticated.evicted_count();
         // Connections waiting for a send resume on its ring completion, which starts another
         // iteration.
         let may_be_direct = self.queue.len() <= DIRECT_COUNT_MAX && self.stalled.is_empty();
@@ -447,7 +447,7 @@ impl Server {
     fn on_ended(&mut self, id: ConnectionId) {
         let Some(mut session) = self.take(id) else { return };
         session.input_ended = true;
-        session.client.presence.fall_silent(self.turn_at);
+        session.client.presence.mark_half_closed(self.iteration_at);
         // A session that is waiting for replies or has yielded may still have complete requests.
         if !session.is_paused {
             self.input_bytes -= session.input.len();
@@ -465,7 +465,7 @@ impl Server {
         session.client.presence.leave();
         state.feed.remove(session.client.id);
         self.input_bytes -= session.input.len();
-        self.stranger_bytes -= session.stranger_bytes;
+        self.pre_auth_bytes -= session.pre_auth_bytes;
         self.unauthenticated.remove(id);
         self.unread.replace(session.counted_bytes, 0);
         self.session_count -= 1;
@@ -507,15 +507,15 @@ impl Server {
         &mut self,
         state: &mut ServerState,
         reply_slot: ReplySlot,
-        part: Part,
+        part: ReplyPart,
         bytes: &[u8],
     ) {
-        let bytes = if part == Part::Reply {
+        let bytes = if part == ReplyPart::Reply {
             self.publish_attached(state, reply_slot, bytes)
         } else {
             bytes
         };
-        if part == Part::Failed {
+        if part == ReplyPart::Failed {
             state.counters.errors.count(bytes);
         } else {
             state.counters.errors.count_reply(bytes);
@@ -562,7 +562,7 @@ impl Server {
         }
         if let Some(session) = self.session_mut(id)
             && session.is_paused
-            && session.may_go_on(state)
+            && session.can_resume(state)
         {
             self.proceed(state, id);
         }
@@ -612,11 +612,11 @@ impl Server {
         let unread_bytes = session.private_bytes();
         if session.counted_bytes == 0 && unread_bytes > 0 {
             // The client had no unread output until now, so its stall timer starts here.
-            session.output_moved_at = self.turn_at;
+            session.output_moved_at = self.iteration_at;
         }
         self.unread.replace(session.counted_bytes, unread_bytes);
         session.counted_bytes = unread_bytes;
-        self.count_stranger(&mut session);
+        self.track_pre_auth(&mut session);
         let slot = session.connection.slot();
         self.sessions[slot] = Some(session);
     }

@@ -25,7 +25,7 @@ use crate::peers::host::PeerHost;
 use crate::peers::operations::Operations;
 use crate::peers::reports::Reports;
 use crate::peers::start::{ClusterNode, check_alone};
-use crate::peers::trust::trusting;
+use crate::peers::trust::reload_trust;
 use crate::runtime::data::Data;
 use crate::runtime::node::Node;
 use crate::runtime::plugin::{Guard, Opened, Pending, Plugin};
@@ -63,7 +63,7 @@ impl Plugin for ServerPlugin {
             tls_listener,
             admin_address: OnceLock::new(),
             next_client_id: AtomicU64::new(1),
-            handlers: handlers::by_place(),
+            handlers: handlers::by_table_index(),
             scripts: ScriptRegistry::default(),
             users: config.users()?,
         };
@@ -77,7 +77,7 @@ impl Plugin for ServerPlugin {
         let mut opened =
             Opened { extensions, listeners: sockets, guard: Some(guard), ..Opened::default() };
         if let Some(cluster) = cluster {
-            opened.token_secret = cluster.kept_token_secret();
+            opened.token_secret = cluster.persisted_token_secret();
             opened.cluster = Some(&Operations);
             #[cfg(feature = "otlp")]
             if !config.cluster.otlp.is_empty() {
@@ -126,7 +126,7 @@ async fn reconfigure(
     let node = handle.node();
     let place = |wanted: &str| names.iter().position(|name| *name == wanted);
     if let Some(at) = place("trusted_keys").or_else(|| place("cluster_secret")) {
-        let local = trusting(node, &settings.cluster).await.map_err(|why| (at, why))?;
+        let local = reload_trust(node, &settings.cluster).await.map_err(|why| (at, why))?;
         let trust = move |host: &mut PeerHost| host.trust(&local);
         handle.on_all_cores(trust).await.map_err(|error| (at, error.to_string()))?;
     }

@@ -18,7 +18,7 @@ use crate::runtime::sockets::tls::{Identity, Secure, identify, names};
 use crate::server::state::ServerState;
 
 /// Timeout of the TLS handshake.
-pub(super) const BEGINNING_MAX: Duration = Duration::from_secs(10);
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The listener for TLS clients.
 #[derive(Debug)]
@@ -64,14 +64,14 @@ impl TlsListener {
 
 impl Server {
     /// Advances the handshake of one client. Returns true if there was one.
-    pub(super) fn begin_one(&mut self, state: &mut ServerState) -> bool {
-        let Some(id) = self.beginning.pop_front() else { return false };
+    pub(super) fn advance_handshake(&mut self, state: &mut ServerState) -> bool {
+        let Some(id) = self.handshakes.pop_front() else { return false };
         let Some(mut session) = self.take(id) else { return true };
         session.replies.lend(&mut self.pool);
         let sealed = std::mem::take(&mut session.input);
         let plain = session.unseal(&sealed);
-        if !session.is_beginning() {
-            session.know_by_certificate(state);
+        if !session.is_handshaking() {
+            session.authenticate_by_certificate(state);
         }
         if std::mem::take(&mut session.is_paused) {
             self.ring.resume(id);
@@ -83,23 +83,23 @@ impl Server {
 
     /// Queues a client that has new handshake data in its input buffer, and stops reading from it
     /// until that is handled.
-    pub(super) fn note_beginning(&mut self, session: &mut Session) {
-        if !session.is_beginning() || session.input.is_empty() {
+    pub(super) fn queue_handshake(&mut self, session: &mut Session) {
+        if !session.is_handshaking() || session.input.is_empty() {
             return;
         }
         let id: ConnectionId = session.connection;
         if !std::mem::replace(&mut session.is_paused, true) {
             self.ring.pause(id);
         }
-        if !self.beginning.contains(&id) {
-            self.beginning.push_back(id);
+        if !self.handshakes.contains(&id) {
+            self.handshakes.push_back(id);
         }
     }
 }
 
 impl Session {
     /// Authenticates a client as the user named in its certificate.
-    fn know_by_certificate(&mut self, state: &ServerState) {
+    fn authenticate_by_certificate(&mut self, state: &ServerState) {
         let wanted = state.settings.tls.user;
         let names = self.seal.as_ref().map_or_else(Vec::new, |seal| names(&seal.0, wanted));
         let user = |name: &String| state.shared.users.get(name).filter(|user| user.is_on);
@@ -124,8 +124,8 @@ impl Session {
     }
 
     /// Returns true while the TLS handshake is in progress.
-    pub(super) fn is_beginning(&self) -> bool {
-        self.seal.as_ref().is_some_and(|seal| seal.0.is_beginning())
+    pub(super) fn is_handshaking(&self) -> bool {
+        self.seal.as_ref().is_some_and(|seal| seal.0.is_handshaking())
     }
 
     /// Returns true if the client has sent a TLS close notification.

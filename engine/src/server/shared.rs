@@ -50,7 +50,7 @@ impl Node {
 #[repr(align(64))]
 pub(crate) struct CoreLoad {
     client_count: AtomicUsize,
-    stranger_count: AtomicUsize,
+    pre_auth_count: AtomicUsize,
 }
 
 impl CoreLoad {
@@ -71,13 +71,13 @@ impl CoreLoad {
 
     /// Returns the number of clients that have yet to authenticate, as of the core's last
     /// iteration.
-    pub(crate) fn stranger_count(&self) -> usize {
-        self.stranger_count.load(Ordering::Relaxed)
+    pub(crate) fn pre_auth_count(&self) -> usize {
+        self.pre_auth_count.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn set_stranger_count(&self, count: usize) {
-        if self.stranger_count() != count {
-            self.stranger_count.store(count, Ordering::Relaxed);
+    pub(crate) fn set_pre_auth_count(&self, count: usize) {
+        if self.pre_auth_count() != count {
+            self.pre_auth_count.store(count, Ordering::Relaxed);
         }
     }
 }

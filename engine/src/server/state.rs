@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use gridkv_core::account::{Kept, Owner, Unread};
+use gridkv_core::account::{ClientMemory, Owner, Unread};
 use gridkv_core::acl::User;
 use gridkv_core::pubsub::published;
 use gridkv_core::pubsub::router::Publisher;
@@ -18,8 +18,8 @@ use crate::peers::Cluster;
 use crate::runtime::clock::wall_time;
 use crate::runtime::state::CoreState;
 use crate::telemetry::requests::hot_keys::HotKeys;
-use crate::telemetry::requests::latencies::{Begun, Latencies};
-use crate::telemetry::requests::redaction::shown_words;
+use crate::telemetry::requests::latencies::{Latencies, RequestStart};
+use crate::telemetry::requests::redaction::redacted_arguments;
 use crate::telemetry::requests::slowlog::{LogKind, Slowlog};
 use gridkv_core::views::SAMPLED_ONE_IN;
 
@@ -49,7 +49,7 @@ pub(crate) struct ServerState {
     pub(crate) shared: Arc<ServerNode>,
     /// Accounts for the memory that clients hold between requests, such as commands queued for
     /// `EXEC`.
-    pub(crate) kept: Kept,
+    pub(crate) kept: ClientMemory,
     /// Bytes of replies that clients have not read.
     pub(crate) unread: Unread,
     /// The core's connections to other nodes.
@@ -117,7 +117,7 @@ impl ServerState {
     /// Logs a request if it exceeded the slow log threshold.
     pub(crate) fn note_time(&mut self, took: Duration, arguments: &[&[u8]], client: &Client) {
         if self.settings.slowlog_threshold.is_some_and(|threshold| took > threshold) {
-            self.remember(LogKind::Slow, micros(took), &shown_words(arguments), client);
+            self.remember(LogKind::Slow, micros(took), &redacted_arguments(arguments), client);
         }
     }
 
@@ -133,12 +133,17 @@ impl ServerState {
             self.remember(
                 LogKind::LargeRequest,
                 request_bytes as u64,
-                &shown_words(arguments),
+                &redacted_arguments(arguments),
                 client,
             );
         }
         if self.settings.large_reply.is_some_and(|limit| reply_bytes > limit) {
-            self.remember(LogKind::LargeReply, reply_bytes as u64, &shown_words(arguments), client);
+            self.remember(
+                LogKind::LargeReply,
+                reply_bytes as u64,
+                &redacted_arguments(arguments),
+                client,
+            );
         }
     }
 
@@ -158,7 +163,7 @@ impl ServerState {
     }
 
     /// Called when a deferred reply is complete.
-    pub(crate) fn complete(&mut self, begun: Begun, reply_bytes: usize, client: &Client) {
+    pub(crate) fn complete(&mut self, begun: RequestStart, reply_bytes: usize, client: &Client) {
         let Some(command) = begun.command else { return };
         if self.hot_keys.is_large(reply_bytes)
             && let Some(key) = begun.whole_key().filter(|_| command.keys.first > 0)

@@ -18,7 +18,12 @@ impl Server {
     /// Among the clients with at least the average backlog, the longest inactive one is
     /// disconnected first. A client that does read always has a few replies in flight, and a client
     /// that is already closing may still receive its replies.
-    pub(super) fn cut_unread(&mut self, state: &mut ServerState, limit: usize, since: Instant) {
+    pub(super) fn disconnect_slow_readers(
+        &mut self,
+        state: &mut ServerState,
+        limit: usize,
+        since: Instant,
+    ) {
         let is_leaving = |it: &Session| matches!(it.phase, Phase::Lingering(_));
         let mut staying: Vec<_> = self.sessions.iter_mut().flatten().collect();
         staying.retain(|it| it.private_bytes() > 0 && !is_leaving(it));
@@ -27,9 +32,9 @@ impl Server {
             let average = bytes / staying.len();
             let at = (0..staying.len())
                 .filter(|at| staying[*at].private_bytes() >= average)
-                .min_by_key(|at| staying[*at].still_since())
+                .min_by_key(|at| staying[*at].inactive_since())
                 .expect("a client has at least the average");
-            if staying[at].still_since() > since {
+            if staying[at].inactive_since() > since {
                 return;
             }
             let session = staying.swap_remove(at);
@@ -44,7 +49,7 @@ impl Server {
 
     /// Resumes the connections that stalled because the core was at its limit, once there is
     /// capacity again.
-    pub(crate) fn wake_if_room(&mut self, state: &mut ServerState) {
+    pub(crate) fn wake_if_capacity(&mut self, state: &mut ServerState) {
         if self.was_full && !state.is_full() && !state.is_unread() {
             self.was_full = false;
             self.is_crowded = false;
@@ -56,7 +61,7 @@ impl Server {
     pub(crate) fn wake_stalled(&mut self, state: &mut ServerState) {
         for id in std::mem::take(&mut self.stalled) {
             let Some(session) = self.session_mut(id) else { continue };
-            session.is_stalled = !session.may_go_on(state);
+            session.is_stalled = !session.can_resume(state);
             if session.is_stalled {
                 self.was_full = true;
                 self.stalled.push(id);
@@ -71,12 +76,12 @@ impl Server {
         if self.is_crowded
             && let Some(since) = state.now.checked_sub(CROWDED_MAX)
         {
-            self.cut_unread(state, state.settings.waiting_limit, since);
+            self.disconnect_slow_readers(state, state.settings.waiting_limit, since);
         }
         let silence = state.settings.client_timeout;
         let unread = state.settings.output_timeout;
         let now = state.now;
-        self.expire_strangers(now);
+        self.expire_pre_auth(now);
         let mut over = Vec::new();
         for session in self.sessions.iter_mut().flatten() {
             let id = session.connection;
@@ -87,14 +92,14 @@ impl Server {
                 session.output_moved_at = now;
             }
             // A client that reads is not idle.
-            let still = now.saturating_duration_since(session.still_since());
+            let still = now.saturating_duration_since(session.inactive_since());
             let is_silent =
                 !silence.is_zero() && still > silence && !session.client.is_subscribed();
             let is_stuck = !unread.is_zero() && still > unread;
             let is_lingering = matches!(session.phase, Phase::Lingering(until) if until <= now);
-            let is_late = session.is_beginning()
+            let is_late = session.is_handshaking()
                 && now.saturating_duration_since(session.client.connected_at)
-                    > secure::BEGINNING_MAX;
+                    > secure::HANDSHAKE_TIMEOUT;
             if is_silent || is_late || is_lingering || (is_stuck && self.ring.is_sending(id)) {
                 over.push(id);
             }

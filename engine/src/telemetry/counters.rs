@@ -18,7 +18,7 @@ pub(crate) struct Counters {
     pub(crate) unisolated: u64,
     pub(crate) output_disconnects: u64,
     /// Clients disconnected before they authenticated.
-    pub(crate) stranger_disconnects: u64,
+    pub(crate) pre_auth_disconnects: u64,
     /// Batches of pub/sub messages dropped because a peer link was full or lost.
     pub(crate) unsent_messages: u64,
     pub(crate) turns: u64,
@@ -41,7 +41,7 @@ impl Counters {
         self.protocol_errors += other.protocol_errors;
         self.unisolated += other.unisolated;
         self.output_disconnects += other.output_disconnects;
-        self.stranger_disconnects += other.stranger_disconnects;
+        self.pre_auth_disconnects += other.pre_auth_disconnects;
         self.unsent_messages += other.unsent_messages;
         self.turns += other.turns;
         self.sleeps += other.sleeps;

@@ -11,7 +11,7 @@ use gridkv_core::error::Error;
 use gridkv_storage::LogStats;
 
 use crate::api::handle::Handle;
-use crate::backup::remote::UploadFigures;
+use crate::backup::remote::UploadMetrics;
 use crate::runtime::state::Snapshot;
 use crate::telemetry::waits::Waits;
 
@@ -145,7 +145,7 @@ fn write_sums(out: &mut String, totals: &Totals) {
             "Clients disconnected for unread replies.",
             counters.output_disconnects,
         ),
-        ("strangers_closed_total", "Clients closed before auth.", counters.stranger_disconnects),
+        ("strangers_closed_total", "Clients closed before auth.", counters.pre_auth_disconnects),
         ("input_bytes_total", "Bytes received from clients.", counters.input_bytes),
         ("output_bytes_total", "Bytes sent to clients.", counters.output_bytes),
         ("hits_total", "Lookups that found a value.", store.hit_count),
@@ -162,9 +162,9 @@ fn write_sums(out: &mut String, totals: &Totals) {
 }
 
 /// Writes the snapshot upload metrics, which are all 0 if uploads are disabled.
-fn write_uploads(out: &mut String, figures: &UploadFigures) {
-    let UploadFigures { sent_count, sent_bytes, failed_count, waiting_count, .. } = *figures;
-    let (is_failing, newest) = (figures.trouble().is_some(), figures.newest_ms / 1_000);
+fn write_uploads(out: &mut String, metrics: &UploadMetrics) {
+    let UploadMetrics { sent_count, sent_bytes, failed_count, waiting_count, .. } = *metrics;
+    let (is_failing, newest) = (metrics.trouble().is_some(), metrics.newest_ms / 1_000);
     for (name, kind, help, value) in [
         ("uploads_total", "counter", "Snapshots uploaded and verified.", sent_count),
         ("upload_bytes_total", "counter", "Bytes of uploaded snapshots.", sent_bytes),

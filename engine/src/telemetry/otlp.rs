@@ -30,10 +30,10 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 const QUEUE_LEN: usize = 2_048;
 const BATCH_LEN: usize = 512;
 /// Maximum time that a span waits for its batch to fill, and the timeout of an export.
-const GATHERED_FOR: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_secs(5);
+const BATCH_DELAY: Duration = Duration::from_secs(1);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum interval between warnings about failed exports.
-const TELL_AFTER: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A handle to the exporter thread, which exits when this is dropped.
 pub(crate) struct Collector(Sender<SpanData>);
@@ -50,7 +50,7 @@ impl Collector {
             .with_http()
             .with_http_client(Client)
             .with_endpoint(format!("{url}/v1/traces"))
-            .with_timeout(PATIENCE);
+            .with_timeout(EXPORT_TIMEOUT);
         let mut exporter = exporter.build().map_err(|error| error.to_string())?;
         let instance = KeyValue::new("service.instance.id", node.to_owned());
         let resource = Resource::builder().with_service_name("gridkv").with_attribute(instance);
@@ -114,9 +114,9 @@ fn identifiers(span: &Span, own: NodeId) -> (TraceId, SpanId, SpanId) {
 }
 
 fn send_all(exporter: &opentelemetry_otlp::SpanExporter, spans: &Receiver<SpanData>) {
-    let mut told_at: Option<std::time::Instant> = None;
+    let mut logged_at: Option<std::time::Instant> = None;
     while let Ok(first) = spans.recv() {
-        let until = std::time::Instant::now() + GATHERED_FOR;
+        let until = std::time::Instant::now() + BATCH_DELAY;
         let mut batch = vec![first];
         let is_over = loop {
             match spans.recv_deadline(until) {
@@ -130,9 +130,9 @@ fn send_all(exporter: &opentelemetry_otlp::SpanExporter, spans: &Receiver<SpanDa
             }
         };
         if let Err(error) = block_on(exporter.export(batch))
-            && told_at.is_none_or(|at| at.elapsed() > TELL_AFTER)
+            && logged_at.is_none_or(|at| at.elapsed() > LOG_INTERVAL)
         {
-            told_at = Some(std::time::Instant::now());
+            logged_at = Some(std::time::Instant::now());
             tracing::warn!(%error, "cannot export traces to the collector");
         }
         if is_over {
@@ -170,8 +170,8 @@ fn post(request: &Request<Bytes>) -> io::Result<Response<Bytes>> {
     let host = uri.host().ok_or_else(|| wrong("the address has no host"))?;
     let mut stream =
         TcpStream::connect((host.trim_matches(['[', ']']), uri.port_u16().unwrap_or(80)))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
-    stream.set_write_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(EXPORT_TIMEOUT))?;
+    stream.set_write_timeout(Some(EXPORT_TIMEOUT))?;
     let mut head = format!("POST {} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n", uri.path());
     for (name, value) in request.headers() {
         head.push_str(&format!("{name}: {}\r\n", value.to_str().unwrap_or_default()));

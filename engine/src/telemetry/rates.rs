@@ -40,7 +40,7 @@ impl Rates {
     }
 
     /// Takes a sample. Called on every tick.
-    pub(crate) fn look(&mut self, now: Instant, counters: &Counters) {
+    pub(crate) fn sample(&mut self, now: Instant, counters: &Counters) {
         self.samples[self.oldest] = (now, *counters);
         self.oldest = (self.oldest + 1) % SAMPLE_COUNT;
     }
@@ -72,21 +72,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rate_is_that_of_the_latest_looks() {
+    fn throughput_reflects_the_latest_samples() {
         let start = Instant::now();
         let mut rates = Rates::new(start);
         assert_eq!(rates.per_second(), PerSecond::default());
-        let look =
+        let sample =
             |number: u64| start + Duration::from_millis(100) * u32::try_from(number).unwrap();
         let counters = |number: u64| {
             let commands = if number < 50 { number * 1_000 } else { 50_000 };
             Counters { commands, busy_nanos: number * 25_000_000, ..Counters::default() }
         };
-        (1..=40).for_each(|number| rates.look(look(number), &counters(number)));
+        (1..=40).for_each(|number| rates.sample(sample(number), &counters(number)));
         let found = rates.per_second();
         assert!((found.commands - 10_000.0).abs() < 1.0, "{found:?}");
         assert!((found.busy - 0.25).abs() < 0.001, "{found:?}");
-        (41..=80).for_each(|number| rates.look(look(number), &counters(number)));
+        (41..=80).for_each(|number| rates.sample(sample(number), &counters(number)));
         assert!(rates.per_second().commands.abs() < 1.0);
     }
 }

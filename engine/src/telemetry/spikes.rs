@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_spike_second_is_kept_and_oldest_go() {
+    fn spikes_are_merged_per_second_and_bounded() {
         let millis = Duration::from_millis;
         let mut spikes = Spikes::default();
         for number in 0..200 {

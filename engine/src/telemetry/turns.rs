@@ -94,7 +94,7 @@ impl Longest {
 
 /// Records the longest durations of a core. Shared with its tasks.
 #[derive(Debug)]
-pub(crate) struct Turns(RefCell<Windows>);
+pub(crate) struct LoopTimings(RefCell<Windows>);
 
 #[derive(Debug)]
 struct Windows {
@@ -113,7 +113,7 @@ impl Windows {
     }
 }
 
-impl Turns {
+impl LoopTimings {
     /// Creates a recorder that keeps delays of at least `spike_min` as spikes.
     pub(crate) fn new(now: Instant, spike_min: Option<Duration>) -> Self {
         let (present, before) = (Window::default(), Window::default());
@@ -169,7 +169,7 @@ impl Turns {
 }
 
 #[cfg(feature = "node")]
-impl Turns {
+impl LoopTimings {
     pub(crate) fn spikes(&self) -> Spikes {
         self.0.borrow().spikes.clone()
     }
@@ -188,19 +188,19 @@ impl Turns {
 }
 
 /// Times the phases of one iteration.
-pub(crate) struct Watch {
+pub(crate) struct Stopwatch {
     begun_at: Instant,
     last_at: Instant,
 }
 
-impl Watch {
+impl Stopwatch {
     pub(crate) fn start(now: Instant) -> Self {
         Self { begun_at: now, last_at: now }
     }
 
     /// Ends a phase if it did any work.
     #[inline]
-    pub(crate) fn lap(&mut self, turns: &Turns, phase: Phase, has_worked: bool) {
+    pub(crate) fn lap(&mut self, turns: &LoopTimings, phase: Phase, has_worked: bool) {
         if has_worked {
             let now = Instant::now();
             turns.note(phase, now - self.last_at);
@@ -209,7 +209,7 @@ impl Watch {
     }
 
     /// Ends the last phase and the iteration. Returns the end time.
-    pub(crate) fn end(mut self, turns: &Turns, phase: Phase) -> Instant {
+    pub(crate) fn end(mut self, turns: &LoopTimings, phase: Phase) -> Instant {
         self.lap(turns, phase, true);
         turns.note(Phase::Turn, self.last_at - self.begun_at);
         self.last_at
@@ -220,14 +220,14 @@ impl Watch {
 mod tests {
     use super::*;
 
-    fn of(turns: &Turns, cause: &str) -> Option<Duration> {
+    fn of(turns: &LoopTimings, cause: &str) -> Option<Duration> {
         turns.longest().iter().find(|(name, _)| name == cause).map(|(_, took)| took)
     }
 
     #[test]
     fn longest_turn_is_forgotten_after_two_windows() {
         let start = Instant::now();
-        let turns = Turns::new(start, None);
+        let turns = LoopTimings::new(start, None);
         let millis = Duration::from_millis;
         turns.note(Phase::Stores, millis(5));
         turns.note(Phase::Stores, millis(3));
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn phases_are_named_at_their_own_places() {
+    fn phase_table_matches_enum_order() {
         for (index, (phase, _)) in PHASES.iter().enumerate() {
             assert_eq!(*phase as usize, index);
         }
@@ -262,7 +262,8 @@ mod tests {
     /// Merging cores keeps the maximum of each cause.
     #[test]
     fn longest_turns_merge_by_cause() {
-        let (one, other) = (Turns::new(Instant::now(), None), Turns::new(Instant::now(), None));
+        let (one, other) =
+            (LoopTimings::new(Instant::now(), None), LoopTimings::new(Instant::now(), None));
         one.note(Phase::Clients, Duration::from_millis(2));
         other.note(Phase::Clients, Duration::from_millis(1));
         other.note_command("scan", Duration::from_millis(9));

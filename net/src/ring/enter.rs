@@ -48,7 +48,7 @@ impl Enter {
             }
             // With nothing queued, enter the kernel only if it has signalled deferred work or a
             // completion queue overflow.
-            _ if queued == 0 && !is_wanted(uring) => return Ok(()),
+            _ if queued == 0 && !needs_enter(uring) => return Ok(()),
             _ => {
                 let to_submit = u32::try_from(queued).expect("a ring has at most 32,768 entries");
                 let flags = EnterFlags::GETEVENTS.bits();
@@ -58,13 +58,13 @@ impl Enter {
         };
         match result {
             Ok(_) => Ok(()),
-            Err(error) if is_passing(&error) => Ok(()),
+            Err(error) if is_transient(&error) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
     /// Submits the queued entries to free space in the submission queue.
-    pub(super) fn make_room(&self, uring: &mut IoUring) {
+    pub(super) fn flush_submissions(&self, uring: &mut IoUring) {
         // Any error that keeps the kernel from accepting entries is transient, and `push` retries
         // until it clears.
         let _ = self.turn(uring, Wait::No);
@@ -73,14 +73,14 @@ impl Enter {
 
 /// Returns true if the kernel has deferred work or overflowed completions, which it delivers only
 /// on entry.
-pub(super) fn is_wanted(uring: &mut IoUring) -> bool {
+pub(super) fn needs_enter(uring: &mut IoUring) -> bool {
     let submission = uring.submission();
     submission.taskrun() || submission.cq_overflow()
 }
 
 /// Returns true for a transient error: a signal, a timeout, or a shortage of kernel memory or
 /// completion queue space.
-fn is_passing(error: &io::Error) -> bool {
+fn is_transient(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),
         Some(libc::EINTR | libc::ETIME | libc::EAGAIN | libc::EBUSY | libc::ENOMEM)

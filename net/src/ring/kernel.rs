@@ -8,7 +8,7 @@ use io_uring::{IoUring, squeue};
 use rustix::event::{EventfdFlags, eventfd};
 
 use super::buffers::Buffers;
-use super::enter::{Enter, is_wanted};
+use super::enter::{Enter, needs_enter};
 use super::epoll::Epoll;
 use super::event::Wait;
 use super::request::{Completion, Request};
@@ -66,7 +66,7 @@ impl Kernel {
         while unsafe { uring.submission().push(entry) }.is_err() {
             // Unreaped completions can keep the kernel from accepting submissions.
             completions.extend(uring.completion().map(Completion::from));
-            enter.make_room(uring);
+            enter.flush_submissions(uring);
         }
     }
 
@@ -92,7 +92,9 @@ impl Kernel {
     pub(super) fn has_work(&mut self) -> bool {
         match self {
             Self::Uring(uring, _) => {
-                !uring.completion().is_empty() || !uring.submission().is_empty() || is_wanted(uring)
+                !uring.completion().is_empty()
+                    || !uring.submission().is_empty()
+                    || needs_enter(uring)
             }
             Self::Epoll(epoll) => !epoll.completions.is_empty(),
         }

@@ -99,7 +99,7 @@ const fn user_data(operation: Operation, id: ConnectionId) -> u64 {
     ((id.slot as u64) << 32) | ((id.generation as u64) << OPERATION_BITS) | operation as u64
 }
 
-const NOBODY: ConnectionId = ConnectionId { slot: 0, generation: 0 };
+const NO_CONNECTION: ConnectionId = ConnectionId { slot: 0, generation: 0 };
 
 /// A socket from which clients are accepted.
 struct Listener {
@@ -214,7 +214,7 @@ impl DataRing {
         for number in 0..self.listeners.len() {
             if self.listeners[number].is_accepting {
                 let accept = user_data(Operation::Accept, listener_id(number));
-                self.push(Request::Cancel(accept), Operation::Other, NOBODY);
+                self.push(Request::Cancel(accept), Operation::Other, NO_CONNECTION);
             }
         }
     }
@@ -315,7 +315,7 @@ impl DataRing {
         if self.watched.contains_key(&token) {
             let id = ConnectionId { slot: token, generation: 0 };
             let cancel = Request::Cancel(user_data(Operation::Watch, id));
-            self.push(cancel, Operation::Other, NOBODY);
+            self.push(cancel, Operation::Other, NO_CONNECTION);
         }
     }
 
@@ -472,7 +472,7 @@ impl DataRing {
                 self.watched.remove(&id.slot);
                 Some(Event::Ready(id.slot))
             }
-            _ => self.on_operation_over(id),
+            _ => self.on_operation_done(id),
         }
     }
 
@@ -529,18 +529,18 @@ impl DataRing {
             if let Some(received) = received {
                 self.recycle(received);
             }
-            return self.free_if_over(id);
+            return self.free_if_idle(id);
         }
         received.map(Event::Received)
     }
 
-    fn on_operation_over(&mut self, id: ConnectionId) -> Option<Event> {
+    fn on_operation_done(&mut self, id: ConnectionId) -> Option<Event> {
         let connection = self.connections.get(id).expect("a slot outlives its operations");
         connection.operations -= 1;
-        if connection.closing { self.free_if_over(id) } else { None }
+        if connection.closing { self.free_if_idle(id) } else { None }
     }
 
-    fn free_if_over(&mut self, id: ConnectionId) -> Option<Event> {
+    fn free_if_idle(&mut self, id: ConnectionId) -> Option<Event> {
         let connection = self.connections.get(id).expect("a slot outlives its operations");
         if connection.operations > 0 {
             return None;
@@ -580,7 +580,7 @@ impl DataRing {
     fn arm_doorbell(&mut self) {
         let read = Request::ReadCount(self.doorbell.descriptor(), &raw mut *self.doorbell_count);
         self.doorbell_armed = true;
-        self.push(read, Operation::Doorbell, NOBODY);
+        self.push(read, Operation::Doorbell, NO_CONNECTION);
     }
 
     #[inline]
@@ -604,14 +604,14 @@ impl Drop for DataRing {
         for token in self.watched.keys().copied().collect::<Vec<_>>() {
             self.unwatch(token);
         }
-        let bell = user_data(Operation::Doorbell, NOBODY);
-        self.push(Request::Cancel(bell), Operation::Other, NOBODY);
+        let bell = user_data(Operation::Doorbell, NO_CONNECTION);
+        self.push(Request::Cancel(bell), Operation::Other, NO_CONNECTION);
         // The wait is bounded. The kernel ends any remaining operations when the ring is closed.
         for _ in 0..1_000 {
             let is_accepting = self.listeners.iter().any(|listener| listener.is_accepting);
             let done = self.connections.ids().is_empty() && !is_accepting && !self.doorbell_armed;
             let is_quiet = self.foreign_count == 0 && self.watched.is_empty();
-            if (done && is_quiet) || self.turn_over() {
+            if (done && is_quiet) || self.drain_once() {
                 break;
             }
         }
@@ -620,7 +620,7 @@ impl Drop for DataRing {
 
 impl DataRing {
     /// Runs one iteration during drop. Returns true if it failed.
-    fn turn_over(&mut self) -> bool {
+    fn drain_once(&mut self) -> bool {
         let wait = Wait::AtMost(Duration::from_millis(1));
         if self.kernel.turn(wait, &mut self.buffers, &mut self.completions).is_err() {
             return true;

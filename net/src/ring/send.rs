@@ -68,7 +68,7 @@ impl DataRing {
         connection.operations -= 1;
         if connection.closing {
             connection.sending = None;
-            return self.free_if_over(id);
+            return self.free_if_idle(id);
         }
         let sending = connection.sending.as_mut().expect("a send completes once");
         match usize::try_from(entry.result) {

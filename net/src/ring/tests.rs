@@ -122,7 +122,7 @@ fn assert_arrives(world: &mut World, mut client: TcpStream, id: ConnectionId, ex
 }
 
 #[test]
-fn answer_larger_than_the_socket_buffers_arrives_whole() {
+fn reply_larger_than_socket_buffers_arrives_intact() {
     let mut world = World::new();
     let (client, id) = world.connect();
     let answer: Vec<u8> = (0..32_u32 << 20).map(|i| (i % 251) as u8).collect();
@@ -132,7 +132,7 @@ fn answer_larger_than_the_socket_buffers_arrives_whole() {
 }
 
 #[test]
-fn direct_send_reports_only_a_rest() {
+fn direct_send_reports_only_a_remainder() {
     let mut world = World::new();
     let (client, id) = world.connect();
     assert_eq!(world.ring.send_now(id, b"short".to_vec()), Some(Vec::new()));
@@ -153,7 +153,7 @@ fn direct_send_that_fails_closes_the_connection() {
 }
 
 #[test]
-fn peek_shows_receives_that_are_still_to_come() {
+fn peek_shows_pending_receives() {
     let mut world = World::new();
     let mut clients = [world.connect().0, world.connect().0];
     for (count, (client, bytes)) in (1..).zip(clients.iter_mut().zip([b"one", b"two"])) {
@@ -257,7 +257,7 @@ fn failed_receive_returns_its_buffer() {
 /// A ring cannot recycle another ring's buffer.
 #[test]
 #[should_panic(expected = "goes back to the ring that lent it")]
-fn foreign_ring_takes_no_buffer_back() {
+fn foreign_ring_cannot_recycle_a_buffer() {
     let mut world = World::new();
     let (mut client, _) = world.connect();
     client.write_all(b"hello").unwrap();
@@ -268,7 +268,7 @@ fn foreign_ring_takes_no_buffer_back() {
 /// A ring cannot read another ring's buffer.
 #[test]
 #[should_panic(expected = "is read from the ring that lent it")]
-fn foreign_ring_reads_no_buffer() {
+fn foreign_ring_cannot_read_a_buffer() {
     let mut world = World::new();
     let (mut client, _) = world.connect();
     client.write_all(b"hello").unwrap();
@@ -373,7 +373,7 @@ fn closing_while_send_is_stuck_frees_connection() {
 }
 
 #[test]
-fn half_closed_client_still_gets_its_answer() {
+fn half_closed_client_still_gets_its_reply() {
     let mut world = World::new();
     let (mut client, id) = world.connect();
     client.write_all(b"question").unwrap();
@@ -409,7 +409,7 @@ fn doorbell_ends_a_wait() {
 }
 
 #[test]
-fn activity_descriptor_tells_of_input_only_when_asked() {
+fn activity_descriptor_signals_only_when_enabled() {
     let mut world = World::new();
     let (mut client, _) = world.connect();
     world.ring.turn(Wait::No).unwrap();
@@ -471,7 +471,7 @@ impl Reading {
 }
 
 #[test]
-fn operation_of_owners_is_carried_out_among_others() {
+fn submitted_operations_complete_among_receives() {
     let mut world = World::new();
     let (mut client, id) = world.connect();
     let mut readings: Vec<Reading> = (0..200_u8).map(|index| Reading::of(&[index; 64])).collect();
@@ -504,7 +504,7 @@ fn operation_of_owners_is_carried_out_among_others() {
 }
 
 #[test]
-fn failed_operation_of_the_owners_tells_its_error() {
+fn failed_submitted_operation_reports_its_error() {
     let mut world = World::new();
     let nowhere = opcode::Fsync::new(types::Fd(-1)).build();
     // SAFETY: the entry points to nothing.
@@ -516,7 +516,7 @@ fn failed_operation_of_the_owners_tells_its_error() {
 }
 
 #[test]
-fn ring_asleep_is_woken_by_operation_of_owners() {
+fn submitted_operation_wakes_a_sleeping_ring() {
     let mut world = World::new();
     for token in 0..100 {
         let (reader, mut writer) = io::pipe().unwrap();
@@ -552,7 +552,7 @@ fn dropped_ring_waits_for_its_operations() {
 
 #[test]
 #[should_panic(expected = "a token fits")]
-fn token_of_too_many_bits_is_owners_mistake() {
+fn oversized_token_panics() {
     let mut world = World::new();
     // SAFETY: the entry points to nothing.
     unsafe { world.ring.submit(opcode::Nop::new().build(), TOKEN_END) };
@@ -563,18 +563,18 @@ fn portable_ring_behaves_the_same() {
     IS_PORTABLE.set(true);
     clients_keep_their_listener_until_it_stops();
     bytes_go_in_and_out_in_order();
-    answer_larger_than_the_socket_buffers_arrives_whole();
-    direct_send_reports_only_a_rest();
+    reply_larger_than_socket_buffers_arrives_intact();
+    direct_send_reports_only_a_remainder();
     direct_send_that_fails_closes_the_connection();
-    peek_shows_receives_that_are_still_to_come();
+    peek_shows_pending_receives();
     wait_for_several_ends_with_one();
     buffer_shortage_starves_no_connection();
     paused_connection_is_read_after_resuming();
     pausing_and_resuming_at_once_loses_nothing();
     closed_client_is_reported_and_slot_reused();
     closing_while_send_is_stuck_frees_connection();
-    half_closed_client_still_gets_its_answer();
+    half_closed_client_still_gets_its_reply();
     doorbell_ends_a_wait();
-    activity_descriptor_tells_of_input_only_when_asked();
+    activity_descriptor_signals_only_when_enabled();
     IS_PORTABLE.set(false);
 }

@@ -31,11 +31,11 @@ pub const DEADLINE: Duration = Duration::from_secs(30);
 pub const UNREAD_BYTES_MAX: usize = 64 << 20;
 
 /// A number of bytes that every stream accepts without a reader.
-const SHORT: usize = 20_000;
+const SHORT_BYTES: usize = 20_000;
 
 /// A writer that is blocked for this long is assumed to be under backpressure. A premature
 /// assumption only weakens the test.
-const STILL: Duration = Duration::from_millis(100);
+const STALL_TIME: Duration = Duration::from_millis(100);
 
 /// Interval at which a possibly lost datagram is resent.
 const RESEND_INTERVAL: Duration = Duration::from_millis(50);
@@ -47,13 +47,13 @@ const RESEND_INTERVAL: Duration = Duration::from_millis(50);
 /// Panics if the transport violates the contract.
 pub fn check(transport: &Transport) {
     let ends = [1, 2].map(|number| End::open(transport, number));
-    nobody_waits_before_somebody_connects(&ends);
+    idle_endpoint_has_nothing_to_accept(&ends);
     bytes_arrive_once_and_in_order(&ends);
-    a_reader_that_stops_holds_back_its_own_writer_only(&ends);
-    an_end_that_has_said_everything_still_listens(&ends);
-    what_was_written_before_a_close_arrives(&ends);
-    a_dial_to_nobody_ends(&ends);
-    datagrams_arrive_whole_or_not_at_all(&ends);
+    backpressure_is_per_stream(&ends);
+    half_closed_stream_still_receives(&ends);
+    data_before_close_is_delivered(&ends);
+    dial_to_closed_port_fails(&ends);
+    datagrams_arrive_intact_or_not_at_all(&ends);
     if transport.encryption() == Encryption::Own {
         both_ends_have_proven_their_keys(&ends);
     }
@@ -206,7 +206,7 @@ fn read_to_end(what: &str, reader: &OwnedFd, end: usize) {
     assert_eq!(seen, end, "{what}: bytes that arrived before the end");
 }
 
-fn nobody_waits_before_somebody_connects(ends: &[End; 2]) {
+fn idle_endpoint_has_nothing_to_accept(ends: &[End; 2]) {
     for end in ends {
         assert!(
             end.endpoint.streams.accept().expect("accept").is_none(),
@@ -228,7 +228,7 @@ fn bytes_arrive_once_and_in_order([one, other]: &[End; 2]) {
     carry([&accepted, &dialled], 1, 1, 3 << 20);
 }
 
-fn a_reader_that_stops_holds_back_its_own_writer_only([one, other]: &[End; 2]) {
+fn backpressure_is_per_stream([one, other]: &[End; 2]) {
     let [writer, reader] = one.connect(other);
     let mut written = 0;
     loop {
@@ -236,7 +236,7 @@ fn a_reader_that_stops_holds_back_its_own_writer_only([one, other]: &[End; 2]) {
             write(&writer, written, usize::MAX).expect("backpressure: the stream has ended");
         written += count;
         assert!(written <= UNREAD_BYTES_MAX, "backpressure: unread data is buffered without limit");
-        if count == 0 && !is_ready(&mut [PollFd::new(&writer, PollFlags::OUT)], STILL) {
+        if count == 0 && !is_ready(&mut [PollFd::new(&writer, PollFlags::OUT)], STALL_TIME) {
             break;
         }
     }
@@ -245,21 +245,21 @@ fn a_reader_that_stops_holds_back_its_own_writer_only([one, other]: &[End; 2]) {
     carry([&writer, &reader], written, 0, written + 100_000);
 }
 
-fn an_end_that_has_said_everything_still_listens([one, other]: &[End; 2]) {
+fn half_closed_stream_still_receives([one, other]: &[End; 2]) {
     let [dialled, accepted] = one.connect(other);
     for [first, last] in [[&dialled, &accepted], [&accepted, &dialled]] {
-        write_all("half-open", first, SHORT);
+        write_all("half-open", first, SHORT_BYTES);
         rustix::net::shutdown(first, Shutdown::Write).expect("half-open: shutdown");
-        read_to_end("half-open", last, SHORT);
+        read_to_end("half-open", last, SHORT_BYTES);
     }
 }
 
-fn what_was_written_before_a_close_arrives([one, other]: &[End; 2]) {
+fn data_before_close_is_delivered([one, other]: &[End; 2]) {
     let [closed, left] = one.connect(other);
     carry([&left, &closed], 0, 0, 10);
-    write_all("close", &closed, SHORT);
+    write_all("close", &closed, SHORT_BYTES);
     drop(closed);
-    read_to_end("close", &left, SHORT);
+    read_to_end("close", &left, SHORT_BYTES);
     let until = Instant::now() + DEADLINE;
     while write(&left, 0, 1_000).is_some() {
         assert!(Instant::now() < until, "close: writes keep succeeding after the peer has closed");
@@ -267,7 +267,7 @@ fn what_was_written_before_a_close_arrives([one, other]: &[End; 2]) {
     }
 }
 
-fn a_dial_to_nobody_ends([one, _]: &[End; 2]) {
+fn dial_to_closed_port_fails([one, _]: &[End; 2]) {
     let nobody = free_address(Ipv4Addr::LOCALHOST.into()).expect("a free port");
     if let Ok(dialled) = one.endpoint.streams.dial(nobody) {
         wait("dial: to a closed port", &dialled.socket, flags(dialled.ready));
@@ -278,7 +278,7 @@ fn a_dial_to_nobody_ends([one, _]: &[End; 2]) {
     }
 }
 
-fn datagrams_arrive_whole_or_not_at_all([one, other]: &[End; 2]) {
+fn datagrams_arrive_intact_or_not_at_all([one, other]: &[End; 2]) {
     let mut address = other.options.address;
     for len in [1, 2, 64, 1_000, DATAGRAM_BYTES_MAX] {
         // The second datagram of each pair is sent to the source address of the first.

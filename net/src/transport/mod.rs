@@ -29,11 +29,11 @@
 //! - No operation blocks.
 
 pub mod contract;
+mod mismatch;
 mod opening;
 #[cfg(feature = "quic")]
 mod quic;
 mod registry;
-mod strays;
 mod tcp;
 
 use std::io;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
-use super::strays::Strays;
+use super::mismatch::MismatchLog;
 use super::{Datagrams, Dialled, Endpoint, Options, Streams};
 use crate::ring::Interest;
 
@@ -24,11 +24,11 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Listens at an address, over TCP and UDP.
 pub(super) fn open(options: &Options) -> io::Result<Endpoint> {
-    let patience = Timeouts { peer_timeout: options.peer_timeout, keepalive: options.keepalive };
+    let timeouts = Timeouts { peer_timeout: options.peer_timeout, keepalive: options.keepalive };
     let listener = listen(options.address)?;
     let waiting = Arc::new(listener.as_fd().try_clone_to_owned()?);
     let datagrams = Udp::bind(options.address)?;
-    let streams = Tcp { listener, waiting, patience };
+    let streams = Tcp { listener, waiting, timeouts };
     Ok(Endpoint { streams: Arc::new(streams), datagrams: Box::new(datagrams) })
 }
 
@@ -72,13 +72,13 @@ impl Timeouts {
 struct Tcp {
     listener: TcpListener,
     waiting: Arc<OwnedFd>,
-    patience: Timeouts,
+    timeouts: Timeouts,
 }
 
 impl Streams for Tcp {
     fn dial(&self, address: SocketAddr) -> io::Result<Dialled> {
         let socket = new_socket(address)?;
-        self.patience.apply(&socket)?;
+        self.timeouts.apply(&socket)?;
         match rustix::net::connect(&socket, &address) {
             Ok(()) | Err(Errno::INPROGRESS) => {}
             Err(error) => return Err(error.into()),
@@ -97,7 +97,7 @@ impl Streams for Tcp {
     fn accept(&self) -> io::Result<Option<(OwnedFd, SocketAddr)>> {
         match self.listener.accept() {
             Ok((socket, address)) => {
-                self.patience.apply(&socket)?;
+                self.timeouts.apply(&socket)?;
                 Ok(Some((socket.into(), address)))
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
@@ -119,7 +119,7 @@ fn is_quic(datagram: &[u8]) -> bool {
 struct Udp {
     socket: UdpSocket,
     descriptor: Arc<OwnedFd>,
-    strays: Strays,
+    mismatch: MismatchLog,
 }
 
 impl Udp {
@@ -127,7 +127,7 @@ impl Udp {
         let socket = UdpSocket::bind(address)?;
         socket.set_nonblocking(true)?;
         let descriptor = Arc::new(socket.as_fd().try_clone_to_owned()?);
-        Ok(Self { socket, descriptor, strays: Strays::default() })
+        Ok(Self { socket, descriptor, mismatch: MismatchLog::default() })
     }
 }
 
@@ -141,7 +141,7 @@ impl Datagrams for Udp {
             match self.socket.recv_from(buffer) {
                 Ok((len, from)) => {
                     if is_quic(&buffer[..len]) {
-                        self.strays.tell(from, "a node with QUIC is refused");
+                        self.mismatch.report(from, "a node with QUIC is refused");
                     }
                     return Some((len, from));
                 }

@@ -6,9 +6,9 @@ use super::{
 };
 
 pub(super) fn check(open: Open<'_>) {
-    a_range_has_its_live_keys_in_order(open);
-    a_range_finds_what_stays_while_others_come_and_go(open);
-    a_range_leaves_out_what_was_cleared(open);
+    range_returns_live_keys_in_order(open);
+    range_finds_stable_keys_during_writes(open);
+    range_omits_cleared_keys(open);
     longest_keys_are_in_order(open);
 }
 
@@ -38,7 +38,7 @@ fn step(
 }
 
 /// Returns all keys of a range, calling `between` after each step.
-fn listed(
+fn scan_range(
     store: &mut dyn Storage,
     range: &KeyRange,
     now: WallTime,
@@ -57,7 +57,7 @@ fn listed(
 
 /// A range scan returns all live keys within its bounds in lexicographic order, including keys that
 /// were just written and excluding deleted and expired keys.
-fn a_range_has_its_live_keys_in_order(open: Open<'_>) {
+fn range_returns_live_keys_in_order(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
         let soon = START + Duration::from_secs(1);
@@ -95,7 +95,7 @@ fn a_range_has_its_live_keys_in_order(open: Open<'_>) {
             KeyRange::of_prefix(b"zz".to_vec()),
         ];
         for range in ranges {
-            let Some(found) = listed(&mut *store, &range, soon, |_, _| {}) else { return };
+            let Some(found) = scan_range(&mut *store, &range, soon, |_, _| {}) else { return };
             let expected = live.iter().filter(|key| range.contains(key));
             assert!(found.iter().eq(expected), "{range:?}");
         }
@@ -104,13 +104,13 @@ fn a_range_has_its_live_keys_in_order(open: Open<'_>) {
 
 /// Keys that exist throughout the scan are found once, regardless of writes and deletions between
 /// steps. A key deleted before a step does not appear in that step.
-fn a_range_finds_what_stays_while_others_come_and_go(open: Open<'_>) {
+fn range_finds_stable_keys_during_writes(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Drop));
     for number in 0..400 {
         apply(&mut *store, &set(&key(number), b"v", number + 1), START);
     }
     let (mut at, mut deleted) = (1_000, Vec::new());
-    let found = listed(&mut *store, &KeyRange::default(), START, |store, next| {
+    let found = scan_range(&mut *store, &KeyRange::default(), START, |store, next| {
         at += 1;
         let number = at * 37 % 400;
         if number % 2 == 0 {
@@ -128,7 +128,7 @@ fn a_range_finds_what_stays_while_others_come_and_go(open: Open<'_>) {
 }
 
 /// Clearing up to a version immediately removes the older records, and no others, from range scans.
-fn a_range_leaves_out_what_was_cleared(open: Open<'_>) {
+fn range_omits_cleared_keys(open: Open<'_>) {
     // If newer records exist, a store may remove the older ones incrementally.
     for (newer, count) in [(0, 100), (3, 5_000)] {
         let mut store = open(&options(Tombstones::Drop));
@@ -139,7 +139,7 @@ fn a_range_leaves_out_what_was_cleared(open: Open<'_>) {
         super::wait_until_durable(&mut *store);
         store.clear(version(5_000)).expect("there is room");
         apply(&mut *store, &set(b"after", b"v", 9_001), START);
-        let Some(found) = listed(&mut *store, &KeyRange::default(), START, |_, _| {}) else {
+        let Some(found) = scan_range(&mut *store, &KeyRange::default(), START, |_, _| {}) else {
             return;
         };
         let expected = std::iter::once(b"after".to_vec()).chain((0..newer).map(key));
@@ -166,7 +166,7 @@ fn longest_keys_are_in_order(open: Open<'_>) {
     let ends = [None, Some(&keys[40]), Some(&keys[61])];
     for (first, end) in [&Vec::new(), &keys[7], &keys[30]].into_iter().zip(ends) {
         let range = KeyRange { first: first.clone(), end: end.cloned() };
-        let Some(found) = listed(&mut *store, &range, START, |_, _| {}) else { return };
+        let Some(found) = scan_range(&mut *store, &range, START, |_, _| {}) else { return };
         assert!(found.iter().eq(keys.iter().filter(|key| range.contains(key))), "{}", found.len());
     }
 }

@@ -14,18 +14,18 @@ use crate::backend::{
 };
 
 pub(super) fn check(open: Open<'_>) {
-    what_was_accepted_is_told_deletions_too(open);
-    a_value_that_was_freed_leaves_its_version_and_its_expiry(open);
-    a_version_that_is_there_is_superseded(open);
-    a_refused_write_leaves_what_was_accepted(open);
+    accepted_records_include_tombstones(open);
+    freed_value_keeps_version_and_expiry(open);
+    duplicate_version_is_superseded(open);
+    rejected_write_keeps_accepted_record(open);
     clearing_sets_the_floor(open);
     tombstones_are_counted(open);
-    a_promise_only_grows(open);
-    what_a_walk_shows_makes_another_store_the_same(open);
-    versions_are_walked_as_mutations_are(open);
-    what_is_forgotten_leaves_no_trace(open);
-    dead_records_are_forgotten_up_to_a_version(open);
-    a_walk_of_large_values_shows_each_once(open);
+    promise_never_decreases(open);
+    scan_output_reproduces_the_store(open);
+    version_scan_matches_mutation_scan(open);
+    purged_range_leaves_no_trace(open);
+    tombstones_are_purged_up_to_a_version(open);
+    scan_yields_large_values_once(open);
 }
 
 /// The accepted record of a key: version, value and expiry.
@@ -56,7 +56,7 @@ fn accepted_of(store: &mut dyn Storage, key: &[u8]) -> Known {
 }
 
 /// Passes all accepted records of a store to `visit`, in steps of `budget`.
-fn walk_all(store: &mut dyn Storage, budget: usize, visit: &mut dyn FnMut(&Mutation<'_>)) {
+fn scan_accepted(store: &mut dyn Storage, budget: usize, visit: &mut dyn FnMut(&Mutation<'_>)) {
     let mut from = Some(Token::MIN);
     let mut shown_to = None;
     while let Some(token) = from {
@@ -85,7 +85,7 @@ fn walk_all(store: &mut dyn Storage, budget: usize, visit: &mut dyn FnMut(&Mutat
 
 /// A version scan yields the same tokens and versions as a mutation scan, and only the selected
 /// records are read.
-fn versions_are_walked_as_mutations_are(open: Open<'_>) {
+fn version_scan_matches_mutation_scan(open: Open<'_>) {
     const KEY_COUNT: u64 = 1_000;
     let mut store = open(&options(Tombstones::Keep));
     for number in 0..KEY_COUNT {
@@ -95,7 +95,7 @@ fn versions_are_walked_as_mutations_are(open: Open<'_>) {
         apply(&mut *store, &delete(&key(number), KEY_COUNT + number + 1), START);
     }
     let mut accepted = Vec::new();
-    walk_all(&mut *store, 64, &mut |it| accepted.push((token_of(it.key), it.version)));
+    scan_accepted(&mut *store, 64, &mut |it| accepted.push((token_of(it.key), it.version)));
     let (mut versions, mut from) = (Vec::new(), Some(Token::MIN));
     while let Some(token) = from {
         from = store.walk_versions(
@@ -137,7 +137,7 @@ fn versions_are_walked_as_mutations_are(open: Open<'_>) {
 
 /// Purged token ranges, which have moved to other nodes, use no memory and can be written again
 /// later.
-fn what_is_forgotten_leaves_no_trace(open: Open<'_>) {
+fn purged_range_leaves_no_trace(open: Open<'_>) {
     const KEY_COUNT: u64 = 1_000;
     let mut store = open(&options(Tombstones::Keep));
     for number in 0..KEY_COUNT {
@@ -170,7 +170,7 @@ fn what_is_forgotten_leaves_no_trace(open: Open<'_>) {
 }
 
 /// Tombstones and expired records up to a version are purged, and nothing else is.
-fn dead_records_are_forgotten_up_to_a_version(open: Open<'_>) {
+fn tombstones_are_purged_up_to_a_version(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     let ends_at = START + Duration::from_secs(1);
     for number in 0..400 {
@@ -206,7 +206,7 @@ fn apply_any(store: &mut dyn Storage, mutation: &Mutation<'_>) {
 
 /// Accepted records, including tombstones, are returned with their versions and do not count as
 /// lookups.
-fn what_was_accepted_is_told_deletions_too(open: Open<'_>) {
+fn accepted_records_include_tombstones(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     let expires_at = START + Duration::from_secs(1);
     assert_eq!(accepted_of(&mut *store, b"k"), None);
@@ -238,7 +238,7 @@ fn what_was_accepted_is_told_deletions_too(open: Open<'_>) {
 /// An expired record is returned as it was accepted until it is reclaimed. After that, its value
 /// uses no memory. Its version and expiry remain, and are enough to bring another store to the same
 /// state.
-fn a_value_that_was_freed_leaves_its_version_and_its_expiry(open: Open<'_>) {
+fn freed_value_keeps_version_and_expiry(open: Open<'_>) {
     const KEY_COUNT: u64 = 200;
     let mut store = open(&options(Tombstones::Keep));
     let expires_at = START + Duration::from_secs(1);
@@ -269,7 +269,7 @@ fn a_value_that_was_freed_leaves_its_version_and_its_expiry(open: Open<'_>) {
     assert_eq!(apply(&mut *store, &late, expires_at), Applied::Superseded);
     assert_eq!(store.floor(), Version::ZERO);
     let mut other = open(&Options { seed: 2, ..options(Tombstones::Keep) });
-    walk_all(&mut *store, 100, &mut |mutation| {
+    scan_accepted(&mut *store, 100, &mut |mutation| {
         apply(&mut *other, mutation, START);
     });
     assert_eq!(other.stats().tombstone_count, KEY_COUNT);
@@ -281,7 +281,7 @@ fn a_value_that_was_freed_leaves_its_version_and_its_expiry(open: Open<'_>) {
 
 /// A mutation with an already stored version is superseded, whether the record is a value, a
 /// tombstone or expired.
-fn a_version_that_is_there_is_superseded(open: Open<'_>) {
+fn duplicate_version_is_superseded(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     let expires_at = START + Duration::from_secs(1);
     apply(&mut *store, &set(b"value", b"v", 5), START);
@@ -301,7 +301,7 @@ fn a_version_that_is_there_is_superseded(open: Open<'_>) {
 }
 
 /// A write that `apply` rejects does not change the key.
-fn a_refused_write_leaves_what_was_accepted(open: Open<'_>) {
+fn rejected_write_keeps_accepted_record(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     let expires_at = START + Duration::from_secs(1);
     apply(&mut *store, &set(b"value", b"v", 5), START);
@@ -385,7 +385,7 @@ fn tombstones_are_counted(open: Open<'_>) {
 }
 
 /// The promise watermark never decreases, and does not affect the versions of keys.
-fn a_promise_only_grows(open: Open<'_>) {
+fn promise_never_decreases(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     assert_eq!(store.promised(), Version::ZERO);
     for (promise, promised) in [(5, 5), (3, 5), (5, 5), (9, 9)] {
@@ -399,7 +399,7 @@ fn a_promise_only_grows(open: Open<'_>) {
 }
 
 /// Applying the output of a scan to another store produces the same accepted records for all keys.
-fn what_a_walk_shows_makes_another_store_the_same(open: Open<'_>) {
+fn scan_output_reproduces_the_store(open: Open<'_>) {
     const KEY_COUNT: u64 = 1_000;
     let mut store = open(&options(Tombstones::Keep));
     for number in 1..=3_000_u64 {
@@ -418,7 +418,7 @@ fn what_a_walk_shows_makes_another_store_the_same(open: Open<'_>) {
     assert!(expected.iter().flatten().any(|(_, value, _)| value.is_none()));
     for budget in [0, 10, 1_000_000] {
         let mut other = open(&Options { seed: 2, ..options(Tombstones::Keep) });
-        walk_all(&mut *store, budget, &mut |mutation| {
+        scan_accepted(&mut *store, budget, &mut |mutation| {
             apply(&mut *other, mutation, now);
         });
         for (number, expected) in (0..).zip(&expected) {
@@ -430,7 +430,7 @@ fn what_a_walk_shows_makes_another_store_the_same(open: Open<'_>) {
 }
 
 /// A scan yields each record once and in full, however large the values are.
-fn a_walk_of_large_values_shows_each_once(open: Open<'_>) {
+fn scan_yields_large_values_once(open: Open<'_>) {
     const KEY_COUNT: u64 = 80;
     let mut store = open(&options(Tombstones::Keep));
     let value = |number: u64| vec![number as u8; 100_000];
@@ -438,7 +438,7 @@ fn a_walk_of_large_values_shows_each_once(open: Open<'_>) {
         apply(&mut *store, &set(&key(number), &value(number), number + 1), START);
     }
     let mut shown = Vec::new();
-    walk_all(&mut *store, 1_000_000, &mut |mutation| {
+    scan_accepted(&mut *store, 1_000_000, &mut |mutation| {
         let number = mutation.version.timestamp.0 - 1;
         assert_eq!((mutation.key, mutation.value), (&key(number)[..], Some(&value(number)[..])));
         shown.push(number);

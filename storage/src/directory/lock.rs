@@ -8,7 +8,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use super::{DirectoryError, LOCK, io};
-use crate::disk::is_no_room;
+use crate::disk::is_out_of_space;
 
 /// Holds the lock of a directory until it is dropped or the process exits.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ impl Lock {
         let written = written.and_then(|()| writeln!(file, "{}", std::process::id()));
         match written {
             // The process id is only used in the error message above, so a full disk is not fatal.
-            Err(error) if is_no_room(&error) => {}
+            Err(error) if is_out_of_space(&error) => {}
             written => written.map_err(io("write", &path))?,
         }
         Ok(lock)

@@ -27,13 +27,13 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{DirectoryError, New, is_segment_size};
+use super::{DirectoryError, DirectorySettings, is_segment_size};
 
 /// The directory format that this version creates and reads.
 pub(super) const FORMAT: u64 = 2;
 
-const SUM: &str = "# xxh3 = ";
-const SUM_DIGITS: usize = 16;
+const CHECKSUM_PREFIX: &str = "# xxh3 = ";
+const CHECKSUM_DIGITS: usize = 16;
 const ID_DIGITS: usize = 32;
 
 /// The settings chosen when a directory was created.
@@ -58,7 +58,7 @@ pub(super) struct Hex(pub(super) u64);
 
 /// The reason why a manifest failed to parse.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Flaw {
+pub(super) enum ManifestError {
     /// The manifest has an unsupported format version.
     Format(u64),
     /// The text differs from what was written.
@@ -66,13 +66,13 @@ pub(super) enum Flaw {
 }
 
 #[derive(Deserialize)]
-struct Head {
+struct FormatHeader {
     format: u64,
 }
 
 impl Manifest {
-    pub(super) fn new(new: &New, id: String, created_ms: u64) -> Self {
-        let New { shard_count, segment_bytes, token_secret } = *new;
+    pub(super) fn new(new: &DirectorySettings, id: String, created_ms: u64) -> Self {
+        let DirectorySettings { shard_count, segment_bytes, token_secret } = *new;
         let made = Self {
             format: FORMAT,
             shards: shard_count,
@@ -82,7 +82,7 @@ impl Manifest {
             // TOML integers have 63 bits of magnitude, which is enough for a timestamp.
             created_ms: created_ms.min(i64::MAX.unsigned_abs()),
         };
-        assert_eq!(made.flaw(), None);
+        assert_eq!(made.problem(), None);
         made
     }
 
@@ -97,12 +97,14 @@ impl Manifest {
     }
 
     /// Parses a manifest file.
-    pub(super) fn parse(bytes: &[u8]) -> Result<Self, Flaw> {
+    pub(super) fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
         let manifest: Self = unseal(bytes, FORMAT)?;
-        manifest.flaw().map_or(Ok(manifest), |flaw| Err(Flaw::Damage(flaw.to_owned())))
+        manifest
+            .problem()
+            .map_or(Ok(manifest), |problem| Err(ManifestError::Damage(problem.to_owned())))
     }
 
-    fn flaw(&self) -> Option<&'static str> {
+    fn problem(&self) -> Option<&'static str> {
         let is_id = self.id.len() == ID_DIGITS && self.id.bytes().all(|it| it.is_ascii_hexdigit());
         match () {
             () if self.shards == 0 => Some("it has no shards"),
@@ -119,28 +121,28 @@ impl Manifest {
 /// Appends the checksum line.
 pub(super) fn seal(mut text: String) -> String {
     let sum = xxh3_64(text.as_bytes());
-    writeln!(text, "{SUM}{sum:016x}").expect("writing to a string cannot fail");
+    writeln!(text, "{CHECKSUM_PREFIX}{sum:016x}").expect("writing to a string cannot fail");
     text
 }
 
 /// Verifies the checksum and the format version of a file, and then parses it.
-pub(super) fn unseal<T: DeserializeOwned>(bytes: &[u8], format: u64) -> Result<T, Flaw> {
-    let damage = |reason: &str| Flaw::Damage(reason.to_owned());
+pub(super) fn unseal<T: DeserializeOwned>(bytes: &[u8], format: u64) -> Result<T, ManifestError> {
+    let damage = |reason: &str| ManifestError::Damage(reason.to_owned());
     let text = std::str::from_utf8(bytes).map_err(|_| damage("it is not valid UTF-8"))?;
-    let (body, last) = match text.rfind(SUM) {
-        Some(at) => (&text[..at], &text[at + SUM.len()..]),
+    let (body, last) = match text.rfind(CHECKSUM_PREFIX) {
+        Some(at) => (&text[..at], &text[at + CHECKSUM_PREFIX.len()..]),
         None => return Err(damage("its checksum line is missing")),
     };
-    let sum = last.strip_suffix('\n').filter(|digits| digits.len() == SUM_DIGITS);
+    let sum = last.strip_suffix('\n').filter(|digits| digits.len() == CHECKSUM_DIGITS);
     let sum = sum.and_then(|digits| u64::from_str_radix(digits, 16).ok());
     let sum = sum.ok_or_else(|| damage("its checksum line is truncated"))?;
     if sum != xxh3_64(body.as_bytes()) {
         return Err(damage("its checksum does not match"));
     }
-    let line = |error: toml::de::Error| Flaw::Damage(error.message().to_owned());
-    let head: Head = toml::from_str(body).map_err(line)?;
+    let line = |error: toml::de::Error| ManifestError::Damage(error.message().to_owned());
+    let head: FormatHeader = toml::from_str(body).map_err(line)?;
     if head.format != format {
-        return Err(Flaw::Format(head.format));
+        return Err(ManifestError::Format(head.format));
     }
     toml::from_str(body).map_err(line)
 }
@@ -163,15 +165,15 @@ pub fn sealed(value: &impl Serialize) -> String {
 /// Returns a description of the problem if the bytes are corrupt or have a different format
 /// version.
 pub fn read_sealed<T: DeserializeOwned>(bytes: &[u8], format: u64) -> Result<T, String> {
-    unseal(bytes, format).map_err(|flaw| match flaw {
-        Flaw::Format(found) => {
+    unseal(bytes, format).map_err(|problem| match problem {
+        ManifestError::Format(found) => {
             format!("it has format {found}, but this version reads format {format}")
         }
-        Flaw::Damage(reason) => reason,
+        ManifestError::Damage(reason) => reason,
     })
 }
 
-impl Flaw {
+impl ManifestError {
     /// Converts this into the error for the file `name` in `directory`.
     pub(super) fn of(self, directory: &Path, name: &Path) -> DirectoryError {
         match self {
@@ -230,24 +232,25 @@ mod tests {
     use super::*;
 
     fn manifest() -> Manifest {
-        let new = New { shard_count: 8, segment_bytes: 64 << 20, token_secret: [0xfe; 16] };
+        let new =
+            DirectorySettings { shard_count: 8, segment_bytes: 64 << 20, token_secret: [0xfe; 16] };
         Manifest::new(&new, "00112233445566778899aabbccddeeff".to_owned(), 1_795_305_600_000)
     }
 
     /// Returns a manifest with the given body and a correct checksum.
     fn sealed(body: &str) -> String {
-        format!("{body}{SUM}{:016x}\n", xxh3_64(body.as_bytes()))
+        format!("{body}{CHECKSUM_PREFIX}{:016x}\n", xxh3_64(body.as_bytes()))
     }
 
     fn damage(text: &str) -> String {
         match Manifest::parse(text.as_bytes()) {
-            Err(Flaw::Damage(reason)) => reason,
+            Err(ManifestError::Damage(reason)) => reason,
             other => panic!("damage, not {other:?}"),
         }
     }
 
     #[test]
-    fn text_of_a_manifest_is_this_one() {
+    fn manifest_text_is_stable() {
         let body = "format = 2\nshards = 8\nsegment_bytes = 67108864\n\
                     token_secret = \"fefefefefefefefefefefefefefefefe\"\n\
                     id = \"00112233445566778899aabbccddeeff\"\ncreated_ms = 1795305600000\n";
@@ -257,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_and_every_flipped_bit_is_damage() {
+    fn manifest_truncation_and_bit_flips_are_detected() {
         let text = manifest().to_text();
         for len in 0..text.len() {
             damage(&text[..len]);
@@ -272,16 +275,16 @@ mod tests {
     }
 
     #[test]
-    fn format_of_the_future_is_told_from_damage() {
+    fn newer_format_is_not_reported_as_damage() {
         let text = sealed("format = 7\nshards = { count = 3 }\n");
-        assert_eq!(Manifest::parse(text.as_bytes()), Err(Flaw::Format(7)));
+        assert_eq!(Manifest::parse(text.as_bytes()), Err(ManifestError::Format(7)));
     }
 
     /// Missing, unknown and out-of-range fields are reported as damage.
     #[test]
     fn invalid_manifest_lines_are_damage() {
         let text = manifest().to_text();
-        let (body, _) = text.split_once(SUM).unwrap();
+        let (body, _) = text.split_once(CHECKSUM_PREFIX).unwrap();
         assert_eq!(Manifest::parse(sealed(body).as_bytes()), Ok(manifest()));
         for (from, to, reason) in [
             ("shards = 8\n", "", "missing field `shards`"),

@@ -9,9 +9,12 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use super::{Directory, DirectoryError, MANIFEST, New, io, read_manifest, shard, sync_directory};
+use super::{
+    Directory, DirectoryError, DirectorySettings, MANIFEST, io, read_manifest, shard,
+    sync_directory,
+};
 
-const UNDER_WAY: &str = "resharding";
+const IN_PROGRESS: &str = "resharding";
 const COMPLETE: &str = "resharded";
 
 impl Directory {
@@ -34,8 +37,10 @@ impl Directory {
     ) -> Result<Result<(), E>, DirectoryError> {
         assert!(shard_count > self.shard_count(), "resharding must increase the shard count");
         let (segment_bytes, token_secret) = (self.segment_bytes(), self.token_key().secret());
-        let (new, place) =
-            (New { shard_count, segment_bytes, token_secret }, self.path.join(UNDER_WAY));
+        let (new, place) = (
+            DirectorySettings { shard_count, segment_bytes, token_secret },
+            self.path.join(IN_PROGRESS),
+        );
         let filled = Self::create(&place, &new).map_err(E::from).and_then(|to| fill(self, &to));
         if filled.is_ok() {
             rename(&place, &self.path.join(COMPLETE))?;
@@ -66,7 +71,7 @@ pub(super) fn finish(path: &Path) -> Result<(), DirectoryError> {
         sync_directory(path)?;
     }
     remove(&complete)?;
-    remove(&path.join(UNDER_WAY))
+    remove(&path.join(IN_PROGRESS))
 }
 
 fn rename(from: &Path, to: &Path) -> Result<(), DirectoryError> {
@@ -87,8 +92,8 @@ fn remove(path: &Path) -> Result<(), DirectoryError> {
 mod tests {
     use super::*;
 
-    fn new(shard_count: u16) -> New {
-        New { shard_count, segment_bytes: 1 << 20, token_secret: [1; 16] }
+    fn new(shard_count: u16) -> DirectorySettings {
+        DirectorySettings { shard_count, segment_bytes: 1 << 20, token_secret: [1; 16] }
     }
 
     /// Creates a data directory in which each shard has one file containing `text`.
@@ -104,13 +109,13 @@ mod tests {
     }
 
     #[test]
-    fn interrupted_resharding_is_whole_or_undone() {
+    fn interrupted_resharding_completes_or_rolls_back() {
         for done_count in 0..=9 {
             let place = tempfile::tempdir().unwrap();
             let (path, complete) = (place.path(), place.path().join(COMPLETE));
             made(path, 2, "old");
-            made(&path.join(UNDER_WAY), 3, "new");
-            let mut steps = vec![(Some(path.join(UNDER_WAY)), complete.clone())];
+            made(&path.join(IN_PROGRESS), 3, "new");
+            let mut steps = vec![(Some(path.join(IN_PROGRESS)), complete.clone())];
             for index in 0..3 {
                 steps.push((None, shard(path, index)));
                 steps.push((Some(shard(&complete, index)), shard(path, index)));
@@ -122,7 +127,7 @@ mod tests {
             }
             let expected = if done_count == 0 { &["old"; 2][..] } else { &["new"; 3] };
             assert_eq!(texts(&Directory::open(path).unwrap()), expected, "{done_count}");
-            assert!(!complete.exists() && !path.join(UNDER_WAY).exists());
+            assert!(!complete.exists() && !path.join(IN_PROGRESS).exists());
         }
     }
 
@@ -136,6 +141,6 @@ mod tests {
         };
         assert!(directory.reshard(2, refuse).unwrap().is_err());
         assert_eq!(texts(&directory), ["old"]);
-        assert!(!place.path().join(UNDER_WAY).exists());
+        assert!(!place.path().join(IN_PROGRESS).exists());
     }
 }

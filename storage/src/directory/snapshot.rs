@@ -38,7 +38,7 @@ use gridkv_cluster::{Timestamp, TokenKey, Version};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::manifest::{Flaw, Hex, Manifest, seal, unseal};
+use super::manifest::{Hex, Manifest, ManifestError, seal, unseal};
 use super::{
     Directory, DirectoryError, MANIFEST, io, make_directory, read_manifest, shard_name,
     sync_directory, write_durably,
@@ -143,7 +143,7 @@ mod version {
 
 /// Metadata of a snapshot that was taken or opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SnapshotNote {
+pub struct SnapshotInfo {
     /// The highest timestamp included in the snapshot.
     pub cut: Timestamp,
     /// Time of the request, in milliseconds since the Unix epoch.
@@ -159,7 +159,7 @@ pub struct SnapshotNote {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct List {
+pub(super) struct FileList {
     format: u64,
     cut: Hex,
     created_ms: u64,
@@ -195,7 +195,7 @@ impl Directory {
         &self,
         contents: &Contents<'_>,
         is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<(PathBuf, SnapshotNote), DirectoryError> {
+    ) -> Result<(PathBuf, SnapshotInfo), DirectoryError> {
         assert_eq!(
             contents.files.len(),
             usize::from(self.shard_count()),
@@ -229,8 +229,8 @@ impl Directory {
         partial: &Path,
         contents: &Contents<'_>,
         is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<SnapshotNote, DirectoryError> {
-        let mut list = List {
+    ) -> Result<SnapshotInfo, DirectoryError> {
+        let mut list = FileList {
             format: FORMAT,
             cut: Hex(contents.cut.0),
             created_ms: contents.created_ms.min(i64::MAX.unsigned_abs()),
@@ -264,10 +264,10 @@ impl Directory {
     /// # Errors
     ///
     /// [`DirectoryError`], including when one of its files is missing or has the wrong size.
-    pub fn open_snapshot(path: &Path) -> Result<(Self, SnapshotNote), DirectoryError> {
-        let (manifest, list) = List::read(path)?;
+    pub fn open_snapshot(path: &Path) -> Result<(Self, SnapshotInfo), DirectoryError> {
+        let (manifest, list) = FileList::read(path)?;
         for (index, shard) in (0..manifest.shards).zip(&list.shards) {
-            shard.files.iter().try_for_each(|file| file.look_at(&super::shard(path, index)))?;
+            shard.files.iter().try_for_each(|file| file.verify_size(&super::shard(path, index)))?;
         }
         Ok((Self::check(path, manifest, None)?, list.note()))
     }
@@ -278,8 +278,8 @@ impl Directory {
     /// # Errors
     ///
     /// [`DirectoryError`].
-    pub fn open_description(path: &Path) -> Result<(Self, SnapshotNote), DirectoryError> {
-        let (manifest, list) = List::read(path)?;
+    pub fn open_description(path: &Path) -> Result<(Self, SnapshotInfo), DirectoryError> {
+        let (manifest, list) = FileList::read(path)?;
         Ok((Self { path: path.to_owned(), manifest, is_new: false, _lock: None }, list.note()))
     }
 
@@ -331,7 +331,7 @@ impl Directory {
     }
 }
 
-impl List {
+impl FileList {
     /// Reads the manifest and the file list of a snapshot.
     pub(super) fn read(path: &Path) -> Result<(Manifest, Self), DirectoryError> {
         let absent = || DirectoryError::NoSnapshot { path: path.to_owned() };
@@ -343,7 +343,7 @@ impl List {
         let mut text = Vec::new();
         let read = Read::by_ref(&mut file).take(LIST_BYTES_MAX).read_to_end(&mut text);
         read.map_err(io("read", &name))?;
-        let list = Self::parse(&text).map_err(|flaw| flaw.of(path, &name))?;
+        let list = Self::parse(&text).map_err(|problem| problem.of(path, &name))?;
         let manifest = read_manifest(path)?.ok_or_else(absent)?;
         if list.shards.len() != usize::from(manifest.shards) {
             let reason = "its shard count differs from the manifest".to_owned();
@@ -359,20 +359,20 @@ impl List {
         files.map(|(index, it)| (format!("{}/{}", shard_name(index), it.name), it.bytes)).collect()
     }
 
-    fn parse(bytes: &[u8]) -> Result<Self, Flaw> {
+    fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
         let list: Self = unseal(bytes, FORMAT)?;
         // Reject path traversal: a listed name must refer to a file in the shard's directory.
         let is_plain = |file: &ListedFile| SnapshotName::new(&file.name).is_ok();
         if list.shards.iter().flat_map(|shard| &shard.files).all(is_plain) {
             Ok(list)
         } else {
-            Err(Flaw::Damage("it lists an invalid file name".to_owned()))
+            Err(ManifestError::Damage("it lists an invalid file name".to_owned()))
         }
     }
 
-    pub(super) fn note(&self) -> SnapshotNote {
+    pub(super) fn note(&self) -> SnapshotInfo {
         let files = || self.shards.iter().flat_map(|shard| &shard.files);
-        SnapshotNote {
+        SnapshotInfo {
             cut: Timestamp(self.cut.0),
             created_ms: self.created_ms,
             file_count: files().count(),
@@ -383,7 +383,7 @@ impl List {
 }
 
 impl ListedFile {
-    fn look_at(&self, shard: &Path) -> Result<(), DirectoryError> {
+    fn verify_size(&self, shard: &Path) -> Result<(), DirectoryError> {
         let path = shard.join(&self.name);
         match path.metadata() {
             Ok(metadata) if metadata.len() == self.bytes => Ok(()),

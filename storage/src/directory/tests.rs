@@ -7,7 +7,8 @@ use tempfile::TempDir;
 
 use super::*;
 
-const NEW: New = New { shard_count: 3, segment_bytes: 1 << 20, token_secret: [0xfe; 16] };
+const NEW: DirectorySettings =
+    DirectorySettings { shard_count: 3, segment_bytes: 1 << 20, token_secret: [0xfe; 16] };
 
 /// Returns a path at which no directory exists yet.
 fn place() -> (TempDir, PathBuf) {
@@ -34,7 +35,7 @@ fn listing(path: &Path) -> Vec<String> {
 }
 
 #[test]
-fn new_directory_holds_what_is_drawn() {
+fn new_directory_has_the_documented_layout() {
     let (_parent, path) = place();
     let directory = Directory::open_or_create(&path, &NEW).unwrap();
     let names = ["LOCK", "MANIFEST", "shard-0000", "shard-0001", "shard-0002", "snapshots"];
@@ -46,16 +47,18 @@ fn new_directory_holds_what_is_drawn() {
 }
 
 #[test]
-fn directory_keeps_what_it_was_made_with() {
+fn directory_keeps_its_initial_settings() {
     let (_parent, path) = place();
     let id = Directory::open_or_create(&path, &NEW).unwrap().id().to_owned();
     assert_eq!(id.len(), 32);
-    let other = New { shard_count: 1, segment_bytes: 2 << 20, token_secret: [1; 16] };
-    for attempt in [Directory::open_or_create, |path: &Path, _: &New| Directory::open(path)] {
+    let other = DirectorySettings { shard_count: 1, segment_bytes: 2 << 20, token_secret: [1; 16] };
+    for attempt in
+        [Directory::open_or_create, |path: &Path, _: &DirectorySettings| Directory::open(path)]
+    {
         let directory = attempt(&path, &other).unwrap();
         assert!(!directory.is_new());
         assert_eq!(directory.id(), id);
-        let kept = New {
+        let kept = DirectorySettings {
             shard_count: directory.shard_count(),
             segment_bytes: directory.segment_bytes(),
             token_secret: directory.token_key().secret(),
@@ -65,7 +68,7 @@ fn directory_keeps_what_it_was_made_with() {
 }
 
 #[test]
-fn every_directory_has_an_id_of_its_own() {
+fn directory_ids_are_unique() {
     let (_one, first) = made();
     let (_other, second) = made();
     let id = |path| Directory::open(path).unwrap().id().to_owned();
@@ -73,7 +76,7 @@ fn every_directory_has_an_id_of_its_own() {
 }
 
 #[test]
-fn directories_above_are_made_too() {
+fn parent_directories_are_created() {
     let (_parent, path) = place();
     let deep = path.join("a/b");
     assert!(Directory::open_or_create(&deep, &NEW).is_ok());
@@ -81,7 +84,7 @@ fn directories_above_are_made_too() {
 }
 
 #[test]
-fn one_at_a_time_has_it() {
+fn directory_lock_is_exclusive() {
     let (_parent, path) = place();
     let directory = Directory::open_or_create(&path, &NEW).unwrap();
     let expected = format!(
@@ -97,7 +100,7 @@ fn one_at_a_time_has_it() {
 }
 
 #[test]
-fn lock_names_its_process_and_ends_with_it() {
+fn lock_reports_holder_and_ends_on_exit() {
     let (_parent, path) = made();
     let script =
         "exec 9<>\"$0/LOCK\"; flock 9 || exit 1; echo $$ >\"$0/LOCK\"; echo; exec sleep 60";
@@ -114,7 +117,7 @@ fn lock_names_its_process_and_ends_with_it() {
 }
 
 #[test]
-fn directory_of_the_future_is_refused() {
+fn newer_directory_format_is_refused() {
     let (_parent, path) = made();
     let body = "format = 7\nwhatever = true\n";
     let sum = xxhash_rust::xxh3::xxh3_64(body.as_bytes());
@@ -167,7 +170,7 @@ fn shard_without_manifest_is_not_recreated() {
 }
 
 #[test]
-fn interrupted_creation_is_begun_again() {
+fn interrupted_creation_is_restarted() {
     let steps: [&dyn Fn(&Path); 4] = [
         &|path| std::fs::remove_dir_all(path.join("shard-0001")).unwrap(),
         &|path| std::fs::remove_dir(path.join(SNAPSHOTS)).unwrap(),
@@ -180,7 +183,7 @@ fn interrupted_creation_is_begun_again() {
             std::fs::remove_file(path.join(MANIFEST)).unwrap();
             undo(&path);
             assert!(refusal(Directory::open(&path)).contains("it has no MANIFEST"));
-            let directory = attempt(&path, &New { shard_count: 2, ..NEW }).unwrap();
+            let directory = attempt(&path, &DirectorySettings { shard_count: 2, ..NEW }).unwrap();
             assert!(directory.is_new());
             let names = ["LOCK", "MANIFEST", "shard-0000", "shard-0001", "snapshots"];
             assert_eq!(listing(&path), names);
@@ -216,7 +219,7 @@ fn missing_directory_cannot_be_opened() {
 }
 
 #[test]
-fn directory_that_is_there_is_not_made_again() {
+fn existing_directory_is_not_recreated() {
     let (_parent, path) = made();
     let expected =
         format!("{} is already a GridKV directory: use one that is new or empty", path.display());
@@ -292,7 +295,7 @@ fn contents<'a>(name: &'a SnapshotName, files: &'a [Vec<String>]) -> Contents<'a
 }
 
 #[test]
-fn snapshot_has_files_and_is_opened_as_one() {
+fn snapshot_is_created_and_opened() {
     let (_parent, directory, files) = filled();
     let snapshot = name("first");
     let (path, note) = directory.take_snapshot(&contents(&snapshot, &files), &|| false).unwrap();
@@ -354,7 +357,7 @@ fn incomplete_or_altered_snapshot_is_damaged() {
 }
 
 #[test]
-fn name_leads_nowhere_else() {
+fn snapshot_name_cannot_escape_its_directory() {
     for good in ["a", "2026-11-22T08-13-32.123Z", "before_upgrade.1", "-"] {
         assert_eq!(name(good).as_str(), good);
     }

@@ -17,7 +17,7 @@ use super::zeroed;
 
 /// The core's side of a wakeup channel.
 #[derive(Debug)]
-pub struct Bell {
+pub struct Wakeup {
     port: IoPort,
     inbox: Inbox,
     descriptor: Rc<OwnedFd>,
@@ -26,24 +26,25 @@ pub struct Bell {
 
 /// The sending side of a wakeup channel, used by other threads.
 #[derive(Clone, Debug)]
-pub struct BellRope(Arc<OwnedFd>);
+pub struct WakeupSender(Arc<OwnedFd>);
 
-impl Bell {
+impl Wakeup {
     /// Creates a wakeup channel for the core that executes this port's operations.
     ///
     /// # Errors
     ///
     /// Fails if the process has run out of file descriptors.
-    pub fn new(port: &IoPort) -> io::Result<(Self, BellRope)> {
+    pub fn new(port: &IoPort) -> io::Result<(Self, WakeupSender)> {
         // No NONBLOCK, so that the kernel waits for a signal instead of failing the read.
         let descriptor = rustix::event::eventfd(0, EventfdFlags::CLOEXEC)?;
-        let rope = BellRope(port.bell().map_or_else(|| descriptor.try_clone().map(Arc::new), Ok)?);
+        let wakeup_sender =
+            WakeupSender(port.bell().map_or_else(|| descriptor.try_clone().map(Arc::new), Ok)?);
         // A thread-backed port has its own eventfd, which wakes the core directly. Submitting a
         // read would block one of the port's threads indefinitely.
         let is_armed = port.bell().is_some();
         let inbox = Inbox::new(VecDeque::new().into());
         let descriptor = Rc::new(descriptor);
-        Ok((Self { port: port.clone(), inbox, descriptor, is_armed }, rope))
+        Ok((Self { port: port.clone(), inbox, descriptor, is_armed }, wakeup_sender))
     }
 
     /// Arms the channel so that the next signal wakes the core. A signal sent since the previous
@@ -61,9 +62,9 @@ impl Bell {
     }
 }
 
-impl BellRope {
+impl WakeupSender {
     /// Wakes the core.
-    pub fn ring(&self) {
+    pub fn wake(&self) {
         // The write can fail only if the eventfd counter would overflow 64 bits.
         let _ = rustix::io::write(&*self.0, &1_u64.to_ne_bytes());
     }

@@ -9,23 +9,23 @@ const BLOCK: u64 = BLOCK_BYTES as u64;
 const FILE: FileId = FileId(7);
 
 /// Waits for the given operations to complete.
-pub(super) fn end_all(disk: &mut dyn Disk, ids: &[OpId]) -> BTreeMap<OpId, Completion> {
+pub(super) fn wait_all(disk: &mut dyn Disk, ids: &[OpId]) -> BTreeMap<OpId, Completion> {
     let mut open: BTreeSet<OpId> = ids.iter().copied().collect();
-    let mut ended = BTreeMap::new();
+    let mut completed = BTreeMap::new();
     while !open.is_empty() {
         disk.wait().unwrap();
         while let Some(completion) = disk.poll() {
             assert!(open.remove(&completion.id), "an operation ends once");
-            ended.insert(completion.id, completion);
+            completed.insert(completion.id, completion);
         }
     }
-    ended
+    completed
 }
 
 /// Runs one operation to completion.
 pub(super) fn run(disk: &mut dyn Disk, op: Op) -> Completion {
     let id = disk.start(op);
-    end_all(disk, &[id]).remove(&id).unwrap()
+    wait_all(disk, &[id]).remove(&id).unwrap()
 }
 
 pub(super) fn done(disk: &mut dyn Disk, op: Op) -> Option<Buffer> {
@@ -55,16 +55,16 @@ fn is_missing(completion: &Completion) -> bool {
 
 /// Runs all checks, each on an empty disk.
 pub(super) fn check(mut empty: impl FnMut() -> Box<dyn Disk>) {
-    a_new_file_is_zeros(&mut *empty());
-    what_is_written_is_read(&mut *empty());
+    new_file_is_zeroed(&mut *empty());
+    reads_return_written_data(&mut *empty());
     operations_overlap(&mut *empty());
-    a_file_takes_the_place_of_another(&mut *empty());
-    what_is_not_there_is_refused(&mut *empty());
-    a_removed_file_is_gone(&mut *empty());
-    a_file_is_made_while_its_removed_namesake_is_read(&mut *empty());
+    create_replaces_an_existing_file(&mut *empty());
+    missing_file_or_range_is_rejected(&mut *empty());
+    removed_file_is_gone(&mut *empty());
+    name_is_reusable_while_removed_file_is_read(&mut *empty());
 }
 
-fn a_new_file_is_zeros(disk: &mut dyn Disk) {
+fn new_file_is_zeroed(disk: &mut dyn Disk) {
     assert_eq!(disk.files(), []);
     for is_written in [false, true] {
         assert!(done(disk, create(300, is_written)).is_none());
@@ -76,7 +76,7 @@ fn a_new_file_is_zeros(disk: &mut dyn Disk) {
     }
 }
 
-fn what_is_written_is_read(disk: &mut dyn Disk) {
+fn reads_return_written_data(disk: &mut dyn Disk) {
     done(disk, create(4, true));
     let written = done(disk, write(1, 2, 5, true)).unwrap();
     assert_eq!(written.len(), 2 * BLOCK_BYTES);
@@ -97,16 +97,16 @@ fn operations_overlap(disk: &mut dyn Disk) {
     let ids: Vec<OpId> = (0..COUNT)
         .map(|index| disk.start(write(u64::from(index), 1, index, index % 3 == 0)))
         .collect();
-    assert!(end_all(disk, &ids).values().all(|it| it.result.is_ok()));
+    assert!(wait_all(disk, &ids).values().all(|it| it.result.is_ok()));
     let ids: Vec<OpId> = (0..COUNT).map(|index| disk.start(read(u64::from(index), 1))).collect();
-    let mut ended = end_all(disk, &ids);
+    let mut completed = wait_all(disk, &ids);
     for (id, index) in ids.iter().zip(0..) {
-        let buffer = ended.remove(id).unwrap().buffer.unwrap();
+        let buffer = completed.remove(id).unwrap().buffer.unwrap();
         assert!(buffer.iter().all(|byte| *byte == index));
     }
 }
 
-fn a_file_takes_the_place_of_another(disk: &mut dyn Disk) {
+fn create_replaces_an_existing_file(disk: &mut dyn Disk) {
     done(disk, create(2, true));
     done(disk, write(0, 2, 9, true));
     done(disk, create(1, false));
@@ -118,7 +118,7 @@ fn a_file_takes_the_place_of_another(disk: &mut dyn Disk) {
     );
 }
 
-fn what_is_not_there_is_refused(disk: &mut dyn Disk) {
+fn missing_file_or_range_is_rejected(disk: &mut dyn Disk) {
     assert!(is_missing(&run(disk, Op::Sync { file: FILE })));
     assert!(is_missing(&run(disk, Op::Delete { file: FILE })));
     for op in [read(0, 1), write(0, 1, 1, true)] {
@@ -137,18 +137,18 @@ fn what_is_not_there_is_refused(disk: &mut dyn Disk) {
     assert_eq!(disk.name(FILE), "0000000007.log");
 }
 
-fn a_removed_file_is_gone(disk: &mut dyn Disk) {
+fn removed_file_is_gone(disk: &mut dyn Disk) {
     done(disk, create(64, true));
     done(disk, write(0, 64, 3, false));
     let reads: Vec<OpId> = (0..16).map(|_| disk.start(read(0, 64))).collect();
     let delete = disk.start(Op::Delete { file: FILE });
     assert!(disk.read_now(FILE, 0, &mut zeroed(BLOCK_BYTES)).is_err());
     let late = disk.start(read(0, 1));
-    let mut ended = end_all(disk, &[&reads[..], &[delete, late]].concat());
-    assert!(is_missing(&ended.remove(&late).unwrap()));
-    ended.remove(&delete).unwrap().result.unwrap();
+    let mut completed = wait_all(disk, &[&reads[..], &[delete, late]].concat());
+    assert!(is_missing(&completed.remove(&late).unwrap()));
+    completed.remove(&delete).unwrap().result.unwrap();
     // Reads submitted before the file was removed complete normally.
-    for completion in ended.into_values() {
+    for completion in completed.into_values() {
         completion.result.unwrap();
         assert!(completion.buffer.unwrap().iter().all(|byte| *byte == 3));
     }
@@ -157,7 +157,7 @@ fn a_removed_file_is_gone(disk: &mut dyn Disk) {
     assert_eq!(done(disk, read(0, 1)).unwrap()[0], 0);
 }
 
-fn a_file_is_made_while_its_removed_namesake_is_read(disk: &mut dyn Disk) {
+fn name_is_reusable_while_removed_file_is_read(disk: &mut dyn Disk) {
     done(disk, create(64, true));
     done(disk, write(0, 64, 3, false));
     let mut open: BTreeSet<OpId> = (0..16).map(|_| disk.start(read(0, 64))).collect();
@@ -172,7 +172,7 @@ fn a_file_is_made_while_its_removed_namesake_is_read(disk: &mut dyn Disk) {
     }
     open.insert(disk.start(create(1, false)));
     let open: Vec<OpId> = open.into_iter().collect();
-    assert!(end_all(disk, &open).values().all(|it| it.result.is_ok()));
+    assert!(wait_all(disk, &open).values().all(|it| it.result.is_ok()));
     done(disk, write(0, 1, 4, true));
     assert_eq!(done(disk, read(0, 1)).unwrap()[0], 4);
     done(disk, Op::Delete { file: FILE });

@@ -30,13 +30,13 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 use self::creation::{Creation, CreationProgress, NewFile};
-use super::port::{Ended, Inbox, IoPort, Work};
-use super::{BLOCK_BYTES, Buffer, Completion, Disk, FileId, Op, OpId, SyncMethod, is_no_room};
+use super::port::{CompletedWork, Inbox, IoPort, Work};
+use super::{BLOCK_BYTES, Buffer, Completion, Disk, FileId, Op, OpId, SyncMethod, is_out_of_space};
 
 /// The `statfs` magic numbers of copy-on-write file systems: btrfs, bcachefs and ZFS.
-const COPYING: [rustix::fs::FsWord; 3] = [0x9123_683e, 0xca45_1a4e, 0x2fc1_2fc1];
+const COPY_ON_WRITE_FILE_SYSTEMS: [rustix::fs::FsWord; 3] = [0x9123_683e, 0xca45_1a4e, 0x2fc1_2fc1];
 /// With less free space than this, a copy-on-write file system may reject the next commit.
-const ROOM_BYTES_MIN: u64 = 4 << 20;
+const FREE_BYTES_MIN: u64 = 4 << 20;
 
 #[derive(Debug)]
 struct OpenFile {
@@ -46,12 +46,12 @@ struct OpenFile {
     write_count: u32,
     read_count: u32,
     /// True while the file is being removed.
-    is_leaving: bool,
+    is_being_removed: bool,
 }
 
 impl OpenFile {
     fn new(descriptor: Rc<OwnedFd>, bytes: u64) -> Self {
-        Self { descriptor, bytes, write_count: 0, read_count: 0, is_leaving: false }
+        Self { descriptor, bytes, write_count: 0, read_count: 0, is_being_removed: false }
     }
 
     fn holds(&self, offset: u64, len: usize) -> bool {
@@ -61,7 +61,7 @@ impl OpenFile {
 
 /// The purpose of an in-flight operation.
 #[derive(Debug)]
-enum UnderWay {
+enum Purpose {
     Read(FileId),
     Write(FileId),
     Create(Box<Creation>),
@@ -87,15 +87,15 @@ pub struct DirectDisk {
     is_direct: bool,
     found: Vec<(FileId, u64)>,
     files: BTreeMap<FileId, OpenFile>,
-    under_way: BTreeMap<OpId, UnderWay>,
-    ended: VecDeque<Completion>,
+    in_progress: BTreeMap<OpId, Purpose>,
+    completed: VecDeque<Completion>,
     /// Unlinked files that have no other hard link and still occupy space, each with its remaining
     /// size in bytes.
     removed: VecDeque<(Rc<OwnedFd>, u64)>,
     /// True if the file system is known to allocate new blocks for overwrites (copy-on-write).
-    copies: bool,
+    is_copy_on_write: bool,
     /// Descriptors to close once no in-flight operation uses them.
-    leaving: Vec<Rc<OwnedFd>>,
+    pending_close: Vec<Rc<OwnedFd>>,
     last_id: u64,
 }
 
@@ -118,11 +118,11 @@ impl DirectDisk {
             is_direct: true,
             found: Vec::new(),
             files: BTreeMap::new(),
-            under_way: BTreeMap::new(),
-            ended: VecDeque::new(),
+            in_progress: BTreeMap::new(),
+            completed: VecDeque::new(),
             removed: VecDeque::new(),
-            copies: false,
-            leaving: Vec::new(),
+            is_copy_on_write: false,
+            pending_close: Vec::new(),
             last_id: 0,
         };
         for entry in std::fs::read_dir(directory).map_err(|error| named(error, directory))? {
@@ -131,8 +131,8 @@ impl DirectDisk {
                 disk.open_file(file).map_err(|error| named(error, &directory.join(&name)))?;
             }
         }
-        disk.copies =
-            rustix::fs::fstatfs(&disk.directory).is_ok_and(|it| COPYING.contains(&it.f_type));
+        disk.is_copy_on_write = rustix::fs::fstatfs(&disk.directory)
+            .is_ok_and(|it| COPY_ON_WRITE_FILE_SYSTEMS.contains(&it.f_type));
         // Make the directory entries that an earlier process created or removed durable.
         rustix::fs::fsync(&disk.directory).map_err(|error| named(error.into(), directory))?;
         disk.found = disk.files.iter().map(|(id, file)| (*id, file.bytes)).collect();
@@ -168,20 +168,20 @@ impl DirectDisk {
 
     /// Returns the file if it exists and is not being removed.
     fn usable(&mut self, file: FileId) -> Option<&mut OpenFile> {
-        self.files.get_mut(&file).filter(|it| !it.is_leaving)
+        self.files.get_mut(&file).filter(|it| !it.is_being_removed)
     }
 
     fn name_for_kernel(&self, file: FileId) -> CString {
         CString::new(self.name(file)).expect("a file name contains no NUL byte")
     }
 
-    fn begin(&mut self, id: OpId, purpose: UnderWay, work: Work) {
-        self.under_way.insert(id, purpose);
+    fn begin(&mut self, id: OpId, purpose: Purpose, work: Work) {
+        self.in_progress.insert(id, purpose);
         self.port.start(&self.inbox, id.0, work);
     }
 
     fn end(&mut self, id: OpId, result: io::Result<()>, buffer: Option<Buffer>) {
-        self.ended.push_back(Completion { id, result, buffer });
+        self.completed.push_back(Completion { id, result, buffer });
     }
 
     fn next_id(&mut self) -> OpId {
@@ -190,20 +190,19 @@ impl DirectDisk {
     }
 
     fn start_create(&mut self, id: OpId, file: FileId, bytes: u64, is_written: bool) {
-        let is_creating =
-            |it: &UnderWay| matches!(it, UnderWay::Create(other) if other.file == file);
-        assert!(!self.under_way.values().any(is_creating), "the file is already being created");
+        let is_creating = |it: &Purpose| matches!(it, Purpose::Create(other) if other.file == file);
+        assert!(!self.in_progress.values().any(is_creating), "the file is already being created");
         if let Some(old) = self.files.remove(&file) {
             assert_eq!(old.read_count + old.write_count, 0, "cannot replace a file that is in use");
-            assert!(!old.is_leaving, "cannot replace a file that is being removed");
-            self.leaving.push(old.descriptor);
+            assert!(!old.is_being_removed, "cannot replace a file that is being removed");
+            self.pending_close.push(old.descriptor);
         }
         let (directory, name) = (Rc::clone(&self.directory), self.name_for_kernel(file));
         let asked = NewFile { file, bytes, is_written };
         let creation = Creation::new(asked, directory, name, self.is_direct, self.method);
         let work = creation.clear();
-        self.begin(id, UnderWay::Create(Box::new(creation)), work);
-        self.close_what_is_free();
+        self.begin(id, Purpose::Create(Box::new(creation)), work);
+        self.close_unused_descriptors();
     }
 
     fn start_write(
@@ -223,7 +222,7 @@ impl DirectDisk {
         entry.write_count += 1;
         let descriptor = Rc::clone(&entry.descriptor);
         let work = Work::Write { descriptor, offset, buffer, durable };
-        self.begin(id, UnderWay::Write(file), work);
+        self.begin(id, Purpose::Write(file), work);
     }
 
     fn start_sync(&mut self, id: OpId, file: FileId) {
@@ -232,7 +231,7 @@ impl DirectDisk {
         };
         entry.write_count += 1;
         let descriptor = Rc::clone(&entry.descriptor);
-        self.begin(id, UnderWay::Write(file), Work::Sync { descriptor, is_data_only: true });
+        self.begin(id, Purpose::Write(file), Work::Sync { descriptor, is_data_only: true });
     }
 
     fn start_read(&mut self, id: OpId, file: FileId, offset: u64, buffer: Buffer) {
@@ -245,7 +244,7 @@ impl DirectDisk {
         }
         entry.read_count += 1;
         let descriptor = Rc::clone(&entry.descriptor);
-        self.begin(id, UnderWay::Read(file), Work::Read { descriptor, offset, buffer });
+        self.begin(id, Purpose::Read(file), Work::Read { descriptor, offset, buffer });
     }
 
     fn start_delete(&mut self, id: OpId, file: FileId) {
@@ -253,30 +252,30 @@ impl DirectDisk {
             return self.end(id, Err(Errno::NOENT.into()), None);
         };
         assert_eq!(entry.write_count, 0, "cannot remove a file that is being written");
-        entry.is_leaving = true;
+        entry.is_being_removed = true;
         let (directory, name) = (Rc::clone(&self.directory), self.name_for_kernel(file));
-        self.begin(id, UnderWay::Unlink(file), Work::Unlink { directory, name });
+        self.begin(id, Purpose::Unlink(file), Work::Unlink { directory, name });
     }
 
     /// Processes all operations that the port has completed.
     fn advance(&mut self) {
         loop {
             // The inbox must not be borrowed while its entry is handled.
-            let ended = self.inbox.borrow_mut().pop_front();
-            let Some(ended) = ended else { return };
-            self.on_ended(ended);
-            if !self.leaving.is_empty() {
-                self.close_what_is_free();
+            let completed = self.inbox.borrow_mut().pop_front();
+            let Some(completed) = completed else { return };
+            self.on_completed(completed);
+            if !self.pending_close.is_empty() {
+                self.close_unused_descriptors();
             }
         }
     }
 
-    fn on_ended(&mut self, ended: Ended) {
-        let Ended { tag, work, result } = ended;
+    fn on_completed(&mut self, completed: CompletedWork) {
+        let CompletedWork { tag, work, result } = completed;
         let id = OpId(tag);
-        let purpose = self.under_way.remove(&id).expect("an operation completes only once");
+        let purpose = self.in_progress.remove(&id).expect("an operation completes only once");
         match purpose {
-            UnderWay::Read(file) => {
+            Purpose::Read(file) => {
                 // In the meantime, the file may have been removed and another one created with the
                 // same name.
                 if let Some(entry) = self.files.get_mut(&file)
@@ -287,17 +286,17 @@ impl DirectDisk {
                 }
                 self.end(id, result, buffer_of(work));
             }
-            UnderWay::Write(file) => {
+            Purpose::Write(file) => {
                 let entry = self.files.get_mut(&file).expect("a file outlives its operations");
                 entry.write_count -= 1;
-                self.copies |= result.as_ref().is_err_and(is_no_room);
+                self.is_copy_on_write |= result.as_ref().is_err_and(is_out_of_space);
                 self.end(id, result, buffer_of(work));
             }
-            UnderWay::Create(creation) => self.on_creation(id, creation, work, result),
-            UnderWay::Unlink(file) => self.on_unlinked(id, file, result),
-            UnderWay::SyncUnlinked(file) => self.on_removed(id, file, result),
-            UnderWay::Truncate => self.on_truncated(work, &result),
-            UnderWay::SyncTruncated | UnderWay::Close => {}
+            Purpose::Create(creation) => self.on_creation(id, creation, work, result),
+            Purpose::Unlink(file) => self.on_unlinked(id, file, result),
+            Purpose::SyncUnlinked(file) => self.on_removed(id, file, result),
+            Purpose::Truncate => self.on_truncated(work, &result),
+            Purpose::SyncTruncated | Purpose::Close => {}
         }
     }
 
@@ -308,18 +307,18 @@ impl DirectDisk {
         work: Work,
         result: io::Result<()>,
     ) {
-        let progress = creation.on_ended(work, result);
+        let progress = creation.on_completed(work, result);
         if !creation.is_direct {
             self.on_direct_refused();
         }
         match progress {
-            CreationProgress::Next(work) => self.begin(id, UnderWay::Create(creation), work),
-            CreationProgress::Made(descriptor) => {
+            CreationProgress::Next(work) => self.begin(id, Purpose::Create(creation), work),
+            CreationProgress::Created(descriptor) => {
                 self.files.insert(creation.file, OpenFile::new(descriptor, creation.bytes));
                 self.end(id, Ok(()), None);
             }
             CreationProgress::Failed(error, descriptor) => {
-                self.leaving.extend(descriptor);
+                self.pending_close.extend(descriptor);
                 self.end(id, Err(error), None);
             }
         }
@@ -330,11 +329,13 @@ impl DirectDisk {
             Ok(()) => {
                 let descriptor = Rc::clone(&self.directory);
                 let work = Work::Sync { descriptor, is_data_only: false };
-                self.begin(id, UnderWay::SyncUnlinked(file), work);
+                self.begin(id, Purpose::SyncUnlinked(file), work);
             }
             Err(error) => {
-                self.files.get_mut(&file).expect("a file outlives its operations").is_leaving =
-                    false;
+                self.files
+                    .get_mut(&file)
+                    .expect("a file outlives its operations")
+                    .is_being_removed = false;
                 self.end(id, Err(error), None);
             }
         }
@@ -342,13 +343,13 @@ impl DirectDisk {
 
     fn on_removed(&mut self, id: OpId, file: FileId, result: io::Result<()>) {
         let entry = self.files.remove(&file).expect("a file is removed once");
-        assert!(entry.is_leaving);
+        assert!(entry.is_being_removed);
         // A file that is still hard-linked from a snapshot must not be truncated.
-        let is_nameless = rustix::fs::fstat(&entry.descriptor).is_ok_and(|stat| stat.st_nlink == 0);
-        if is_nameless {
+        let is_unlinked = rustix::fs::fstat(&entry.descriptor).is_ok_and(|stat| stat.st_nlink == 0);
+        if is_unlinked {
             self.removed.push_back((entry.descriptor, entry.bytes));
         } else {
-            self.leaving.push(entry.descriptor);
+            self.pending_close.push(entry.descriptor);
         }
         self.end(id, result, None);
     }
@@ -360,7 +361,7 @@ impl DirectDisk {
                 // Without this sync, the file system would pass many truncation steps to the device
                 // in one batch, several seconds later.
                 let work = Work::Sync { descriptor, is_data_only: false };
-                self.begin(id, UnderWay::SyncTruncated, work);
+                self.begin(id, Purpose::SyncTruncated, work);
             }
             // The kernel is too old to truncate through io_uring, so all space is released at once.
             _ => self.removed.front_mut().expect("the file is being removed").1 = 0,
@@ -369,15 +370,15 @@ impl DirectDisk {
 
     /// Closes the descriptors that no operation uses. The last close of a removed file frees its
     /// space, which is slow, so the close is submitted asynchronously.
-    fn close_what_is_free(&mut self) {
-        for descriptor in std::mem::take(&mut self.leaving) {
+    fn close_unused_descriptors(&mut self) {
+        for descriptor in std::mem::take(&mut self.pending_close) {
             match Rc::try_unwrap(descriptor) {
                 Ok(descriptor) => {
                     let id = self.next_id();
                     let work = Work::Close { descriptor: Some(descriptor) };
-                    self.begin(id, UnderWay::Close, work);
+                    self.begin(id, Purpose::Close, work);
                 }
-                Err(in_use) => self.leaving.push(in_use),
+                Err(in_use) => self.pending_close.push(in_use),
             }
         }
     }
@@ -402,13 +403,13 @@ impl Disk for DirectDisk {
 
     fn poll(&mut self) -> Option<Completion> {
         self.advance();
-        self.ended.pop_front()
+        self.completed.pop_front()
     }
 
     fn wait(&mut self) -> io::Result<()> {
         loop {
             self.advance();
-            if !self.ended.is_empty() {
+            if !self.completed.is_empty() {
                 return Ok(());
             }
             self.port.drive(true)?;
@@ -449,18 +450,18 @@ impl Disk for DirectDisk {
             *left -= bytes;
             let work = Work::Truncate { descriptor: Rc::clone(descriptor), bytes: *left };
             let id = self.next_id();
-            self.begin(id, UnderWay::Truncate, work);
+            self.begin(id, Purpose::Truncate, work);
             return true;
         }
-        self.leaving.extend(self.removed.pop_front().map(|(descriptor, _)| descriptor));
-        self.close_what_is_free();
+        self.pending_close.extend(self.removed.pop_front().map(|(descriptor, _)| descriptor));
+        self.close_unused_descriptors();
         !self.removed.is_empty()
     }
 
-    fn lacks_room(&mut self) -> bool {
-        let room = || rustix::fs::fstatvfs(&self.directory);
-        let is_short = |it: rustix::fs::StatVfs| it.f_bavail * it.f_frsize < ROOM_BYTES_MIN;
-        self.copies && room().is_ok_and(is_short)
+    fn is_low_on_space(&mut self) -> bool {
+        let space = || rustix::fs::fstatvfs(&self.directory);
+        let is_short = |it: rustix::fs::StatVfs| it.f_bavail * it.f_frsize < FREE_BYTES_MIN;
+        self.is_copy_on_write && space().is_ok_and(is_short)
     }
 
     fn is_shared(&self, file: FileId) -> bool {

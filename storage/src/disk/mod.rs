@@ -17,23 +17,23 @@ mod direct;
 #[expect(unsafe_code, reason = "passes raw buffers and descriptors to the kernel")]
 mod port;
 mod probe;
-mod room;
 mod simulated;
+mod space;
 
 use std::io;
 
 use rkyv::util::AlignedVec;
 
-pub use self::bell::{Bell, BellRope};
+pub use self::bell::{Wakeup, WakeupSender};
 pub use self::direct::DirectDisk;
 #[cfg(feature = "file")]
 pub(crate) use self::direct::file_of;
 pub use self::port::{IoPort, Submission};
-pub use self::probe::{Probed, probe};
-#[cfg(feature = "file")]
-pub(crate) use self::room::Room;
-pub use self::room::SharedRoom;
+pub use self::probe::{ProbeResult, probe};
 pub use self::simulated::{Counts, Faults, Image, SimulatedDisk};
+pub use self::space::SharedSpace;
+#[cfg(feature = "file")]
+pub(crate) use self::space::SpaceHandle;
 
 /// Offsets, lengths and addresses of reads and writes are multiples of this.
 pub const BLOCK_BYTES: usize = 4096;
@@ -196,7 +196,7 @@ pub trait Disk {
 
     /// Returns true if a write may fail for lack of space even though the file is fully allocated.
     /// See the WAL module on out-of-space handling. Called for every commit.
-    fn lacks_room(&mut self) -> bool {
+    fn is_low_on_space(&mut self) -> bool {
         false
     }
 
@@ -216,6 +216,6 @@ pub fn zeroed(len: usize) -> Buffer {
 
 /// Returns true if an operation failed only because blocks, inodes or quota are exhausted.
 #[must_use]
-pub fn is_no_room(error: &io::Error) -> bool {
+pub fn is_out_of_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }

@@ -47,7 +47,7 @@ use self::workers::Workers;
 use super::{Buffer, SyncMethod};
 
 /// Maximum number of bytes transferred by one submission.
-const MOVE_BYTES_MAX: usize = 1 << 30;
+const TRANSFER_BYTES_MAX: usize = 1 << 30;
 
 /// Sector size in bytes. Direct I/O can resume a short transfer only at a sector boundary.
 const SECTOR_BYTES: usize = 512;
@@ -80,7 +80,7 @@ pub(super) enum Work {
 }
 
 #[derive(Debug)]
-pub(super) struct Ended {
+pub(super) struct CompletedWork {
     /// The tag passed when the operation was started.
     pub(super) tag: u64,
     /// The operation with its buffers and descriptors.
@@ -89,7 +89,7 @@ pub(super) struct Ended {
 }
 
 /// The queue through which a disk receives its completed operations.
-pub(super) type Inbox = Rc<RefCell<VecDeque<Ended>>>;
+pub(super) type Inbox = Rc<RefCell<VecDeque<CompletedWork>>>;
 
 /// An operation for an io_uring. The event loop sets its user data.
 #[derive(Debug)]
@@ -106,35 +106,35 @@ struct Job {
     tag: u64,
     work: Work,
     /// The inbox of the issuing disk, which may have been dropped.
-    inbox: Weak<RefCell<VecDeque<Ended>>>,
+    inbox: Weak<RefCell<VecDeque<CompletedWork>>>,
     /// Number of bytes transferred so far.
-    moved_len: usize,
-    is_with_kernel: bool,
+    transferred_len: usize,
+    is_submitted: bool,
 }
 
 impl Job {
     /// Returns the next system call of this operation.
     fn call(&mut self) -> Call {
-        let moved_len = self.moved_len;
+        let transferred_len = self.transferred_len;
         let len = |buffer: &[u8]| {
-            u32::try_from((buffer.len() - moved_len).min(MOVE_BYTES_MAX))
+            u32::try_from((buffer.len() - transferred_len).min(TRANSFER_BYTES_MAX))
                 .expect("the length is bounded")
         };
         match &mut self.work {
             Work::Read { descriptor, offset, buffer } => Call::Read {
                 fd: descriptor.as_raw_fd(),
                 len: len(buffer),
-                bytes: buffer[moved_len..].as_mut_ptr(),
-                offset: *offset + moved_len as u64,
+                bytes: buffer[transferred_len..].as_mut_ptr(),
+                offset: *offset + transferred_len as u64,
             },
-            Work::Write { descriptor, buffer, .. } if moved_len == buffer.len() => {
+            Work::Write { descriptor, buffer, .. } if transferred_len == buffer.len() => {
                 Call::Sync { fd: descriptor.as_raw_fd(), is_data_only: true }
             }
             Work::Write { descriptor, offset, buffer, durable } => Call::Write {
                 fd: descriptor.as_raw_fd(),
                 len: len(buffer),
-                bytes: buffer[moved_len..].as_ptr(),
-                offset: *offset + moved_len as u64,
+                bytes: buffer[transferred_len..].as_ptr(),
+                offset: *offset + transferred_len as u64,
                 flags: if *durable == Some(SyncMethod::Dsync) { libc::RWF_DSYNC } else { 0 },
             },
             Work::Sync { descriptor, is_data_only } => {
@@ -183,13 +183,13 @@ impl Job {
     unsafe fn on_success(&mut self, result: i32, count: usize) -> Option<io::Result<()>> {
         match &mut self.work {
             Work::Read { buffer, .. } => {
-                let end = move_on(&mut self.moved_len, count, buffer.len());
+                let end = advance_transfer(&mut self.transferred_len, count, buffer.len());
                 end.map(|it| it.map_err(|()| io::ErrorKind::UnexpectedEof.into()))
             }
             // This is the result of the sync that follows the write.
-            Work::Write { buffer, .. } if self.moved_len == buffer.len() => Some(Ok(())),
+            Work::Write { buffer, .. } if self.transferred_len == buffer.len() => Some(Ok(())),
             Work::Write { buffer, durable, .. } => {
-                match move_on(&mut self.moved_len, count, buffer.len())? {
+                match advance_transfer(&mut self.transferred_len, count, buffer.len())? {
                     Ok(()) if *durable == Some(SyncMethod::Fdatasync) => None,
                     Ok(()) => Some(Ok(())),
                     Err(()) => Some(Err(io::ErrorKind::WriteZero.into())),
@@ -212,14 +212,18 @@ impl Job {
 
 /// Records `count` more bytes as transferred. Returns `None` if bytes remain, or an error if the
 /// transfer made no progress.
-fn move_on(moved_len: &mut usize, count: usize, len: usize) -> Option<Result<(), ()>> {
-    assert!(*moved_len + count <= len, "the kernel transferred more bytes than requested");
-    if *moved_len + count == len {
-        *moved_len = len;
+fn advance_transfer(
+    transferred_len: &mut usize,
+    count: usize,
+    len: usize,
+) -> Option<Result<(), ()>> {
+    assert!(*transferred_len + count <= len, "the kernel transferred more bytes than requested");
+    if *transferred_len + count == len {
+        *transferred_len = len;
         return Some(Ok(()));
     }
     let count = count - count % SECTOR_BYTES;
-    *moved_len += count;
+    *transferred_len += count;
     if count == 0 { Some(Err(())) } else { None }
 }
 
@@ -253,7 +257,7 @@ impl Table {
     fn remove(&mut self, slot: u32) -> Job {
         let entry = &mut self.slots[slot as usize];
         let job = entry.job.take().expect("a job is removed once");
-        assert!(!job.is_with_kernel, "an operation stays in the table while the kernel has it");
+        assert!(!job.is_submitted, "an operation stays in the table while the kernel has it");
         entry.generation = (entry.generation + 1) & GENERATION_MASK;
         self.free.push(slot);
         job
@@ -278,13 +282,13 @@ impl Table {
         while let Some(slot) = self.queue.pop_front() {
             let entry = &mut self.slots[slot as usize];
             let job = entry.job.as_mut().expect("a queued slot has a job");
-            assert!(!job.is_with_kernel);
+            assert!(!job.is_submitted);
             if job.inbox.strong_count() == 0 {
                 // The disk has been dropped, so no caller is waiting for the result.
                 drop(self.remove(slot));
                 continue;
             }
-            job.is_with_kernel = true;
+            job.is_submitted = true;
             self.in_flight += 1;
             let token = (u64::from(entry.generation) << 32) | u64::from(slot);
             return Some((token, job.call()));
@@ -303,8 +307,8 @@ impl Table {
         let entry = self.slots.get_mut(slot as usize).expect("the token was issued by this table");
         assert_eq!(u64::from(entry.generation), token >> 32, "an operation completes only once");
         let job = entry.job.as_mut().expect("an operation completes only once");
-        assert!(job.is_with_kernel, "an operation completes only once");
-        job.is_with_kernel = false;
+        assert!(job.is_submitted, "an operation completes only once");
+        job.is_submitted = false;
         self.in_flight -= 1;
         // SAFETY: the caller guarantees that this is the kernel's result for this job, passed only
         // once.
@@ -313,7 +317,7 @@ impl Table {
             Some(result) => {
                 let Job { tag, work, inbox, .. } = self.remove(slot);
                 if let Some(inbox) = inbox.upgrade() {
-                    inbox.borrow_mut().push_back(Ended { tag, work, result });
+                    inbox.borrow_mut().push_back(CompletedWork { tag, work, result });
                 }
             }
         }
@@ -324,7 +328,7 @@ impl Drop for Table {
     /// Leaks the jobs that the kernel may still access, and frees the rest.
     fn drop(&mut self) {
         for job in self.slots.iter_mut().filter_map(|slot| slot.job.take()) {
-            if job.is_with_kernel {
+            if job.is_submitted {
                 std::mem::forget(job);
             }
         }
@@ -358,11 +362,11 @@ impl Driver {
     }
 
     /// Submits the queued entries, waits for a completion if `wait`, and handles all completions.
-    fn turn(&mut self, table: &RefCell<Table>, wait: bool) -> io::Result<()> {
+    fn submit_and_reap(&mut self, table: &RefCell<Table>, wait: bool) -> io::Result<()> {
         let wanted = usize::from(wait && self.uring.completion().is_empty());
         match self.uring.submitter().submit_and_wait(wanted) {
             Ok(_) => {}
-            Err(error) if is_passing(&error) => {}
+            Err(error) if is_transient(&error) => {}
             Err(error) => return Err(error),
         }
         let mut table = table.borrow_mut();
@@ -378,7 +382,7 @@ impl Driver {
 
 /// Returns true if a retry may succeed: after a signal, or while the kernel is short of memory or
 /// queue space.
-fn is_passing(error: &io::Error) -> bool {
+fn is_transient(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EINTR | libc::EAGAIN | libc::EBUSY | libc::ENOMEM))
 }
 
@@ -514,7 +518,7 @@ impl IoPort {
         if wait && driver.in_flight == 0 {
             return Err(idle());
         }
-        driver.turn(&self.0.table, wait)
+        driver.submit_and_reap(&self.0.table, wait)
     }
 
     /// Waits for the operations on the private ring to complete, and closes that ring. Later
@@ -522,7 +526,7 @@ impl IoPort {
     pub fn stop_driving(&self) {
         let Some(mut driver) = self.0.driver.borrow_mut().take() else { return };
         while driver.in_flight > 0 {
-            if let Err(error) = driver.turn(&self.0.table, true) {
+            if let Err(error) = driver.submit_and_reap(&self.0.table, true) {
                 tracing::error!(%error, "I/O polling failed; abandoning in-flight disk operations");
                 break;
             }
@@ -532,7 +536,7 @@ impl IoPort {
     /// Queues an operation whose completion is delivered to `inbox`.
     pub(super) fn start(&self, inbox: &Inbox, tag: u64, work: Work) {
         let inbox = Rc::downgrade(inbox);
-        let job = Job { tag, work, inbox, moved_len: 0, is_with_kernel: false };
+        let job = Job { tag, work, inbox, transferred_len: 0, is_submitted: false };
         self.0.table.borrow_mut().insert(job);
     }
 }

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::{Errno, ReadWriteFlags};
 
-use super::{BLOCK_BYTES, Buffer, SyncMethod, is_no_room, zeroed};
+use super::{BLOCK_BYTES, Buffer, SyncMethod, is_out_of_space, zeroed};
 
 /// Number of blocks, which are overwritten round-robin. They are written beforehand so that, as in
 /// the WAL, a measured write changes no metadata.
@@ -30,7 +30,7 @@ const TIME_MAX: Duration = Duration::from_millis(800);
 
 /// The faster method of a disk, as measured by [`probe`]. On a busy disk the result may vary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Probed {
+pub struct ProbeResult {
     /// The faster method.
     pub method: SyncMethod,
     /// Median latency of a durable one-block write with this method; `None` if the disk was too
@@ -45,23 +45,23 @@ pub struct Probed {
 /// # Errors
 ///
 /// The operating system's error if a file cannot be created, written or synced in the directory.
-pub fn probe(directory: &Path) -> io::Result<Probed> {
+pub fn probe(directory: &Path) -> io::Result<ProbeResult> {
     match measure(directory) {
-        Err(error) if is_no_room(&error) => {
-            Ok(Probed { method: SyncMethod::Fdatasync, took: None })
+        Err(error) if is_out_of_space(&error) => {
+            Ok(ProbeResult { method: SyncMethod::Fdatasync, took: None })
         }
         probed => probed,
     }
 }
 
-fn measure(directory: &Path) -> io::Result<Probed> {
+fn measure(directory: &Path) -> io::Result<ProbeResult> {
     let file = scratch(directory)?;
     let buffer = zeroed(BLOCK_BYTES);
     for block in 0..BLOCK_COUNT {
         write(&file, block, &buffer, ReadWriteFlags::empty())?;
     }
     rustix::fs::fsync(&file)?;
-    let mut measured = Measured::default();
+    let mut measured = Samples::default();
     let started = Instant::now();
     while measured.wants_more(started.elapsed()) {
         let block = measured.dsync.len() as u64 % BLOCK_COUNT;
@@ -70,7 +70,10 @@ fn measure(directory: &Path) -> io::Result<Probed> {
             Ok(()) => measured.dsync.push(before.elapsed()),
             Err(error) if is_unsupported(&error) => {
                 rustix::fs::fdatasync(&file)?;
-                return Ok(Probed { method: SyncMethod::Fdatasync, took: Some(before.elapsed()) });
+                return Ok(ProbeResult {
+                    method: SyncMethod::Fdatasync,
+                    took: Some(before.elapsed()),
+                });
             }
             Err(error) => return Err(error),
         }
@@ -84,12 +87,12 @@ fn measure(directory: &Path) -> io::Result<Probed> {
 
 /// Latency samples, an equal number for each method.
 #[derive(Default)]
-struct Measured {
+struct Samples {
     dsync: Vec<Duration>,
     fdatasync: Vec<Duration>,
 }
 
-impl Measured {
+impl Samples {
     fn wants_more(&self, elapsed: Duration) -> bool {
         assert_eq!(self.dsync.len(), self.fdatasync.len());
         match self.dsync.len() {
@@ -100,14 +103,14 @@ impl Measured {
         }
     }
 
-    fn choose(mut self) -> Probed {
+    fn choose(mut self) -> ProbeResult {
         let dsync = median(&mut self.dsync);
         let fdatasync = median(&mut self.fdatasync);
         tracing::debug!(?dsync, ?fdatasync, "measured the latency of a durable one-block write");
         if dsync * 3 <= fdatasync * 4 {
-            Probed { method: SyncMethod::Dsync, took: Some(dsync) }
+            ProbeResult { method: SyncMethod::Dsync, took: Some(dsync) }
         } else {
-            Probed { method: SyncMethod::Fdatasync, took: Some(fdatasync) }
+            ProbeResult { method: SyncMethod::Fdatasync, took: Some(fdatasync) }
         }
     }
 }
@@ -159,7 +162,7 @@ mod tests {
     #[test]
     fn probe_is_short_and_leaves_nothing() {
         let directory = tempfile::tempdir().unwrap();
-        let Probed { method, took } = probe(directory.path()).unwrap();
+        let ProbeResult { method, took } = probe(directory.path()).unwrap();
         assert!(took > Some(Duration::ZERO));
         assert!([SyncMethod::Dsync, SyncMethod::Fdatasync].contains(&method));
         assert!(std::fs::read_dir(directory.path()).unwrap().next().is_none());
@@ -169,18 +172,18 @@ mod tests {
     #[test]
     fn smaller_median_wins_whatever_the_outliers() {
         let times = |all: [u64; 3]| all.map(Duration::from_micros).to_vec();
-        let through = Measured { dsync: times([10, 9_000, 12]), fdatasync: times([30, 20, 1]) };
+        let through = Samples { dsync: times([10, 9_000, 12]), fdatasync: times([30, 20, 1]) };
         let twelve = Duration::from_micros(12);
-        assert_eq!(through.choose(), Probed { method: SyncMethod::Dsync, took: Some(twelve) });
-        let behind = Measured { dsync: times([50, 60, 1]), fdatasync: times([30, 9_000, 20]) };
-        let alike = Measured { dsync: times([35, 35, 1]), fdatasync: times([30, 9_000, 20]) };
+        assert_eq!(through.choose(), ProbeResult { method: SyncMethod::Dsync, took: Some(twelve) });
+        let behind = Samples { dsync: times([50, 60, 1]), fdatasync: times([30, 9_000, 20]) };
+        let alike = Samples { dsync: times([35, 35, 1]), fdatasync: times([30, 9_000, 20]) };
         assert_eq!(alike.choose().method, SyncMethod::Dsync);
         assert_eq!(behind.choose().method, SyncMethod::Fdatasync);
     }
 
     #[test]
-    fn slow_disk_is_asked_less_often() {
-        let asked = |count: usize| Measured {
+    fn slow_disk_gets_fewer_samples() {
+        let asked = |count: usize| Samples {
             dsync: vec![Duration::ZERO; count],
             fdatasync: vec![Duration::ZERO; count],
         };

@@ -40,7 +40,7 @@ use fastrand::Rng;
 use rustix::io::Errno;
 
 use self::file::File;
-use self::world::{DiskState, End};
+use self::world::{DiskState, Interruption};
 use super::{Buffer, Completion, Disk, FileId, Op, OpId};
 
 /// The faults to inject. Probabilities are per operation, from 0 to 1.
@@ -58,7 +58,7 @@ pub struct Faults {
     pub capacity_bytes: Option<u64>,
     /// Simulates copy-on-write, as on btrfs: overwrites need new blocks, and fail with `ENOSPC` on
     /// a full disk.
-    pub copies: bool,
+    pub is_copy_on_write: bool,
 }
 
 impl Faults {
@@ -69,7 +69,7 @@ impl Faults {
         read_failure: 0.0,
         slow_operation: 0.0,
         capacity_bytes: None,
-        copies: false,
+        is_copy_on_write: false,
     };
 }
 
@@ -188,8 +188,8 @@ impl SimulatedDisk {
 
     /// Returns the number of operations in flight.
     #[must_use]
-    pub fn under_way_count(&self) -> usize {
-        self.world.borrow().under_way_count()
+    pub fn in_flight_count(&self) -> usize {
+        self.world.borrow().in_flight_count()
     }
 
     /// Returns true if no operation is in flight and no completion is waiting to be polled.
@@ -211,7 +211,7 @@ impl SimulatedDisk {
 
     /// Simulates a power failure, which may lose data that is not durable. Starts a new epoch.
     pub fn crash(&self) {
-        self.cut_off(End::Crash);
+        self.interrupt(Interruption::Crash);
     }
 
     /// Schedules a power failure after `polls` polls, after which no operation completes. Call
@@ -223,12 +223,12 @@ impl SimulatedDisk {
     /// Kills the process but not the machine. All written data remains, although a later crash may
     /// still lose what is not durable. Starts a new epoch.
     pub fn kill(&self) {
-        self.cut_off(End::Kill);
+        self.interrupt(Interruption::Kill);
     }
 
-    fn cut_off(&self, end: End) {
+    fn interrupt(&self, end: Interruption) {
         let mut world = self.world.borrow_mut();
-        world.cut_off(end);
+        world.interrupt(end);
         self.epoch.set(world.epoch);
     }
 

@@ -12,16 +12,16 @@ use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::{Mutation, Token, Version};
 
 use super::format::{self, Kind, record_bytes};
-use super::index::{Ident, Indexed};
+use super::index::{Indexed, KeyId};
 use super::log::{Append, Priority};
 use super::reads::Loaded;
-use super::walks::Content;
-use super::{FileStorage, WALK_LOADS_MAX};
+use super::scan_reads::Content;
+use super::{FileStorage, SCAN_LOADS_MAX};
 use crate::backend::{Accepted, Error, Lookup, Step, Tombstones};
 use crate::disk::Disk;
 
 /// Limits on the records visited in one step of a scan.
-const STEP: Bounds = Bounds { count: WALK_LOADS_MAX, bytes: 512 << 10 };
+const STEP: Bounds = Bounds { count: SCAN_LOADS_MAX, bytes: 512 << 10 };
 /// Limits on the records that a scan reads ahead. Reading more than one step needs makes their WAL
 /// locations denser.
 const AHEAD: Bounds = Bounds { count: 4 << 10, bytes: 2 << 20 };
@@ -36,7 +36,7 @@ struct Bounds {
 
 /// A key found by a scan.
 pub(super) struct Visit {
-    pub(super) ident: Ident,
+    pub(super) key_id: KeyId,
     pub(super) known: Indexed,
     /// True for a tombstone, including that of an expired record whose value was freed.
     is_dead: bool,
@@ -44,8 +44,8 @@ pub(super) struct Visit {
 
 impl<D: Disk> FileStorage<D> {
     pub(super) fn find_accepted(&self, token: Token, key: &[u8]) -> Accepted<'_> {
-        let ident = self.ident(token, key);
-        let Some(known) = self.index.find(ident) else { return Accepted::Nothing };
+        let key_id = self.key_id(token, key);
+        let Some(known) = self.index.find(key_id) else { return Accepted::Nothing };
         if known.is_tombstone && self.tombstones == Tombstones::Drop {
             return Accepted::Nothing;
         }
@@ -58,7 +58,7 @@ impl<D: Disk> FileStorage<D> {
         if let Some(record) = self.cache.kept(token, key) {
             return Accepted::Value(record);
         }
-        match self.in_memory(ident, key, &known) {
+        match self.in_memory(key_id, key, &known) {
             Lookup::Found(record) => Accepted::Value(record),
             Lookup::OnDisk | Lookup::Unknown => Accepted::OnDisk(known.version),
             Lookup::Absent => Accepted::Nothing,
@@ -74,7 +74,7 @@ impl<D: Disk> FileStorage<D> {
             mutation: &mutation,
             token: Token::MIN,
             fingerprint: 0,
-            priority: Priority::MakesRoom,
+            priority: Priority::Deletion,
         })?;
         assert!(self.log.promised >= through);
         Ok(())
@@ -95,7 +95,7 @@ impl<D: Disk> FileStorage<D> {
         let (mut visits, next) = self.next_visits(from, budget, STEP, wants);
         let mut next = next.and_then(|position| self.range.token_at(position));
         if let Some(missing) = visits.iter().position(|it| self.mutation_of(it).is_none()) {
-            let position = |it: &Visit| it.ident.position;
+            let position = |it: &Visit| it.key_id.position;
             let cut = self.cut_before(Content::Records, from, &visits, missing, position);
             let Some((count, token)) = cut else {
                 let (ahead, end) = self.next_visits(from, AHEAD.count, AHEAD, wants);
@@ -121,10 +121,10 @@ impl<D: Disk> FileStorage<D> {
         }
         let (start, end) =
             (self.range.position(from.max(first)), self.range.position(to.min(last)));
-        let next = self.index.walk(start, end, budget, &mut |ident, known| {
-            let is_fading = known.is_tombstone && self.tombstones == Tombstones::Drop;
-            let token = self.range.token_at(ident.position).filter(|token| *token <= to);
-            let is_there = !is_fading && !self.damaged_places.contains(&known.place);
+        let next = self.index.walk(start, end, budget, &mut |key_id, known| {
+            let is_transient = known.is_tombstone && self.tombstones == Tombstones::Drop;
+            let token = self.range.token_at(key_id.position).filter(|token| *token <= to);
+            let is_there = !is_transient && !self.damaged_locations.contains(&known.location);
             if let Some(token) = token.filter(|_| is_there) {
                 visit(token, known.version);
             }
@@ -134,7 +134,7 @@ impl<D: Disk> FileStorage<D> {
 
     /// Removes a token range from the index and the cache. Its records become garbage in their
     /// segments, which are compacted and freed as usual. Until then, [recovery skips
-    /// them](super::forgotten).
+    /// them](super::purge).
     pub(super) fn forget_range(
         &mut self,
         first: Token,
@@ -144,22 +144,22 @@ impl<D: Disk> FileStorage<D> {
         let mut found = Vec::new();
         let from = self.range.position(first.max(self.range.first()));
         let to = self.range.position(last.min(self.range.last()));
-        let next = self.index.walk(from, to, budget, &mut |ident, known| {
-            let token = self.range.token_at(ident.position);
-            found.extend(token.filter(|token| *token <= last).map(|token| (token, ident, known)));
+        let next = self.index.walk(from, to, budget, &mut |key_id, known| {
+            let token = self.range.token_at(key_id.position);
+            found.extend(token.filter(|token| *token <= last).map(|token| (token, key_id, known)));
         });
         let next = next.and_then(|position| self.range.token_at(position));
         let next = next.filter(|next| *next <= last);
         let end = next.map_or(last, |next| Token(next.0 - 1));
-        if !found.is_empty() && self.end_records(first, end).is_err() {
+        if !found.is_empty() && self.purge_records(first, end).is_err() {
             return Some(first);
         }
-        for (token, ident, known) in found {
+        for (token, key_id, known) in found {
             while let Some(key) = self.cache.key_of_token(token).map(<[u8]>::to_vec) {
                 self.cache.forget(token, &key);
             }
-            self.index.remove(ident);
-            self.forsake(&known);
+            self.index.remove(key_id);
+            self.mark_dead(&known);
         }
         next
     }
@@ -174,28 +174,28 @@ impl<D: Disk> FileStorage<D> {
     ) -> Option<Token> {
         let mut found = Vec::new();
         let from = self.range.position(from.max(self.range.first()));
-        let next = self.index.walk(from, u64::MAX, budget, &mut |ident, known| {
+        let next = self.index.walk(from, u64::MAX, budget, &mut |key_id, known| {
             if known.is_tombstone && known.version <= through {
-                found.push((ident, known));
+                found.push((key_id, known));
             }
         });
-        for (ident, known) in found {
+        for (key_id, known) in found {
             // A tombstone that is not durable yet is kept until the next call.
-            if self.log.unsettled(known.place).is_none() {
-                self.remove_known(ident, &known);
-                self.index.shrink(ident.position);
+            if self.log.unsettled(known.location).is_none() {
+                self.remove_known(key_id, &known);
+                self.index.shrink(key_id.position);
             }
         }
         next.and_then(|position| self.range.token_at(position))
     }
 
     /// Removes a record from the index and accounts for it as garbage in its segment.
-    fn remove_known(&mut self, ident: Ident, known: &Indexed) {
-        self.index.remove(ident);
-        self.forsake(known);
+    fn remove_known(&mut self, key_id: KeyId, known: &Indexed) {
+        self.index.remove(key_id);
+        self.mark_dead(known);
         if known.is_tombstone {
             let bytes = record_bytes(known.payload_bytes as usize) as u64;
-            let file = self.log.file_mut(known.place.file);
+            let file = self.log.file_mut(known.location.file);
             file.tombstone_bytes += bytes;
             if known.expires_at.is_some() {
                 // An expired record has no origin, so use the segment that holds it.
@@ -215,8 +215,8 @@ impl<D: Disk> FileStorage<D> {
         let mut visits: Vec<Visit> = Vec::new();
         let mut bytes = 0;
         let mut cut_at = None;
-        let next = self.index.walk(from, u64::MAX, budget, &mut |ident, known| {
-            let token = self.range.token_at(ident.position);
+        let next = self.index.walk(from, u64::MAX, budget, &mut |key_id, known| {
+            let token = self.range.token_at(key_id.position);
             if !token.is_some_and(|token| wants(token, known.version)) {
                 return;
             }
@@ -224,14 +224,17 @@ impl<D: Disk> FileStorage<D> {
             bytes += if is_dead { 0 } else { u64::from(known.payload_bytes) };
             // Keys with the same position are visited together, because a scan resumes at a
             // position.
-            let is_apart = visits.last().is_some_and(|last| last.ident.position < ident.position);
+            let is_apart = visits.last().is_some_and(|last| last.key_id.position < key_id.position);
             let is_full = bytes > bounds.bytes || visits.len() >= bounds.count;
             if is_full && is_apart {
-                cut_at.get_or_insert(ident.position);
+                cut_at.get_or_insert(key_id.position);
             }
-            let is_fading = known.is_tombstone && self.tombstones == Tombstones::Drop;
-            if cut_at.is_none() && !is_fading && !self.damaged_places.contains(&known.place) {
-                visits.push(Visit { ident, known, is_dead });
+            let is_transient = known.is_tombstone && self.tombstones == Tombstones::Drop;
+            if cut_at.is_none()
+                && !is_transient
+                && !self.damaged_locations.contains(&known.location)
+            {
+                visits.push(Visit { key_id, known, is_dead });
             }
         });
         (visits, cut_at.or(next))
@@ -239,27 +242,27 @@ impl<D: Disk> FileStorage<D> {
 
     /// Returns the mutation of a scanned key, if it is in memory.
     pub(super) fn mutation_of(&self, visit: &Visit) -> Option<Mutation<'_>> {
-        let Visit { ident, known, is_dead } = visit;
+        let Visit { key_id, known, is_dead } = visit;
         let (version, expires_at) = (known.version, known.expires_at);
         if *is_dead {
-            let key = self.key_of(*ident, known)?;
+            let key = self.key_of(*key_id, known)?;
             return Some(Mutation::new(key, None, version).with_expiry(expires_at));
         }
-        let loaded = self.reads.loaded(*ident, known.place).and_then(Loaded::record);
+        let loaded = self.reads.loaded(*key_id, known.location).and_then(Loaded::record);
         let record = loaded.or_else(|| {
-            let staged = self.log.staged(known.place)?;
-            format::read_record(self.log.file(known.place.file).id, staged)
+            let staged = self.log.staged(known.location)?;
+            format::read_record(self.log.file(known.location.file).id, staged)
         });
         if let Some(record) = record {
             return Some(record.mutation);
         }
         let cached = || {
-            let token = self.range.token_at(ident.position)?;
+            let token = self.range.token_at(key_id.position)?;
             let key = self.cache.key_of_token(token)?;
             let record = self.cache.kept(token, key)?;
-            let is_meant = self.ident(token, key) == *ident && record.version == version;
+            let is_meant = self.key_id(token, key) == *key_id && record.version == version;
             is_meant.then_some(record.mutation(key))
         };
-        Some(cached().or_else(|| self.walks.record(*ident, version))?.with_expiry(expires_at))
+        Some(cached().or_else(|| self.scan_reads.record(*key_id, version))?.with_expiry(expires_at))
     }
 }

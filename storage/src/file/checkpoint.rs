@@ -19,10 +19,10 @@ use gridkv_cluster::Version;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::FileStorage;
-use super::ahead::ReadAhead;
 use super::format::{FORMAT, FORMAT_MIN, SegmentId, u32_at, u64_at, version_at, write_version};
-use super::index::{Dumped, Index};
+use super::index::{DumpReader, Index};
 use super::log::{File, State};
+use super::read_ahead::ReadAhead;
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, zeroed};
 
 const MAGIC: u64 = u64::from_le_bytes(*b"GridKVcp");
@@ -94,7 +94,7 @@ fn encode_line(number: u32, file: &File, out: &mut Vec<u8>) {
 
 /// Applies a checkpoint line to the file found on disk, provided that both describe the same
 /// segment.
-fn take_line(line: &[u8], files: &mut [Option<File>]) -> Option<()> {
+fn apply_line(line: &[u8], files: &mut [Option<File>]) -> Option<()> {
     let file = files.get_mut(u32_at(line, 0) as usize)?.as_mut()?;
     if file.state != State::Free || file.id.0 != u32_at(line, 4) {
         return None;
@@ -177,14 +177,14 @@ impl<'a, D: Disk> Body<'a, D> {
         }
         let (lines, rest) = rest.split_at(file_count * LINE_BYTES);
         for line in lines.chunks_exact(LINE_BYTES) {
-            take_line(line, files)?;
+            apply_line(line, files)?;
         }
-        let mut dumped = Dumped::new();
-        dumped.take(rest)?;
+        let mut reader = DumpReader::new();
+        reader.take(rest)?;
         while self.left > 0 {
-            self.next(&mut |piece| dumped.take(piece))??;
+            self.next(&mut |piece| reader.take(piece))??;
         }
-        dumped.finish()
+        reader.finish()
     }
 
     /// Passes the next chunk to `take`. Returns `None` at the end of the body or on a read error.
@@ -194,7 +194,7 @@ impl<'a, D: Disk> Body<'a, D> {
         self.sum.update(piece);
         self.left -= piece.len() as u64;
         let taken = take(piece);
-        self.pieces.give_back(buffer);
+        self.pieces.recycle(buffer);
         Some(taken)
     }
 }
@@ -232,13 +232,13 @@ impl<D: Disk> FileStorage<D> {
         let body_bytes = lines.len() as u64 + self.index.dump_bytes();
         let bytes = BLOCK_BYTES as u64 + body_bytes.next_multiple_of(BLOCK_BYTES as u64);
         let disk = &mut self.log.disk;
-        carry_out(disk, Op::Create { file, bytes, is_written: false })?;
-        let mut pieces = Pieces::new(disk);
+        run_blocking(disk, Op::Create { file, bytes, is_written: false })?;
+        let mut pieces = BodyWriter::new(disk);
         pieces.write(&lines)?;
         self.index.dump(&mut |bytes| pieces.write(bytes))?;
         let (written, body_sum) = pieces.finish()?;
         assert_eq!(written, body_bytes, "the index dump has its announced length");
-        carry_out(disk, Op::Sync { file })?;
+        run_blocking(disk, Op::Sync { file })?;
         let head = Head {
             segment_max,
             file_count,
@@ -250,12 +250,12 @@ impl<D: Disk> FileStorage<D> {
             token_key: self.token_key.id(),
         };
         let op = Op::Write { file, offset: 0, buffer: head.encode(), is_durable: true };
-        carry_out(disk, op).map(|_| ())
+        run_blocking(disk, op).map(|_| ())
     }
 }
 
 /// Writes the body of a checkpoint in chunks.
-struct Pieces<'a, D> {
+struct BodyWriter<'a, D> {
     disk: &'a mut D,
     piece: Buffer,
     offset: u64,
@@ -263,7 +263,7 @@ struct Pieces<'a, D> {
     sum: Xxh3,
 }
 
-impl<'a, D: Disk> Pieces<'a, D> {
+impl<'a, D: Disk> BodyWriter<'a, D> {
     fn new(disk: &'a mut D) -> Self {
         let piece = Buffer::with_capacity(PIECE_BYTES);
         Self { disk, piece, offset: BLOCK_BYTES as u64, written: 0, sum: Xxh3::new() }
@@ -291,7 +291,8 @@ impl<'a, D: Disk> Pieces<'a, D> {
         buffer.resize(buffer.len().next_multiple_of(BLOCK_BYTES), 0);
         let (file, offset) = (FileId::CHECKPOINT, self.offset);
         self.offset += buffer.len() as u64;
-        let buffer = carry_out(self.disk, Op::Write { file, offset, buffer, is_durable: false })?;
+        let buffer =
+            run_blocking(self.disk, Op::Write { file, offset, buffer, is_durable: false })?;
         self.piece = buffer.unwrap_or_default();
         self.piece.clear();
         Ok(())
@@ -305,7 +306,7 @@ impl<'a, D: Disk> Pieces<'a, D> {
 }
 
 /// Runs one operation and blocks until it completes. No other operation may be in flight.
-pub(super) fn carry_out<D: Disk>(disk: &mut D, op: Op) -> std::io::Result<Option<Buffer>> {
+pub(super) fn run_blocking<D: Disk>(disk: &mut D, op: Op) -> std::io::Result<Option<Buffer>> {
     let id = disk.start(op);
     loop {
         disk.wait()?;

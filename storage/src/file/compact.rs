@@ -27,13 +27,13 @@ use std::time::Duration;
 
 use gridkv_cluster::{Instant, Mutation, Token};
 
-use super::forgotten::Forgotten;
 use super::format::{
     COMMIT_HEADER_BYTES, CommitHeader, DATA_START, Entry, Kind, Record, SegmentId, read_record,
     record_bytes, record_key,
 };
-use super::index::Place;
-use super::log::{Ages, Append, File, Priority, State};
+use super::index::Location;
+use super::log::{Append, File, OldestSegments, Priority, State};
+use super::purge::Purge;
 use super::{FileStorage, is_past, scan};
 use crate::backend::LogPosition;
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, OpId};
@@ -41,11 +41,11 @@ use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, OpId};
 /// Bytes per read, unless a single commit is longer.
 const CHUNK_BYTES: usize = 128 << 10;
 /// Records examined per event loop iteration.
-const RECORDS_PER_TURN: usize = 64;
+const RECORDS_PER_TICK: usize = 64;
 /// Interval between searches for a segment to compact.
 const CHOOSE_INTERVAL: Duration = Duration::from_millis(10);
 /// Dead bytes, as a percentage of live bytes, above which compaction starts under light write load.
-const DEAD_PERCENT_CALM: u64 = 20;
+const DEAD_PERCENT_LIGHT: u64 = 20;
 /// The threshold under heavy write load. The longer a segment waits, the fewer live records it has
 /// left.
 const DEAD_PERCENT_BUSY: u64 = 60;
@@ -56,7 +56,7 @@ const DEAD_PERCENT_MAX: u64 = 120;
 /// Sampling interval for client reads and writes.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The write load counts as heavy if it would fill a segment within this many intervals.
-const CALM_INTERVALS_PER_SEGMENT: u64 = 64;
+const LIGHT_INTERVALS_PER_SEGMENT: u64 = 64;
 /// Minimum compaction read rate of all shards of a node together, in bytes per second. On a 1.1
 /// GB/s disk that read at this rate and wrote at half of it, the p99 latency of a server that
 /// stored nothing was unaffected. It was 4 times higher at 125 MB/s, and 50 times higher at 245
@@ -67,7 +67,7 @@ const PACE_BYTES: u64 = 64 << 20;
 const PACE_PER_WRITTEN: u64 = 4;
 /// Below this many reads and writes per interval, the store counts as idle and disk contention
 /// affects no client.
-const USES_PER_INTERVAL_FEW: u64 = 50;
+const IDLE_REQUESTS_PER_INTERVAL: u64 = 50;
 /// Records whose index entries are prefetched together.
 const BATCH_LEN: usize = 16;
 /// Bytes that clients may write before they are throttled.
@@ -76,11 +76,11 @@ const CREDIT_BYTES: u64 = 1 << 20;
 #[derive(Default)]
 pub(super) struct Compaction {
     work: Option<Work>,
-    rest_until: Option<Instant>,
+    pause_until: Option<Instant>,
     /// Time of the next search for a segment to compact.
     choose_at: Instant,
     /// True after the WAL rejected a record. The WAL signals when it has space again.
-    is_held_up: bool,
+    is_stalled: bool,
     /// End of the current sampling interval.
     interval_end: Instant,
     /// Client bytes written, and the count of client reads and writes, at the start of the
@@ -91,7 +91,7 @@ pub(super) struct Compaction {
     written_last: u64,
     was_unused: bool,
     /// True if a segment can be compacted as soon as the write load is light.
-    waits_for_calm: bool,
+    awaits_light_load: bool,
     /// Buffer of the previous chunk, reused for the next.
     buffer: Buffer,
     /// Files without live records, each with the WAL position that must be durable before it is
@@ -163,12 +163,12 @@ impl Compaction {
 }
 
 /// The outcome of copying one record.
-enum Moved {
+enum CopyOutcome {
     Done,
     /// The WAL temporarily accepts no records.
-    Later,
+    Retry,
     /// The WAL has no space for this file's records and no other file to continue in.
-    Never,
+    NoSpace,
 }
 
 impl<D: Disk> FileStorage<D> {
@@ -176,13 +176,13 @@ impl<D: Disk> FileStorage<D> {
     pub(super) fn compaction_due_at(&self) -> Option<Instant> {
         let compaction = &self.compaction;
         let Some(work) = &compaction.work else {
-            let is_due = compaction.waits_for_calm && !self.log.has_failed();
+            let is_due = compaction.awaits_light_load && !self.log.has_failed();
             return is_due.then(|| compaction.interval_end.max(compaction.choose_at));
         };
-        let can_go_on = matches!(work.stage, Stage::Next | Stage::Chunk { .. });
-        let is_held_up = compaction.is_held_up || self.log.has_backlog();
-        let can_go_on = can_go_on && !self.log.has_failed() && !is_held_up;
-        can_go_on.then(|| self.rest_until(work).unwrap_or_else(|| self.log.now()))
+        let can_continue = matches!(work.stage, Stage::Next | Stage::Chunk { .. });
+        let is_stalled = compaction.is_stalled || self.log.has_backlog();
+        let can_continue = can_continue && !self.log.has_failed() && !is_stalled;
+        can_continue.then(|| self.pause_until(work).unwrap_or_else(|| self.log.now()))
     }
 
     /// Performs a bounded amount of compaction work.
@@ -192,37 +192,37 @@ impl<D: Disk> FileStorage<D> {
         }
         self.free_emptied();
         self.log.set_unused(self.is_unused());
-        self.compaction.is_held_up = false;
+        self.compaction.is_stalled = false;
         while let Some(mut work) = self.compaction.work.take().or_else(|| self.choose()) {
-            let goes_on = self.go_on(&mut work);
+            let continues = self.step_compaction(&mut work);
             match work.stage {
                 Stage::Done => self.set_emptied(&work),
                 Stage::Abandoned => {}
                 _ => self.compaction.work = Some(work),
             }
-            if !goes_on {
+            if !continues {
                 break;
             }
         }
         let mut emptied = self.compaction.emptied.iter();
         let frees = emptied.any(|(file, _)| self.log.may_free(*file));
-        let expects_room = self.compaction.work.is_some() || frees || self.log.is_freeing();
-        self.log.set_expects_room(expects_room && !self.compaction.is_held_up);
-        self.log.tell_surplus(frees && self.pin_count == 0);
+        let expects_space = self.compaction.work.is_some() || frees || self.log.is_freeing();
+        self.log.set_expects_space(expects_space && !self.compaction.is_stalled);
+        self.log.publish_surplus(frees && self.pin_count == 0);
     }
 
     /// Returns the end of the current pause, or `None` if space is short.
-    fn rest_until(&self, work: &Work) -> Option<Instant> {
-        self.compaction.rest_until.filter(|_| !work.is_urgent && !self.log.is_full())
+    fn pause_until(&self, work: &Work) -> Option<Instant> {
+        self.compaction.pause_until.filter(|_| !work.is_urgent && !self.log.is_full())
     }
 
     /// Performs one step on the current file. Returns true if another step may follow in this event
     /// loop iteration.
-    fn go_on(&mut self, work: &mut Work) -> bool {
+    fn step_compaction(&mut self, work: &mut Work) -> bool {
         match work.stage {
             Stage::Next => {
-                let is_resting = self.rest_until(work).is_some_and(|until| self.log.now() < until);
-                if is_resting || (self.log.has_backlog() && !work.is_urgent) {
+                let is_paused = self.pause_until(work).is_some_and(|until| self.log.now() < until);
+                if is_paused || (self.log.has_backlog() && !work.is_urgent) {
                     return false;
                 }
                 self.read_chunk(work, CHUNK_BYTES);
@@ -281,19 +281,20 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Returns true if compaction can reclaim space.
-    pub(super) fn can_gain(&self) -> bool {
+    pub(super) fn can_reclaim(&self) -> bool {
         let is_moved = self.compaction.work.is_some()
             || !self.compaction.emptied.is_empty()
             || self.log.is_freeing();
-        let room = self.log.last_room();
-        let ages = self.log.ages();
+        let space = self.log.last_segment_space();
+        let oldest_segments = self.log.oldest_segments();
         let mut numbered = (0..).map(FileId).zip(&self.log.files);
         is_moved
             || numbered.any(|(number, file)| {
                 let sealed = file.filter(|it| matches!(it.state, State::Sealed | State::Closing));
                 sealed.is_some_and(|file| {
-                    let kept = self.kept(number, &file, &ages);
-                    room.is_none_or(|room| kept <= room) && gain(&file, kept) > BLOCK_BYTES as u64
+                    let kept = self.kept(number, &file, &oldest_segments);
+                    space.is_none_or(|space| kept <= space)
+                        && gain(&file, kept) > BLOCK_BYTES as u64
                 })
             })
     }
@@ -304,15 +305,15 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Returns the bytes of a file that compaction must copy.
-    fn kept(&self, number: FileId, file: &File, ages: &Ages) -> u64 {
-        let are_needed = ages.oldest_but(number) < file.tombstone_origin;
+    fn kept(&self, number: FileId, file: &File, oldest_segments: &OldestSegments) -> u64 {
+        let are_needed = oldest_segments.oldest_except(number) < file.tombstone_origin;
         file.kept_bytes() + if are_needed { file.tombstone_bytes } else { 0 }
     }
 
     fn choose_file(&mut self) -> Option<Work> {
         let segment_bytes = self.log.segment_bytes as u64;
-        let ages = self.log.ages();
-        let room = self.log.last_room();
+        let oldest_segments = self.log.oldest_segments();
+        let space = self.log.last_segment_space();
         let (mut kept_total, mut dead) = (0, 0);
         let mut best: Option<Candidate> = None;
         let mut oldest: Option<Candidate> = None;
@@ -320,10 +321,10 @@ impl<D: Disk> FileStorage<D> {
         for (number, file) in self.log.files.iter().enumerate() {
             let Some(file) = file.filter(|file| file.has_records()) else { continue };
             let number = FileId(u32::try_from(number).expect("fewer files than 2^32"));
-            let kept = self.kept(number, &file, &ages);
+            let kept = self.kept(number, &file, &oldest_segments);
             kept_total += kept;
             tombstones += kept - file.kept_bytes();
-            if file.state != State::Sealed || room.is_some_and(|room| kept > room) {
+            if file.state != State::Sealed || space.is_some_and(|space| kept > space) {
                 continue;
             }
             let gain = gain(&file, kept);
@@ -336,9 +337,10 @@ impl<D: Disk> FileStorage<D> {
                 oldest = Some(candidate);
             }
         }
-        let is_calm = self.is_calm();
-        self.compaction.waits_for_calm = !is_calm && dead * 100 > kept_total * DEAD_PERCENT_CALM;
-        let percent = if is_calm { DEAD_PERCENT_CALM } else { DEAD_PERCENT_BUSY };
+        let is_load_light = self.is_load_light();
+        self.compaction.awaits_light_load =
+            !is_load_light && dead * 100 > kept_total * DEAD_PERCENT_LIGHT;
+        let percent = if is_load_light { DEAD_PERCENT_LIGHT } else { DEAD_PERCENT_BUSY };
         let is_short = dead * 100 > kept_total * percent;
         // If compaction falls behind, clients may write only as much as it has read.
         let is_behind = dead > kept_total * DEAD_PERCENT_MAX / 100 + 8 * segment_bytes;
@@ -346,33 +348,34 @@ impl<D: Disk> FileStorage<D> {
         // If many tombstones are retained only because older files exist, compact the oldest file
         // regardless of its dead data. This does not help if an even older file is corrupt, because
         // that file and the tombstones are kept.
-        let is_oldest = oldest.is_some_and(|it| it.id < ages.oldest_but(it.file));
-        let hinders = is_oldest && tombstones * 8 > kept_total + segment_bytes;
+        let is_oldest = oldest.is_some_and(|it| it.id < oldest_segments.oldest_except(it.file));
+        let pins_tombstones = is_oldest && tombstones * 8 > kept_total + segment_bytes;
         let is_starving = self.log.is_starving();
-        let chosen = if hinders { oldest } else { best.filter(|_| is_short || is_starving) };
+        let chosen =
+            if pins_tombstones { oldest } else { best.filter(|_| is_short || is_starving) };
         let Candidate { kept, gain, file, id } = chosen?;
         let file_bytes = u64::from(self.log.file(file).bytes);
         let gain_min = if is_starving { BLOCK_BYTES as u64 } else { file_bytes / 20 };
-        if !hinders && gain < gain_min {
+        if !pins_tombstones && gain < gain_min {
             return None;
         }
         let is_urgent =
             is_starving || dead > kept_total * DEAD_PERCENT_URGENT / 100 + 2 * segment_bytes;
         let is_empty = kept == 0 && self.log.file(file).live_bytes == 0;
         let stage = if is_empty { Stage::Done } else { Stage::Next };
-        let oldest_other = ages.oldest_but(file);
+        let oldest_other = oldest_segments.oldest_except(file);
         Some(Work { file, id, oldest_other, offset: DATA_START, is_urgent, stage })
     }
 
     /// Returns the client bytes written in the previous interval or in the current one, whichever
     /// is larger.
-    fn written_lately(&mut self) -> u64 {
+    fn recent_written_bytes(&mut self) -> u64 {
         let now = self.log.now();
         let written = self.log.counters.record_bytes;
         assert!(written >= self.compaction.written_bytes, "the written byte count never decreases");
         let since = written - self.compaction.written_bytes;
         if now >= self.compaction.interval_end {
-            let was_unused = self.uses_since() < USES_PER_INTERVAL_FEW;
+            let was_unused = self.uses_since() < IDLE_REQUESTS_PER_INTERVAL;
             let use_count = self.use_count();
             let compaction = &mut self.compaction;
             compaction.written_last = since;
@@ -385,13 +388,13 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Returns true if the write load is light.
-    fn is_calm(&mut self) -> bool {
-        self.written_lately() < self.log.segment_bytes as u64 / CALM_INTERVALS_PER_SEGMENT
+    fn is_load_light(&mut self) -> bool {
+        self.recent_written_bytes() < self.log.segment_bytes as u64 / LIGHT_INTERVALS_PER_SEGMENT
     }
 
     /// Returns true if both the previous and the current interval had few reads and writes.
     fn is_unused(&self) -> bool {
-        self.compaction.was_unused && self.uses_since() < USES_PER_INTERVAL_FEW
+        self.compaction.was_unused && self.uses_since() < IDLE_REQUESTS_PER_INTERVAL
     }
 
     /// Returns the number of client reads and writes in the current interval.
@@ -422,20 +425,20 @@ impl<D: Disk> FileStorage<D> {
             unreachable!("a compaction read is in flight");
         };
         let took = self.log.now().saturating_since(started_at).min(Duration::from_millis(100));
-        let mut rest_until = self.log.now() + took;
+        let mut pause_until = self.log.now() + took;
         if let Some(buffer) = buffer.as_ref()
             && !self.is_unused()
         {
-            rest_until = rest_until.max(started_at + self.pace(buffer.len()));
+            pause_until = pause_until.max(started_at + self.pace(buffer.len()));
         }
-        self.compaction.rest_until = Some(rest_until);
+        self.compaction.pause_until = Some(pause_until);
         let bytes = match (result, buffer) {
             (Ok(()), Some(bytes)) => {
                 self.log.add_credit(bytes.len());
                 bytes
             }
             (result, _) => {
-                return self.leave_alone(
+                return self.quarantine(
                     work.file,
                     work.offset,
                     &format!("it cannot be read: {result:?}"),
@@ -443,14 +446,14 @@ impl<D: Disk> FileStorage<D> {
             }
         };
         let Some(header) = CommitHeader::read(work.id, &bytes) else {
-            return self.leave_alone(work.file, work.offset, "a commit is damaged");
+            return self.quarantine(work.file, work.offset, "a commit is damaged");
         };
         let end = header.bytes as usize;
         let whole = end.next_multiple_of(BLOCK_BYTES);
         if whole > bytes.len() {
             let left = self.log.file(work.file).data_end as usize - work.offset;
             if whole > left {
-                return self.leave_alone(work.file, work.offset, "a commit is damaged");
+                return self.quarantine(work.file, work.offset, "a commit is damaged");
             }
             self.read_chunk(&mut work, whole);
         } else {
@@ -462,7 +465,7 @@ impl<D: Disk> FileStorage<D> {
     /// Returns the minimum time in which the shard may read `bytes`, leaving disk bandwidth for
     /// clients.
     fn pace(&mut self, bytes: usize) -> Duration {
-        let per_second = self.written_lately() * (1_000 / INTERVAL.as_millis() as u64);
+        let per_second = self.recent_written_bytes() * (1_000 / INTERVAL.as_millis() as u64);
         let share = PACE_BYTES / u64::from(self.range.shard_count());
         Duration::from_nanos(
             bytes as u64 * 1_000_000_000 / share.max(per_second * PACE_PER_WRITTEN),
@@ -470,7 +473,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Excludes a corrupt file from compaction. Its readable records remain available.
-    pub(super) fn leave_alone(&mut self, file: FileId, offset: usize, reason: &str) {
+    pub(super) fn quarantine(&mut self, file: FileId, offset: usize, reason: &str) {
         self.damaged_count += 1;
         self.log.file_mut(file).state = State::Damaged;
         let file = self.log.disk.name(file);
@@ -489,7 +492,7 @@ impl<D: Disk> FileStorage<D> {
         };
         // `at` and `end` are relative to the chunk, which starts at `work.offset` in the file.
         let mut fetched_to = at;
-        for _ in 0..RECORDS_PER_TURN {
+        for _ in 0..RECORDS_PER_TICK {
             if at >= end {
                 let next = end.next_multiple_of(BLOCK_BYTES);
                 let rest = bytes.get(next..).unwrap_or_default();
@@ -514,12 +517,12 @@ impl<D: Disk> FileStorage<D> {
             };
             let offset = u32::try_from(work.offset + at).expect("a segment has at most 64 MiB");
             match self.move_record(work, &record, offset) {
-                Moved::Done => {}
-                Moved::Later => {
+                CopyOutcome::Done => {}
+                CopyOutcome::Retry => {
                     work.stage = Stage::Chunk { bytes, at, end };
                     return false;
                 }
-                Moved::Never => {
+                CopyOutcome::NoSpace => {
                     // The records copied so far are live at their new locations. The file is kept
                     // for its remaining records and its tombstones.
                     work.stage = Stage::Abandoned;
@@ -547,40 +550,42 @@ impl<D: Disk> FileStorage<D> {
 
     fn damaged_record(&mut self, work: &mut Work, at: usize) {
         work.offset += at;
-        self.leave_alone(work.file, work.offset, "a record is damaged");
+        self.quarantine(work.file, work.offset, "a record is damaged");
         // A corrupt file is not freed.
         work.stage = Stage::Done;
     }
 
-    fn move_record(&mut self, work: &Work, record: &Record<'_>, offset: u32) -> Moved {
+    fn move_record(&mut self, work: &Work, record: &Record<'_>, offset: u32) -> CopyOutcome {
         if record.header.kind == Kind::Promise {
             // The header that frees this file carries the promise, as do all later headers.
-            return Moved::Done;
+            return CopyOutcome::Done;
         }
         let mutation = &record.mutation;
-        if record.header.kind == Kind::Forgotten {
-            return self
-                .move_ending(work, &scan::entry_of(record, offset as usize, &self.token_key));
+        if record.header.kind == Kind::Purge {
+            return self.move_purge_record(
+                work,
+                &scan::entry_of(record, offset as usize, &self.token_key),
+            );
         }
         let token = self.token_key.token(mutation.key);
-        if record.header.kind.has_key() && self.endings.cover(token, (work.id, offset)) {
-            return Moved::Done;
+        if record.header.kind.has_key() && self.purges.cover(token, (work.id, offset)) {
+            return CopyOutcome::Done;
         }
-        let place = Place { file: work.file, offset };
-        let ident = self.ident(token, mutation.key);
-        let known = self.index.find(ident);
+        let location = Location { file: work.file, offset };
+        let key_id = self.key_id(token, mutation.key);
+        let known = self.index.find(key_id);
         let is_pointed_at =
-            record.header.kind != Kind::Clear && known.is_some_and(|it| it.place == place);
+            record.header.kind != Kind::Clear && known.is_some_and(|it| it.location == location);
         let is_replaced = record.header.kind != Kind::Clear && known.is_some() && !is_pointed_at;
         if is_replaced {
-            return Moved::Done;
+            return CopyOutcome::Done;
         }
         let mut append = Append {
             kind: record.header.kind,
             origin: None,
             mutation,
             token: if record.header.kind.has_key() { token } else { Token::MIN },
-            fingerprint: ident.fingerprint,
+            fingerprint: key_id.fingerprint,
             priority: Priority::Compaction,
         };
         let mut buried = Mutation { value: None, expires_at: None, ..*mutation };
@@ -600,7 +605,7 @@ impl<D: Disk> FileStorage<D> {
             let covers = append.kind != Kind::Value || is_past(mutation.expires_at, self.now);
             let origin = if was_value { work.id } else { record.header.origin };
             if !covers || work.oldest_other >= origin {
-                return Moved::Done;
+                return CopyOutcome::Done;
             }
             append.origin = Some(origin);
             if was_value {
@@ -608,54 +613,54 @@ impl<D: Disk> FileStorage<D> {
                 append.mutation = &buried;
             }
         }
-        let Ok(to) = self.log.append(&append) else { return self.hold_up() };
+        let Ok(to) = self.log.append(&append) else { return self.stall() };
         self.compacted_bytes += record.bytes as u64;
         if is_pointed_at {
-            self.point(ident, known.expect("the record is indexed"), append.mutation, to);
+            self.repoint(key_id, known.expect("the record is indexed"), append.mutation, to);
         }
-        Moved::Done
+        CopyOutcome::Done
     }
 
     /// Handles the WAL's rejection of a record.
-    fn hold_up(&mut self) -> Moved {
-        self.compaction.is_held_up = true;
+    fn stall(&mut self) -> CopyOutcome {
+        self.compaction.is_stalled = true;
         // Another file may have fewer records to copy.
-        if self.log.is_starving() { Moved::Never } else { Moved::Later }
+        if self.log.is_starving() { CopyOutcome::NoSpace } else { CopyOutcome::Retry }
     }
 
     /// Copies a purge record, unless all segments that could contain the purged records are gone.
-    fn move_ending(&mut self, work: &Work, entry: &Entry) -> Moved {
+    fn move_purge_record(&mut self, work: &Work, entry: &Entry) -> CopyOutcome {
         if work.oldest_other >= entry.origin {
-            return Moved::Done;
+            return CopyOutcome::Done;
         }
-        match self.append_ending(&Forgotten::of_entry(entry), Priority::Compaction) {
-            Ok(()) => Moved::Done,
-            Err(_) => self.hold_up(),
+        match self.append_purge(&Purge::of_entry(entry), Priority::Compaction) {
+            Ok(()) => CopyOutcome::Done,
+            Err(_) => self.stall(),
         }
     }
 
     /// Updates a key's index entry to the new location of its record.
-    fn point(
+    fn repoint(
         &mut self,
-        ident: super::Ident,
+        key_id: super::KeyId,
         known: super::Indexed,
         mutation: &Mutation<'_>,
-        to: Place,
+        to: Location,
     ) {
         let payload = gridkv_cluster::mutation::payload_bytes(mutation);
-        self.forsake(&known);
+        self.mark_dead(&known);
         let moved = super::Indexed {
-            place: to,
+            location: to,
             payload_bytes: u32::try_from(payload).expect("a record fits a segment"),
             ..known
         };
         if moved.payload_bytes == known.payload_bytes {
-            self.index.relocate(ident, known.place, to);
+            self.index.relocate(key_id, known.location, to);
         } else {
-            self.index.put(ident, &moved);
+            self.index.put(key_id, &moved);
         }
         assert_eq!(record_bytes(payload), record_bytes(moved.payload_bytes as usize));
-        self.adopt(&moved);
+        self.mark_live(&moved);
     }
 }
 

@@ -23,7 +23,7 @@ pub(super) struct Contents {
     pieces: VecDeque<Buffer>,
     piece_bytes: usize,
     count: u32,
-    forgotten_count: u32,
+    purge_count: u32,
     /// Running hash of the full chunks. Hashing them all at the end would stall the core for
     /// milliseconds.
     sum: Box<Xxh3>,
@@ -38,7 +38,7 @@ impl Contents {
             pieces: VecDeque::new(),
             piece_bytes,
             count: 0,
-            forgotten_count: 0,
+            purge_count: 0,
             sum: Box::new(Xxh3::new()),
         }
     }
@@ -48,7 +48,7 @@ impl Contents {
         let full_count = self.full_count();
         self.extend(&entry.encode());
         self.count += 1;
-        self.forgotten_count += u32::from(entry.kind == Kind::Forgotten);
+        self.purge_count += u32::from(entry.kind == Kind::Purge);
         if self.full_count() > full_count {
             self.sum.update(&self.pieces[full_count]);
         }
@@ -81,8 +81,8 @@ impl Contents {
 
     /// Returns the trailer that follows this table of contents.
     pub(super) fn trailer(&self, data_end: u32, version_max: Version) -> Trailer {
-        let Self { count, forgotten_count, .. } = *self;
-        Trailer { count, data_end, forgotten_count, version_max }
+        let Self { count, purge_count, .. } = *self;
+        Trailer { count, data_end, purge_count, version_max }
     }
 
     /// Returns the memory used by the entries, in bytes.

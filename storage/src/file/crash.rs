@@ -8,8 +8,8 @@
 //! that deleted keys stay deleted, that the statistics match a full scan, and that durable promises
 //! are kept.
 
-mod forgotten;
-mod joined;
+mod batches;
+mod purge;
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use super::*;
 use crate::backend::OnDisk;
 use crate::backend::parts::*;
 use crate::contract;
-use crate::disk::{Faults, SharedRoom, SimulatedDisk};
+use crate::disk::{Faults, SharedSpace, SimulatedDisk};
 
 /// Default number of seeds. CI sets `SEEDS` to run more.
 const SEED_COUNT: u64 = 250;
@@ -64,7 +64,7 @@ impl History {
 #[derive(Clone, Copy, Debug, Default)]
 struct Done {
     writes: u64,
-    joined: u64,
+    batches: u64,
     refused: u64,
     reads: u64,
     loads: u64,
@@ -78,13 +78,13 @@ struct Done {
     full: u64,
     damaged: u64,
     compacted: u64,
-    forgotten: u64,
+    purge: u64,
 }
 
 impl Done {
     fn add(&mut self, other: &Self) {
         self.writes += other.writes;
-        self.joined += other.joined;
+        self.batches += other.batches;
         self.refused += other.refused;
         self.reads += other.reads;
         self.loads += other.loads;
@@ -98,7 +98,7 @@ impl Done {
         self.full += other.full;
         self.damaged += other.damaged;
         self.compacted += other.compacted;
-        self.forgotten += other.forgotten;
+        self.purge += other.purge;
     }
 }
 
@@ -115,7 +115,7 @@ struct Run {
     promised_maybe: Version,
     promises: Vec<(LogPosition, Version)>,
     /// Atomic batches: the first version of each, and its keys.
-    joined: Vec<(Version, Vec<Vec<u8>>)>,
+    batches: Vec<(Version, Vec<Vec<u8>>)>,
     now: WallTime,
     clock: u64,
     version: u64,
@@ -139,7 +139,7 @@ impl Run {
             segment_bytes: 1 << rng.u32(16..19),
             scrub_interval: Duration::from_millis(rng.u64(0..4) * 200),
             directory: "simulated".to_owned(),
-            room: SharedRoom::default(),
+            space: SharedSpace::default(),
         };
         let tombstones = if rng.u8(..4) == 0 { Tombstones::Keep } else { Tombstones::Drop };
         let options = Options { seed: rng.u64(..), ..contract::options(tombstones) };
@@ -159,7 +159,7 @@ impl Run {
             promised: Version::ZERO,
             promised_maybe: Version::ZERO,
             promises: Vec::new(),
-            joined: Vec::new(),
+            batches: Vec::new(),
             now: START,
             clock: 0,
             version: 0,
@@ -219,7 +219,7 @@ impl Run {
     fn step(&mut self) {
         match self.rng.u8(..20) {
             0..9 => self.write(),
-            9 => self.write_joined(),
+            9 => self.write_batch(),
             10..12 => self.delete(),
             12..15 => self.read(),
             15..19 => self.turns(),
@@ -448,8 +448,8 @@ impl Run {
         self.store = store;
         assert!(is_flipped || recovered.damages.is_empty(), "{:?}", recovered.damages);
         if !is_flipped && self.rng.u8(..3) == 0 {
-            self.joined.clear();
-            return self.go_on_blindly();
+            self.batches.clear();
+            return self.continue_unchecked();
         }
         // A flipped bit in the last commit is indistinguishable from a torn write.
         let is_cut = is_flipped && recovered.torn_bytes > 0;
@@ -489,7 +489,7 @@ impl Run {
     }
 
     /// Records unacknowledged writes as possible states, without reading anything.
-    fn go_on_blindly(&mut self) {
+    fn continue_unchecked(&mut self) {
         self.done.blind += 1;
         for history in self.model.values_mut() {
             let later = std::mem::take(&mut history.later);
@@ -550,9 +550,9 @@ impl Run {
             self.model.insert(key, History { acknowledged: chosen, ..History::default() });
         }
         if is_damaged || is_flipped {
-            self.joined.clear();
+            self.batches.clear();
         }
-        self.check_joined(&versions);
+        self.check_batches(&versions);
         if is_damaged || is_flipped {
             // Keys resurrected by corruption are not checked further.
             self.start_over();
@@ -571,7 +571,7 @@ impl Run {
         let mut expected = live;
         expected.sort();
         let (now, budget) = (self.now, self.rng.usize(1..100));
-        assert_eq!(contract::walked(&mut self.store, budget, now), expected);
+        assert_eq!(contract::scan_all(&mut self.store, budget, now), expected);
         let stats = self.store.stats();
         assert_eq!(stats.key_count, expected.len() as u64);
         let payload: usize = expected.iter().map(|(_, key, value)| key.len() + value.len()).sum();
@@ -583,7 +583,7 @@ impl Run {
         let mut live: BTreeMap<u32, u64> = BTreeMap::new();
         self.store.index.walk(0, u64::MAX, usize::MAX, &mut |_, known| {
             let bytes = record_bytes(known.payload_bytes as usize) as u64;
-            *live.entry(known.place.file.0).or_default() += bytes;
+            *live.entry(known.location.file.0).or_default() += bytes;
         });
         for (number, file) in self.store.log.files.iter().enumerate() {
             let expected = live.get(&(number as u32)).copied().unwrap_or(0);
@@ -652,13 +652,13 @@ fn acknowledged_writes_survive_crashes() {
             ("acknowledged", done.acknowledged),
             ("lost without being acknowledged", done.lost),
             ("promises", done.promised),
-            ("several written as one", done.joined),
+            ("several written as one", done.batches),
             ("loads", done.loads),
             ("failed logs", done.failed_logs),
             ("full disks", done.full),
             ("damaged logs", done.damaged),
             ("compacted bytes", done.compacted),
-            ("forgotten", done.forgotten),
+            ("forgotten", done.purge),
             ("crashes before anything was read", done.blind),
             ("openings that ended early", done.cut_short),
         ] {
@@ -668,7 +668,7 @@ fn acknowledged_writes_survive_crashes() {
 }
 
 #[test]
-fn same_seed_does_the_same() {
+fn same_seed_produces_the_same_run() {
     for seed in 0..20 {
         let hash = || {
             let mut run = Run::new(seed);

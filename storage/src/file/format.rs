@@ -69,7 +69,7 @@
 //! header. If the store uses a different key, recovery reads the entire segment and recomputes the
 //! tokens.
 //!
-//! Records of slots that moved to other nodes are [purged](super::forgotten) rather than deleted.
+//! Records of slots that moved to other nodes are [purged](super::purge) rather than deleted.
 //! The trailer counts the purge records, because recovery must load them first.
 
 use gridkv_cluster::mutation::{access, encode_into, encoded_bytes, payload_bytes};
@@ -129,8 +129,8 @@ pub(crate) enum Kind {
     /// An expired record whose value was freed.
     Ended,
     /// A purge of all records of a token range that precede a WAL location. See
-    /// [`super::forgotten`].
-    Forgotten,
+    /// [`super::purge`].
+    Purge,
 }
 
 impl Kind {
@@ -150,14 +150,14 @@ impl Kind {
             Self::Clear => 3,
             Self::Promise => 4,
             Self::Ended => 5,
-            Self::Forgotten => 6,
+            Self::Purge => 6,
         }
     }
 
     /// Returns true if the record must be kept as long as an older record that it shadows may
     /// exist.
     pub(crate) const fn covers(self) -> bool {
-        matches!(self, Self::Tombstone | Self::Clear | Self::Forgotten)
+        matches!(self, Self::Tombstone | Self::Clear | Self::Purge)
     }
 
     /// Returns true if the record belongs to a key.
@@ -167,7 +167,7 @@ impl Kind {
 
     /// Returns true if the record's version field is the version of a write.
     pub(crate) const fn has_version(self) -> bool {
-        !matches!(self, Self::Promise | Self::Forgotten)
+        !matches!(self, Self::Promise | Self::Purge)
     }
 
     const fn of(code: u32) -> Option<Self> {
@@ -177,7 +177,7 @@ impl Kind {
             3 => Some(Self::Clear),
             4 => Some(Self::Promise),
             5 => Some(Self::Ended),
-            6 => Some(Self::Forgotten),
+            6 => Some(Self::Purge),
             _ => None,
         }
     }
@@ -373,7 +373,7 @@ impl CommitHeader {
     /// Returns true if bytes without a valid header look like a corrupted header of commit `index`,
     /// meaning that one field is damaged and the others match. A torn write cannot look like this,
     /// because a header lies within one disk sector.
-    pub(crate) fn was(segment: SegmentId, index: u32, bytes: &[u8]) -> bool {
+    pub(crate) fn is_corrupt_header(segment: SegmentId, index: u32, bytes: &[u8]) -> bool {
         let Some(header) = bytes.get(..COMMIT_HEADER_BYTES) else { return false };
         let (commit_bytes, record_count) = (u32_at(header, 16), u32_at(header, 20));
         let is_sensible = (1..=commit_bytes / record_bytes(0) as u32).contains(&record_count);
@@ -532,9 +532,7 @@ impl Entry {
     pub(crate) fn encode(&self) -> [u8; ENTRY_BYTES] {
         let extra = match self.kind {
             Kind::Value | Kind::Ended => self.expires_at.map_or(0, WallTime::as_millis),
-            Kind::Tombstone | Kind::Clear | Kind::Promise | Kind::Forgotten => {
-                u64::from(self.origin.0)
-            }
+            Kind::Tombstone | Kind::Clear | Kind::Promise | Kind::Purge => u64::from(self.origin.0),
         };
         assert!(self.payload_bytes <= PAYLOAD_MASK);
         let sized = self.payload_bytes
@@ -587,8 +585,8 @@ pub(crate) struct Trailer {
     pub(crate) count: u32,
     /// End of the last commit.
     pub(crate) data_end: u32,
-    /// Number of those records that have the kind [`Kind::Forgotten`].
-    pub(crate) forgotten_count: u32,
+    /// Number of those records that have the kind [`Kind::Purge`].
+    pub(crate) purge_count: u32,
     /// The highest version in the WAL so far.
     pub(crate) version_max: Version,
 }
@@ -604,7 +602,7 @@ pub(crate) fn encode_trailer(
     bytes[16..20].copy_from_slice(&segment.0.to_le_bytes());
     bytes[20..24].copy_from_slice(&trailer.count.to_le_bytes());
     bytes[24..28].copy_from_slice(&trailer.data_end.to_le_bytes());
-    bytes[28..32].copy_from_slice(&trailer.forgotten_count.to_le_bytes());
+    bytes[28..32].copy_from_slice(&trailer.purge_count.to_le_bytes());
     write_version(&mut bytes[32..48], trailer.version_max);
     let sum = entries_sum ^ mix(segment) ^ xxh3_64(&bytes[8..]);
     bytes[..8].copy_from_slice(&sum.to_le_bytes());
@@ -619,7 +617,7 @@ pub(crate) fn read_trailer(segment: SegmentId, tail: &[u8]) -> Option<Trailer> {
     is_trailer.then(|| Trailer {
         count: u32_at(bytes, 20),
         data_end: u32_at(bytes, 24),
-        forgotten_count: u32_at(bytes, 28),
+        purge_count: u32_at(bytes, 28),
         version_max: version_at(bytes, 32),
     })
 }

@@ -13,14 +13,14 @@
 //! | `log` | appends, group commit, segment files |
 //! | `index` | the location of each key's record, in 26 bytes per key |
 //! | `accepted` | the replication interface: tombstones, full mutations, promises |
-//! | `forgotten` | purging the records of slots that have moved away |
+//! | `purge` | purging the records of slots that have moved away |
 //! | `reads` | loading records into memory |
 //! | `recover` | recovery from the files of a directory |
-//! | `begin` | starting the first segment of a run, even on a full disk |
+//! | `startup` | starting the first segment of a run, even on a full disk |
 //! | `checkpoint` | the on-disk index, for fast startup after a clean shutdown |
 //! | `compact` | copying live records out of mostly dead segments |
 //! | `scrub` | periodically reading all data to detect corruption |
-//! | `walks` | read-ahead for scans, in WAL order |
+//! | `scan_reads` | read-ahead for scans, in WAL order |
 //!
 //! # Invariants
 //!
@@ -40,25 +40,25 @@
 //! record of the key.
 
 mod accepted;
-mod ahead;
-mod begin;
 mod checkpoint;
 mod compact;
 mod contents;
 mod failure;
-mod forgotten;
 pub(crate) mod format;
 pub(crate) mod index;
 mod log;
 mod offline;
 pub mod portions;
+mod purge;
+mod read_ahead;
 mod reads;
 mod recover;
 mod scan;
+mod scan_reads;
 mod scrub;
+mod startup;
 mod store;
 mod survey;
-mod walks;
 
 #[cfg(test)]
 mod crash;
@@ -74,30 +74,30 @@ use gridkv_cluster::{Instant, Mutation, ShardRange, Token, TokenKey, Version, Wa
 
 use self::compact::Compaction;
 pub use self::failure::OpenFailure;
-use self::forgotten::Endings;
 use self::format::{Kind, record_bytes};
-use self::index::{Ident, Index, Indexed, Place};
+use self::index::{Index, Indexed, KeyId, Location};
 use self::log::{Append, Log, Priority, Refusal};
 pub use self::offline::{
     OfflineError, Restored, ShardCopy, ShardReport, Window, check_shard, has_damaged_records,
     has_only_logs, read_copies, restore,
 };
+use self::purge::PurgeMap;
 use self::reads::Reads;
 pub use self::recover::{Damage, Recovered};
+use self::scan_reads::ScanReads;
 use self::scrub::Scrub;
-use self::walks::Walks;
 use crate::backend::{
     DiskOptions, Durability, Entry, Error, Keyspace as _, LogPosition, Lookup, Observer, Options,
     Record, RemovalCause, Storage, StoreEvent, Tombstones,
 };
 use crate::directory::LSM_DIRECTORY;
 pub use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_segment_size};
-use crate::disk::{DirectDisk, Disk, SharedRoom};
+use crate::disk::{DirectDisk, Disk, SharedSpace};
 use crate::memory::MemoryStorage;
 use crate::registry::OpenError;
 
 /// Maximum number of records read for one step of a scan.
-const WALK_LOADS_MAX: usize = 256;
+const SCAN_LOADS_MAX: usize = 256;
 /// Number of sampling attempts for a random record before falling back to a linear search.
 const DRAW_COUNT_MAX: usize = 64;
 /// Maximum number of index partitions and entries examined by that linear search.
@@ -124,7 +124,7 @@ pub struct Setup {
     /// Name of the directory, for messages.
     pub directory: String,
     /// Free space accounting shared by all WALs on the same disk.
-    pub room: SharedRoom,
+    pub space: SharedSpace,
 }
 
 /// A log-structured store on disk.
@@ -133,7 +133,7 @@ pub struct FileStorage<D> {
     index: Index,
     cache: MemoryStorage,
     reads: Reads,
-    walks: Walks,
+    scan_reads: ScanReads,
     compaction: Compaction,
     scrub: Scrub,
     range: ShardRange,
@@ -144,13 +144,13 @@ pub struct FileStorage<D> {
     cache_bytes_max: u64,
     /// True while memory exceeds its limit or cleared memory remains. Each event loop iteration
     /// frees more.
-    is_giving_way: bool,
+    is_reclaiming_memory: bool,
     floor: Version,
     /// See [`Replicable::cleared`].
     cleared: Version,
     rng: Rng,
     /// Randomly sampled keys whose records are being read or have just been read.
-    draws: VecDeque<Ident>,
+    draws: VecDeque<KeyId>,
     now: WallTime,
     counters: Counters,
     observer: Option<Observer>,
@@ -159,14 +159,14 @@ pub struct FileStorage<D> {
     /// opened.
     lost_count: u64,
     /// Locations of the records that reads have found corrupt, so that each is counted once.
-    damaged_places: BTreeSet<Place>,
+    damaged_locations: BTreeSet<Location>,
     compacted_bytes: u64,
     /// Number of snapshots in progress. No file may be removed while it is nonzero.
     pin_count: u32,
     /// The purged token ranges.
-    endings: Endings,
+    purges: PurgeMap,
     /// Tombstones to drop from the index once they are durable, oldest first.
-    fading: VecDeque<(LogPosition, Ident)>,
+    transient_tombstones: VecDeque<(LogPosition, KeyId)>,
     /// A key's absence from the index may depend on WAL entries up to this position: a clear, or an
     /// expired record.
     dropped_at: LogPosition,
@@ -199,7 +199,7 @@ pub(crate) fn open_backend(options: &Options) -> Result<Box<dyn Storage>, OpenEr
         segment_bytes: disk_options.segment_bytes,
         scrub_interval: disk_options.scrub_interval,
         directory: directory.display().to_string(),
-        room: disk_options.room.clone(),
+        space: disk_options.space.clone(),
     };
     let opened = FileStorage::open(disk, setup, options, WallTime::EPOCH);
     let (store, recovered) = opened.map_err(|error| backend(error.into()))?;
@@ -219,29 +219,29 @@ pub(crate) fn open_backend(options: &Options) -> Result<Box<dyn Storage>, OpenEr
 }
 
 impl<D: Disk> FileStorage<D> {
-    fn ident(&self, token: Token, key: &[u8]) -> Ident {
+    fn key_id(&self, token: Token, key: &[u8]) -> KeyId {
         let fingerprint = recover::fingerprint(&self.token_key, key);
-        Ident { position: self.range.position(token), fingerprint }
+        KeyId { position: self.range.position(token), fingerprint }
     }
 
     /// Returns the index entry of the key's live record.
-    fn find_live(&self, ident: Ident, now: WallTime) -> Option<Indexed> {
-        let known = self.index.find(ident)?;
+    fn find_live(&self, key_id: KeyId, now: WallTime) -> Option<Indexed> {
+        let known = self.index.find(key_id)?;
         let is_live = !known.is_tombstone && !is_past(known.expires_at, now);
         is_live.then_some(known)
     }
 
     /// Returns the record of an index entry if it is loaded or still in a write buffer. Does not
     /// consult the cache.
-    fn in_memory(&self, ident: Ident, key: &[u8], known: &Indexed) -> Lookup<'_> {
-        let record = if let Some(loaded) = self.reads.loaded(ident, known.place) {
+    fn in_memory(&self, key_id: KeyId, key: &[u8], known: &Indexed) -> Lookup<'_> {
+        let record = if let Some(loaded) = self.reads.loaded(key_id, known.location) {
             match loaded.record() {
                 Some(record) => Some(record),
                 // Only the key was read.
                 None => return Lookup::OnDisk,
             }
-        } else if let Some(staged) = self.log.staged(known.place) {
-            format::read_record(self.log.file(known.place.file).id, staged)
+        } else if let Some(staged) = self.log.staged(known.location) {
+            format::read_record(self.log.file(known.location.file).id, staged)
         } else {
             return Lookup::OnDisk;
         };
@@ -259,7 +259,7 @@ impl<D: Disk> FileStorage<D> {
 
     fn apply_won(
         &mut self,
-        ident: Ident,
+        key_id: KeyId,
         mutation: &Mutation<'_>,
         token: Token,
         now: WallTime,
@@ -270,17 +270,17 @@ impl<D: Disk> FileStorage<D> {
         let expires_at = mutation.expires_at.filter(|_| is_kept);
         let tombstone = Mutation { value: None, expires_at, ..*mutation };
         let written = if is_dead { &tombstone } else { mutation };
-        let place = self.append(&Append {
+        let location = self.append(&Append {
             kind: Kind::of_mutation(written),
             origin: None,
             mutation: written,
             token,
-            fingerprint: ident.fingerprint,
-            priority: if is_dead { Priority::MakesRoom } else { priority },
+            fingerprint: key_id.fingerprint,
+            priority: if is_dead { Priority::Deletion } else { priority },
         })?;
         let payload = u32::try_from(payload_bytes(written)).expect("a record fits a segment");
         let known = Indexed {
-            place,
+            location,
             version: mutation.version,
             expires_at: written.expires_at,
             payload_bytes: payload,
@@ -294,51 +294,51 @@ impl<D: Disk> FileStorage<D> {
         if is_dead && self.tombstones == Tombstones::Drop {
             self.floor = self.floor.max(mutation.version);
             // A reply that exposes the deletion must wait until the deletion is durable.
-            self.fading.push_back((self.log.appended(), ident));
+            self.transient_tombstones.push_back((self.log.appended(), key_id));
         }
-        let before = self.index.put(ident, &known);
-        before.iter().for_each(|before| self.forsake(before));
-        self.adopt(&known);
+        let before = self.index.put(key_id, &known);
+        before.iter().for_each(|before| self.mark_dead(before));
+        self.mark_live(&known);
         Ok(before)
     }
 
     /// Removes durable tombstones from the index.
-    fn fade(&mut self) {
+    fn drop_durable_tombstones(&mut self) {
         let durable = self.log.durable();
-        while let Some(&(at, ident)) = self.fading.front() {
+        while let Some(&(at, key_id)) = self.transient_tombstones.front() {
             if at > durable {
                 return;
             }
-            self.fading.pop_front();
-            let known = self.index.find(ident).filter(|known| known.is_tombstone);
+            self.transient_tombstones.pop_front();
+            let known = self.index.find(key_id).filter(|known| known.is_tombstone);
             // A key that was deleted again is handled by its later queue entry.
-            let Some(known) = known.filter(|it| self.log.unsettled(it.place).is_none()) else {
+            let Some(known) = known.filter(|it| self.log.unsettled(it.location).is_none()) else {
                 continue;
             };
-            self.index.remove(ident);
-            self.forsake(&known);
+            self.index.remove(key_id);
+            self.mark_dead(&known);
             let bytes = record_bytes(known.payload_bytes as usize) as u64;
-            self.log.file_mut(known.place.file).tombstone_bytes += bytes;
+            self.log.file_mut(known.location.file).tombstone_bytes += bytes;
         }
     }
 
-    fn append(&mut self, append: &Append<'_>) -> Result<Place, Error> {
-        let place = self.log.append(append);
-        let place = place.map_err(|refusal| self.refused(refusal, append.priority))?;
+    fn append(&mut self, append: &Append<'_>) -> Result<Location, Error> {
+        let location = self.log.append(append);
+        let location = location.map_err(|refusal| self.refused(refusal, append.priority))?;
         // Count client writes only. Compaction appends to the WAL directly.
         self.log.counters.record_count += 1;
         self.log.counters.record_bytes += record_bytes(payload_bytes(append.mutation)) as u64;
-        Ok(place)
+        Ok(location)
     }
 
     fn refused(&mut self, refusal: Refusal, priority: Priority) -> Error {
         match refusal {
-            Refusal::Busy => Error::Busy(self.reads.wait_for_room()),
+            Refusal::Busy => Error::Busy(self.reads.wait_for_space()),
             // A deletion waits for compaction, which now also accepts files that reclaim little
             // space.
-            Refusal::Full if priority == Priority::MakesRoom && self.can_gain() => {
+            Refusal::Full if priority == Priority::Deletion && self.can_reclaim() => {
                 self.hurry_compaction();
-                Error::Busy(self.reads.wait_for_room())
+                Error::Busy(self.reads.wait_for_space())
             }
             Refusal::Full | Refusal::Unwritable => Error::DiskFull,
             Refusal::Failed => Error::LogFailed,
@@ -346,10 +346,10 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Accounts for a record that the index now points to.
-    fn adopt(&mut self, known: &Indexed) {
+    fn mark_live(&mut self, known: &Indexed) {
         self.count_live(known);
         let bytes = record_bytes(known.payload_bytes as usize) as u64;
-        let file = self.log.file_mut(known.place.file);
+        let file = self.log.file_mut(known.location.file);
         if known.is_tombstone && known.expires_at.is_none() {
             // The tombstone is in the index, so it counts as live and not as a WAL-only tombstone.
             file.tombstone_bytes = file.tombstone_bytes.saturating_sub(bytes);
@@ -359,45 +359,45 @@ impl<D: Disk> FileStorage<D> {
     /// Adds a record to the live bytes of its file.
     fn count_live(&mut self, known: &Indexed) {
         let bytes = record_bytes(known.payload_bytes as usize) as u64;
-        self.log.file_mut(known.place.file).live_bytes += bytes;
+        self.log.file_mut(known.location.file).live_bytes += bytes;
     }
 
     /// Subtracts a record from the live bytes of its file.
-    fn forsake(&mut self, known: &Indexed) {
+    fn mark_dead(&mut self, known: &Indexed) {
         let bytes = record_bytes(known.payload_bytes as usize) as u64;
-        let file = self.log.file_mut(known.place.file);
+        let file = self.log.file_mut(known.location.file);
         assert!(file.live_bytes >= bytes, "live bytes cover the record");
         file.live_bytes -= bytes;
     }
 
     /// Reclaims an expired record.
-    fn expire(&mut self, ident: Ident) {
+    fn expire(&mut self, key_id: KeyId) {
         self.counters.expired_count += 1;
         if let Some(observer) = &self.observer
-            && let Some(token) = self.range.token_at(ident.position)
+            && let Some(token) = self.range.token_at(key_id.position)
         {
             observer(StoreEvent::Removed { token, key: None, cause: RemovalCause::Expired });
         }
-        let Some(known) = self.index.find(ident) else { return };
+        let Some(known) = self.index.find(key_id) else { return };
         match self.tombstones {
             Tombstones::Drop => {
                 self.floor = self.floor.max(known.version);
-                if let Some(position) = self.log.unsettled(known.place) {
+                if let Some(position) = self.log.unsettled(known.location) {
                     self.dropped_at = self.dropped_at.max(position);
                 }
-                self.index.remove(ident);
-                self.forsake(&known);
+                self.index.remove(key_id);
+                self.mark_dead(&known);
                 // The record shadows older ones, so compaction will convert it into a tombstone.
-                let file = self.log.file_mut(known.place.file);
+                let file = self.log.file_mut(known.location.file);
                 file.tombstone_bytes += TOMBSTONE_BYTES;
                 file.tombstone_origin = file.tombstone_origin.max(file.id);
             }
             Tombstones::Keep => {
                 let ended = Indexed { is_tombstone: true, ..known };
-                self.index.put(ident, &ended);
+                self.index.put(key_id, &ended);
                 // Compaction frees the space of the value.
                 let bytes = record_bytes(known.payload_bytes as usize) as u64;
-                let file = self.log.file_mut(known.place.file);
+                let file = self.log.file_mut(known.location.file);
                 file.buried_bytes += bytes.saturating_sub(TOMBSTONE_BYTES);
             }
         }
@@ -408,13 +408,15 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Trims the cache to free memory for the index entries of new keys.
-    fn make_room(&mut self, idents: &[Ident], now: WallTime) -> Result<(), Error> {
-        let Some(max_bytes) = self.memory_bytes_max.filter(|_| !idents.is_empty()) else {
+    fn reserve_memory(&mut self, key_ids: &[KeyId], now: WallTime) -> Result<(), Error> {
+        let Some(max_bytes) = self.memory_bytes_max.filter(|_| !key_ids.is_empty()) else {
             return Ok(());
         };
-        let growth = idents.iter().map(|ident| self.index.growth_bytes_max(ident.position)).max();
-        let needed_bytes = idents.len() as u64 * ENTRY_BYTES + growth.unwrap_or(0);
-        if self.memory_bytes() + needed_bytes <= max_bytes || self.give_way(needed_bytes, now) {
+        let growth =
+            key_ids.iter().map(|key_id| self.index.growth_bytes_max(key_id.position)).max();
+        let needed_bytes = key_ids.len() as u64 * ENTRY_BYTES + growth.unwrap_or(0);
+        if self.memory_bytes() + needed_bytes <= max_bytes || self.reclaim_memory(needed_bytes, now)
+        {
             return Ok(());
         }
         Err(Error::OutOfMemory { used_bytes: self.memory_bytes(), max_bytes, needed_bytes })
@@ -423,28 +425,28 @@ impl<D: Disk> FileStorage<D> {
     /// Frees cleared memory, and trims the cache if memory use plus `added_bytes` exceeds the
     /// limit. The work per call is bounded, and later event loop iterations continue it. Returns
     /// true if memory use is, or will be, within the limit.
-    fn give_way(&mut self, added_bytes: u64, now: WallTime) -> bool {
+    fn reclaim_memory(&mut self, added_bytes: u64, now: WallTime) -> bool {
         self.index.free_some(PARTS_FREED_PER_STEP);
         let max_bytes = self.memory_bytes_max.unwrap_or(u64::MAX);
         let index_bytes = self.index.bytes() + added_bytes;
         let has_more = self.cache.trim(max_bytes.saturating_sub(index_bytes), now);
-        self.is_giving_way = has_more || self.index.is_freeing();
+        self.is_reclaiming_memory = has_more || self.index.is_freeing();
         let is_within = self.memory_bytes() + added_bytes <= max_bytes;
-        is_within || (self.is_giving_way && index_bytes <= max_bytes)
+        is_within || (self.is_reclaiming_memory && index_bytes <= max_bytes)
     }
 
-    /// Returns the time at which to continue the work of [`Self::give_way`].
-    fn way_due_at(&self) -> Option<Instant> {
-        self.is_giving_way.then(|| self.log.now())
+    /// Returns the time at which to continue the work of [`Self::reclaim_memory`].
+    fn reclaim_due_at(&self) -> Option<Instant> {
+        self.is_reclaiming_memory.then(|| self.log.now())
     }
 
     /// Samples a random live record.
-    fn draw_live(&mut self, now: WallTime) -> Option<(Ident, Indexed)> {
+    fn draw_live(&mut self, now: WallTime) -> Option<(KeyId, Indexed)> {
         let is_live = |known: &Indexed| !known.is_tombstone && !is_past(known.expires_at, now);
         for _ in 0..DRAW_COUNT_MAX {
             let drawn = self.index.draw(self.rng.u64(..), self.rng.u64(..));
-            if let Some((ident, known)) = drawn.filter(|(_, known)| is_live(known)) {
-                return Some((ident, known));
+            if let Some((key_id, known)) = drawn.filter(|(_, known)| is_live(known)) {
+                return Some((key_id, known));
             }
         }
         self.index.entry_from(self.rng.u64(..), self.rng.u64(..), RANDOM_PARTS, is_live)
@@ -462,7 +464,7 @@ impl<D: Disk> FileStorage<D> {
                 self.complete_compaction(&result, completion.buffer);
             } else if self.scrub.is_for(id) {
                 self.complete_scrub(&result, completion.buffer);
-            } else if self.walks.is_for(id) {
+            } else if self.scan_reads.is_for(id) {
                 self.complete_chunk(id, &result, completion.buffer);
             } else if self.reads.contains(id) {
                 self.complete_read(id, &result, completion.buffer);
@@ -495,25 +497,25 @@ impl<D: Disk> FileStorage<D> {
 
 impl<D: Disk> FileStorage<D> {
     /// Returns true if the record's key is in memory.
-    fn has_key(&self, ident: Ident, known: &Indexed) -> bool {
-        self.key_of(ident, known).is_some()
+    fn has_key(&self, key_id: KeyId, known: &Indexed) -> bool {
+        self.key_of(key_id, known).is_some()
     }
 
     /// Returns the record's key if it is in memory.
-    fn key_of(&self, ident: Ident, known: &Indexed) -> Option<&[u8]> {
-        if let Some(loaded) = self.reads.loaded(ident, known.place) {
+    fn key_of(&self, key_id: KeyId, known: &Indexed) -> Option<&[u8]> {
+        if let Some(loaded) = self.reads.loaded(key_id, known.location) {
             return loaded.key();
         }
-        if let Some(staged) = self.log.staged(known.place) {
+        if let Some(staged) = self.log.staged(known.location) {
             return format::read_key(staged);
         }
-        let token = self.range.token_at(ident.position)?;
-        let cached = self.cache.key_of_token(token).filter(|key| self.ident(token, key) == ident);
-        cached.or_else(|| self.walks.key(ident))
+        let token = self.range.token_at(key_id.position)?;
+        let cached = self.cache.key_of_token(token).filter(|key| self.key_id(token, key) == key_id);
+        cached.or_else(|| self.scan_reads.key(key_id))
     }
 
-    fn with_key(&self, ident: Ident, known: &Indexed, visit: impl FnOnce(&[u8])) {
-        if let Some(key) = self.key_of(ident, known) {
+    fn with_key(&self, key_id: KeyId, known: &Indexed, visit: impl FnOnce(&[u8])) {
+        if let Some(key) = self.key_of(key_id, known) {
             visit(key);
         }
     }

@@ -13,7 +13,7 @@ use super::format::{
     DATA_START, Entry, FirstBlock, Kind, Record, SegmentId, contents_bytes, first_block,
     read_contents, read_trailer,
 };
-use super::index::Place;
+use super::index::Location;
 use super::log::File;
 use super::recover::{Damage, Extent, Recovered};
 use super::scan::{Scan, scan, scan_records};
@@ -23,8 +23,10 @@ use crate::backend::{
     Durability, Error, Eviction, Keyspace as _, Log as _, Options, Records as _, Replicable as _,
     Tombstones,
 };
-use crate::directory::{Directory, SnapshotNote};
-use crate::disk::{BLOCK_BYTES, DirectDisk, Disk, FileId, IoPort, SharedRoom, SyncMethod, file_of};
+use crate::directory::{Directory, SnapshotInfo};
+use crate::disk::{
+    BLOCK_BYTES, DirectDisk, Disk, FileId, IoPort, SharedSpace, SyncMethod, file_of,
+};
 
 /// Size of the cache in bytes, which is not needed without clients.
 const CACHE_BYTES: u64 = 64 << 10;
@@ -112,7 +114,7 @@ fn setup(directory: &Directory, path: &Path) -> Setup {
         durability: Durability::None,
         segment_bytes: directory.segment_bytes(),
         scrub_interval: Duration::ZERO,
-        room: SharedRoom::default(),
+        space: SharedSpace::default(),
         directory: path.display().to_string(),
     }
 }
@@ -287,7 +289,7 @@ impl<D: Disk> FileStorage<D> {
         let has_tokens = is_of_key && last.is_none_or(|(entry, (_, it))| entry.token == it.token);
         // Tokens computed with another key are recomputed when a node opens the segment.
         let comparable = |entry: &Entry| match entry.kind {
-            Kind::Forgotten => *entry,
+            Kind::Purge => *entry,
             kind if kind.has_key() && has_tokens => *entry,
             _ => Entry { token: Token::MIN, fingerprint: 0, ..*entry },
         };
@@ -295,12 +297,12 @@ impl<D: Disk> FileStorage<D> {
         Ok(entries.iter().map(comparable).eq(scanned))
     }
 
-    fn unread(&self, source: OpenFailure) -> OfflineError {
+    fn read_error(&self, source: OpenFailure) -> OfflineError {
         OfflineError::Open { directory: self.directory.clone(), source }
     }
 
     /// Collects the deletions of wanted keys in a file, up to the timestamp `cut`.
-    fn note_deleted(
+    fn collect_deleted(
         &mut self,
         file: FileId,
         cut: Timestamp,
@@ -311,11 +313,12 @@ impl<D: Disk> FileStorage<D> {
         let bytes = read(&mut self.log.disk, file, 0, len.max(DATA_START))?;
         scan_records(id, &bytes, &self.token_key, &mut |offset, record: &Record<'_>| {
             let Mutation { key, version, .. } = record.mutation;
-            let place = (id, u32::try_from(offset).unwrap_or(u32::MAX));
-            let is_forgotten = || {
-                record.header.kind.has_key() && self.endings.cover(self.token_key.token(key), place)
+            let location = (id, u32::try_from(offset).unwrap_or(u32::MAX));
+            let is_purged = || {
+                record.header.kind.has_key()
+                    && self.purges.cover(self.token_key.token(key), location)
             };
-            if version.timestamp > cut || is_forgotten() {
+            if version.timestamp > cut || is_purged() {
                 return;
             }
             match record.header.kind {
@@ -324,7 +327,7 @@ impl<D: Disk> FileStorage<D> {
                     *known = (*known).max(version);
                 }
                 Kind::Clear => deleted.cleared = deleted.cleared.max(version),
-                Kind::Tombstone | Kind::Ended | Kind::Value | Kind::Promise | Kind::Forgotten => {}
+                Kind::Tombstone | Kind::Ended | Kind::Value | Kind::Promise | Kind::Purge => {}
             }
         });
         Ok(())
@@ -344,9 +347,9 @@ impl<D: Disk> FileStorage<D> {
                 return;
             }
             let token = self.token_key.token(record.mutation.key);
-            let place = Place { file, offset: u32::try_from(offset).unwrap_or(u32::MAX) };
-            let known = self.index.find(self.ident(token, record.mutation.key));
-            if known.is_some_and(|known| known.place == place && !known.is_tombstone) {
+            let location = Location { file, offset: u32::try_from(offset).unwrap_or(u32::MAX) };
+            let known = self.index.find(self.key_id(token, record.mutation.key));
+            if known.is_some_and(|known| known.location == location && !known.is_tombstone) {
                 result = visit(&record.mutation);
             }
         });
@@ -383,7 +386,7 @@ impl Window {
 
     /// Returns the window of a set of snapshots that were taken together, or `None` if the set is
     /// empty.
-    pub fn of<'n>(notes: impl IntoIterator<Item = &'n SnapshotNote>) -> Option<Self> {
+    pub fn of<'n>(notes: impl IntoIterator<Item = &'n SnapshotInfo>) -> Option<Self> {
         notes.into_iter().fold(None, |window, note| {
             let cleared = note.part.as_ref().map_or(Version::ZERO, |part| part.cleared);
             Some(window.unwrap_or_else(|| Self::up_to(note.cut)).after_flush(cleared))
@@ -408,7 +411,7 @@ pub fn restore(
     let shards: Vec<(&Directory, u16)> = shards.collect();
     let source = Source {
         shard_count: shards.len(),
-        are_copies: from.len() > 1,
+        are_replicas: from.len() > 1,
         view: &|number| view(shards[number].0, shards[number].1, window.cut),
         is_wanted: &|_, _| true,
     };
@@ -444,7 +447,7 @@ pub fn read_copies<D: Disk + Clone>(
             .map_err(|source| OfflineError::Open { directory: setup.directory.clone(), source })
     };
     let is_wanted = &|_, _: &[u8]| true;
-    let source = Source { shard_count: copies.len(), are_copies: true, view: &view, is_wanted };
+    let source = Source { shard_count: copies.len(), are_replicas: true, view: &view, is_wanted };
     let (restored, _) = source.visit(window, &mut |mutation| {
         visit(mutation);
         Ok(())
@@ -456,7 +459,7 @@ pub fn read_copies<D: Disk + Clone>(
 pub(super) struct Source<'a, D> {
     pub(super) shard_count: usize,
     /// True if several shards may be replicas of the same key.
-    pub(super) are_copies: bool,
+    pub(super) are_replicas: bool,
     /// Opens a shard read-only. The previous shard is closed before the next is opened.
     pub(super) view: &'a dyn Fn(usize) -> Result<(FileStorage<D>, Recovered), OfflineError>,
     /// Returns true if the given shard's records of the given key are included.
@@ -489,12 +492,12 @@ impl<D: Disk> Source<'_, D> {
         let mut restored = Restored::default();
         let mut promised = Version::ZERO;
         let mut deleted = Deleted { keys: BTreeMap::new(), cleared };
-        for number in (0..self.shard_count).filter(|_| self.are_copies) {
+        for number in (0..self.shard_count).filter(|_| self.are_replicas) {
             let (mut store, _) = (self.view)(number)?;
             for file in store.file_numbers() {
                 let is_wanted = |key: &[u8]| (self.is_wanted)(number, key);
-                let noted = store.note_deleted(file, cut, &is_wanted, &mut deleted);
-                noted.map_err(|source| store.unread(source))?;
+                let noted = store.collect_deleted(file, cut, &is_wanted, &mut deleted);
+                noted.map_err(|source| store.read_error(source))?;
             }
         }
         for number in 0..self.shard_count {
@@ -511,7 +514,7 @@ impl<D: Disk> Source<'_, D> {
                         (self.is_wanted)(number, mutation.key) && !deleted.covers(mutation);
                     if counts { visit(mutation) } else { Ok(()) }
                 });
-                visited.map_err(|source| store.unread(source))??;
+                visited.map_err(|source| store.read_error(source))??;
             }
             restored.missing_count += missing_count;
             tracing::info!(

@@ -50,7 +50,7 @@ pub fn restore_portions(
     let shards: Vec<(usize, u16)> = shards.collect();
     let source = Source {
         shard_count: shards.len(),
-        are_copies: from.len() > 1,
+        are_replicas: from.len() > 1,
         view: &|number| {
             let (at, index) = shards[number];
             fetch(at, index).map_err(OfflineError::Fetch)?;

@@ -12,7 +12,7 @@ use super::FileStorage;
 use super::format::{
     RECORD_HEADER_BYTES, Record, SegmentId, parse_record, read_key, read_record, record_bytes_max,
 };
-use super::index::{Ident, Indexed, Place};
+use super::index::{Indexed, KeyId, Location};
 use super::log::State;
 use crate::backend::{ReadError, Ticket};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, Op, OpId};
@@ -32,7 +32,7 @@ struct ReadBytes {
 pub(super) struct Loaded {
     bytes: Rc<Buffer>,
     start: usize,
-    place: Place,
+    location: Location,
     segment: SegmentId,
     /// True if the entire record was read and its checksum is valid.
     is_whole: bool,
@@ -53,7 +53,7 @@ impl Loaded {
 
 /// An in-flight read.
 struct Reading {
-    ident: Ident,
+    key_id: KeyId,
     known: Indexed,
     ticket: Ticket,
     start: usize,
@@ -65,7 +65,7 @@ struct Pending {
     /// Number of reads still in flight.
     left: usize,
     error: Option<ReadError>,
-    idents: Vec<Ident>,
+    key_ids: Vec<KeyId>,
     purpose: Purpose,
 }
 
@@ -73,16 +73,16 @@ struct Pending {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// A client request. The record is a candidate for the cache.
-    Use,
+    Client,
     /// A scan. The record is not cached.
     #[default]
     Visit,
     /// A scrub. Only the record's integrity matters, and the ticket is not reported.
-    Look,
+    Scrub,
 }
 
 /// Maximum number of tickets waiting for WAL space that are woken per event loop iteration.
-const ROOM_COUNT: usize = 256;
+const WAKE_COUNT_MAX: usize = 256;
 
 /// In-flight reads and loaded records.
 #[derive(Default)]
@@ -90,10 +90,10 @@ pub(super) struct Reads {
     next_ticket: u64,
     reading: BTreeMap<OpId, Reading>,
     pending: BTreeMap<Ticket, Pending>,
-    loaded: BTreeMap<Ident, Loaded>,
+    loaded: BTreeMap<KeyId, Loaded>,
     ready: VecDeque<(Ticket, Result<(), ReadError>)>,
     /// Tickets waiting for space in the WAL.
-    room: VecDeque<Ticket>,
+    space: VecDeque<Ticket>,
     pub(super) count: u64,
     pub(super) error_count: u64,
 }
@@ -105,27 +105,27 @@ impl Reads {
     }
 
     /// Returns a ticket that becomes ready when the WAL has space.
-    pub(super) fn wait_for_room(&mut self) -> Ticket {
+    pub(super) fn wait_for_space(&mut self) -> Ticket {
         let ticket = self.ticket();
-        self.room.push_back(ticket);
+        self.space.push_back(ticket);
         ticket
     }
 
     /// Wakes the oldest tickets that are waiting for space. The space may suffice for only a few,
     /// and waking all of them would cause thousands of futile retries in every event loop
     /// iteration.
-    pub(super) fn room_made(&mut self) {
-        let count = self.room.len().min(ROOM_COUNT);
-        self.ready.extend(self.room.drain(..count).map(|ticket| (ticket, Ok(()))));
+    pub(super) fn wake_space_waiters(&mut self) {
+        let count = self.space.len().min(WAKE_COUNT_MAX);
+        self.ready.extend(self.space.drain(..count).map(|ticket| (ticket, Ok(()))));
     }
 
     /// Returns true if any ticket is waiting for space.
-    pub(super) fn wants_room(&self) -> bool {
-        !self.room.is_empty()
+    pub(super) fn has_space_waiters(&self) -> bool {
+        !self.space.is_empty()
     }
 
     /// Makes the ticket of a scan ready.
-    pub(super) fn tell(&mut self, ticket: Ticket, result: Result<(), ReadError>) {
+    pub(super) fn set_ready(&mut self, ticket: Ticket, result: Result<(), ReadError>) {
         self.ready.push_back((ticket, result));
     }
 
@@ -138,9 +138,9 @@ impl Reads {
         self.pending.contains_key(&ticket)
     }
 
-    /// Returns the loaded record if it was read from `place`, the record's current location.
-    pub(super) fn loaded(&self, ident: Ident, place: Place) -> Option<&Loaded> {
-        self.loaded.get(&ident).filter(|loaded| loaded.place == place)
+    /// Returns the loaded record if it was read from `location`, the record's current location.
+    pub(super) fn loaded(&self, key_id: KeyId, location: Location) -> Option<&Loaded> {
+        self.loaded.get(&key_id).filter(|loaded| loaded.location == location)
     }
 
     /// Returns true if the operation is a read for a ticket.
@@ -151,7 +151,7 @@ impl Reads {
 
 /// A record to read.
 pub(super) struct Wanted {
-    pub(super) ident: Ident,
+    pub(super) key_id: KeyId,
     pub(super) known: Indexed,
     pub(super) needs_value: bool,
 }
@@ -161,42 +161,42 @@ impl<D: Disk> FileStorage<D> {
     pub(super) fn start_loading(&mut self, wanted: Vec<Wanted>, purpose: Purpose) -> Ticket {
         let ticket = self.reads.ticket();
         self.reads.pending.insert(ticket, Pending { purpose, ..Pending::default() });
-        for Wanted { ident, known, needs_value } in wanted {
-            if !self.load_staged(ident, &known, ticket) {
-                self.start_read(ident, known, needs_value, ticket);
+        for Wanted { key_id, known, needs_value } in wanted {
+            if !self.load_staged(key_id, &known, ticket) {
+                self.start_read(key_id, known, needs_value, ticket);
             }
         }
         self.settle(ticket);
         ticket
     }
 
-    fn load_staged(&mut self, ident: Ident, known: &Indexed, ticket: Ticket) -> bool {
-        let Some(staged) = self.log.staged(known.place) else { return false };
+    fn load_staged(&mut self, key_id: KeyId, known: &Indexed, ticket: Ticket) -> bool {
+        let Some(staged) = self.log.staged(known.location) else { return false };
         let mut bytes = Buffer::new();
         let len = record_bytes_max(known.payload_bytes as usize).min(staged.len());
         bytes.extend_from_slice(&staged[..len]);
         // The record was written in this run and is still in a write buffer.
-        self.take_in(
-            ident,
-            known.place,
+        self.insert_loaded(
+            key_id,
+            known.location,
             ReadBytes { bytes: Rc::new(bytes), start: 0, is_whole: true },
             ticket,
         );
         true
     }
 
-    fn start_read(&mut self, ident: Ident, known: Indexed, needs_value: bool, ticket: Ticket) {
+    fn start_read(&mut self, key_id: KeyId, known: Indexed, needs_value: bool, ticket: Ticket) {
         let mut len = record_bytes_max(known.payload_bytes as usize);
         if !needs_value {
             len = len.min(KEY_READ_BYTES);
         }
-        let (offset, start, buffer) = extent(known.place, len);
-        let file = known.place.file;
+        let (offset, start, buffer) = extent(known.location, len);
+        let file = known.location.file;
         self.log.file_mut(file).reader_count += 1;
         let id = self.log.disk.start(Op::Read { file, offset, buffer });
         self.reads.count += 1;
         self.reads.pending.get_mut(&ticket).expect("the ticket is open").left += 1;
-        self.reads.reading.insert(id, Reading { ident, known, ticket, start, needs_value });
+        self.reads.reading.insert(id, Reading { key_id, known, ticket, start, needs_value });
     }
 
     /// Handles the completion of a read. Returns false if the operation is not a read for a ticket.
@@ -207,44 +207,44 @@ impl<D: Disk> FileStorage<D> {
         buffer: Option<Buffer>,
     ) -> bool {
         let Some(reading) = self.reads.reading.remove(&id) else { return false };
-        let Reading { ident, known, ticket, start, needs_value } = reading;
-        let file = known.place.file;
+        let Reading { key_id, known, ticket, start, needs_value } = reading;
+        let file = known.location.file;
         self.log.file_mut(file).reader_count -= 1;
-        let current = self.index.find(ident);
+        let current = self.index.find(key_id);
         let mut again = None;
         let error = match (result, buffer) {
-            _ if current.is_none_or(|it| it.place != known.place) => {
+            _ if current.is_none_or(|it| it.location != known.location) => {
                 // The record was relocated or overwritten. Read it again if the key still exists.
-                again = current.filter(|it| !self.load_staged(ident, it, ticket));
+                again = current.filter(|it| !self.load_staged(key_id, it, ticket));
                 None
             }
             (Ok(()), Some(bytes)) => {
-                match self.judge(ident, &known, &bytes[start..], needs_value) {
-                    Judgement::Good { is_whole } => {
-                        self.take_in(
-                            ident,
-                            known.place,
+                match self.verify(key_id, &known, &bytes[start..], needs_value) {
+                    Verdict::Good { is_whole } => {
+                        self.insert_loaded(
+                            key_id,
+                            known.location,
                             ReadBytes { bytes: Rc::new(bytes), start, is_whole },
                             ticket,
                         );
                         None
                     }
-                    Judgement::Short => {
+                    Verdict::Short => {
                         again = Some(known);
                         None
                     }
-                    Judgement::Bad => {
-                        let error = self.damaged(known.place);
-                        self.mend_from_cache(ident, &known);
+                    Verdict::Bad => {
+                        let error = self.damaged(known.location);
+                        self.repair_from_cache(key_id, &known);
                         Some(error)
                     }
                 }
             }
-            (Err(error), _) => Some(self.unreadable(known.place, error)),
+            (Err(error), _) => Some(self.unreadable(known.location, error)),
             (Ok(()), None) => unreachable!("a completed read returns its buffer"),
         };
         if let Some(known) = again {
-            self.start_read(ident, known, true, ticket);
+            self.start_read(key_id, known, true, ticket);
         }
         let pending =
             self.reads.pending.get_mut(&ticket).expect("a read belongs to a pending ticket");
@@ -257,65 +257,65 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Verifies that `bytes` hold the record that the index points to.
-    fn judge(&self, ident: Ident, known: &Indexed, bytes: &[u8], needs_value: bool) -> Judgement {
-        let segment = self.log.file(known.place.file).id;
+    fn verify(&self, key_id: KeyId, known: &Indexed, bytes: &[u8], needs_value: bool) -> Verdict {
+        let segment = self.log.file(known.location.file).id;
         if let Some(record) = read_record(segment, bytes) {
             let key = record.mutation.key;
             let is_meant = record.mutation.version == known.version
-                && self.ident(self.token_key.token(key), key) == ident;
-            return if is_meant { Judgement::Good { is_whole: true } } else { Judgement::Bad };
+                && self.key_id(self.token_key.token(key), key) == key_id;
+            return if is_meant { Verdict::Good { is_whole: true } } else { Verdict::Bad };
         }
         let is_whole = bytes.len() >= record_bytes_max(known.payload_bytes as usize);
         if needs_value || is_whole {
-            return Judgement::Bad;
+            return Verdict::Bad;
         }
         // The key comes first in the record, and can be verified through its hashes.
         match read_key(bytes) {
-            Some(key) if self.ident(self.token_key.token(key), key) == ident => {
-                Judgement::Good { is_whole: false }
+            Some(key) if self.key_id(self.token_key.token(key), key) == key_id => {
+                Verdict::Good { is_whole: false }
             }
-            _ => Judgement::Short,
+            _ => Verdict::Short,
         }
     }
 
-    pub(super) fn damaged(&mut self, place: Place) -> ReadError {
-        let file = self.log.disk.name(place.file);
-        let offset = u64::from(place.offset);
-        if self.damaged_places.insert(place) {
+    pub(super) fn damaged(&mut self, location: Location) -> ReadError {
+        let file = self.log.disk.name(location.file);
+        let offset = u64::from(location.offset);
+        if self.damaged_locations.insert(location) {
             self.damaged_count += 1;
             tracing::error!(directory = %self.directory, file, offset, "a record is damaged");
         }
-        let state = &mut self.log.file_mut(place.file).state;
+        let state = &mut self.log.file_mut(location.file).state;
         if *state == State::Sealed {
             *state = State::Damaged;
         }
         ReadError::Damaged { file, offset }
     }
 
-    pub(super) fn unreadable(&mut self, place: Place, error: &std::io::Error) -> ReadError {
-        let file = self.log.disk.name(place.file);
-        let offset = u64::from(place.offset);
+    pub(super) fn unreadable(&mut self, location: Location, error: &std::io::Error) -> ReadError {
+        let file = self.log.disk.name(location.file);
+        let offset = u64::from(location.offset);
         self.reads.error_count += 1;
         tracing::error!(directory = %self.directory, file, offset, %error, "cannot read a record");
         ReadError::Disk { file, offset, reason: error.to_string() }
     }
 
-    fn take_in(
+    fn insert_loaded(
         &mut self,
-        ident: Ident,
-        place: Place,
+        key_id: KeyId,
+        location: Location,
         ReadBytes { bytes, start, is_whole }: ReadBytes,
         ticket: Ticket,
     ) {
-        let segment = self.log.file(place.file).id;
-        let loaded = Loaded { bytes, start, place, segment, is_whole, user_count: 0 };
-        let entry = self.reads.loaded.entry(ident).or_insert_with(|| loaded.clone());
-        let is_complete = entry.place == place && entry.is_whole;
+        let segment = self.log.file(location.file).id;
+        let loaded = Loaded { bytes, start, location, segment, is_whole, user_count: 0 };
+        let entry = self.reads.loaded.entry(key_id).or_insert_with(|| loaded.clone());
+        let is_complete = entry.location == location && entry.is_whole;
         if !is_complete {
             *entry = Loaded { user_count: entry.user_count, ..loaded };
         }
         entry.user_count += 1;
-        self.reads.pending.get_mut(&ticket).expect("the ticket is open").idents.push(ident);
+        self.reads.pending.get_mut(&ticket).expect("the ticket is open").key_ids.push(key_id);
     }
 
     /// Makes a ticket ready if all its reads have completed.
@@ -325,37 +325,39 @@ impl<D: Disk> FileStorage<D> {
             return;
         }
         let result = pending.error.take().map_or(Ok(()), Err);
-        if pending.purpose == Purpose::Look {
+        if pending.purpose == Purpose::Scrub {
             self.release_loaded(ticket);
-            return self.scrub.end_look(ticket);
+            return self.scrub.on_records_checked(ticket);
         }
         self.reads.ready.push_back((ticket, result));
     }
 
     /// Reads a record, blocking the caller.
-    pub(super) fn read_now(&mut self, ident: Ident, known: &Indexed) -> Result<Ticket, ReadError> {
+    pub(super) fn read_now(&mut self, key_id: KeyId, known: &Indexed) -> Result<Ticket, ReadError> {
         let ticket = self.reads.ticket();
-        self.reads.pending.insert(ticket, Pending { purpose: Purpose::Use, ..Pending::default() });
-        if self.load_staged(ident, known, ticket) {
+        self.reads
+            .pending
+            .insert(ticket, Pending { purpose: Purpose::Client, ..Pending::default() });
+        if self.load_staged(key_id, known, ticket) {
             return Ok(ticket);
         }
         let len = record_bytes_max(known.payload_bytes as usize);
-        let (offset, start, mut bytes) = extent(known.place, len);
+        let (offset, start, mut bytes) = extent(known.location, len);
         self.reads.count += 1;
-        let result = match self.log.disk.read_now(known.place.file, offset, &mut bytes) {
-            Err(error) => Err(self.unreadable(known.place, &error)),
-            Ok(()) => match self.judge(ident, known, &bytes[start..], true) {
-                Judgement::Good { .. } => Ok(()),
-                Judgement::Short | Judgement::Bad => Err(self.damaged(known.place)),
+        let result = match self.log.disk.read_now(known.location.file, offset, &mut bytes) {
+            Err(error) => Err(self.unreadable(known.location, &error)),
+            Ok(()) => match self.verify(key_id, known, &bytes[start..], true) {
+                Verdict::Good { .. } => Ok(()),
+                Verdict::Short | Verdict::Bad => Err(self.damaged(known.location)),
             },
         };
         if let Err(error) = result {
             self.reads.pending.remove(&ticket);
             return Err(error);
         }
-        self.take_in(
-            ident,
-            known.place,
+        self.insert_loaded(
+            key_id,
+            known.location,
             ReadBytes { bytes: Rc::new(bytes), start, is_whole: true },
             ticket,
         );
@@ -366,15 +368,16 @@ impl<D: Disk> FileStorage<D> {
     pub(super) fn release_loaded(&mut self, ticket: Ticket) {
         let Some(pending) = self.reads.pending.remove(&ticket) else { return };
         assert_eq!(pending.left, 0, "a ticket must be ready before it is released");
-        for ident in pending.idents {
-            let loaded = self.reads.loaded.get_mut(&ident).expect("a held record is loaded");
+        for key_id in pending.key_ids {
+            let loaded = self.reads.loaded.get_mut(&key_id).expect("a held record is loaded");
             loaded.user_count -= 1;
             if loaded.user_count > 0 {
                 continue;
             }
-            let loaded = self.reads.loaded.remove(&ident).expect("a held record is loaded");
-            let is_current = self.index.find(ident).is_some_and(|it| it.place == loaded.place);
-            if pending.purpose == Purpose::Use && is_current {
+            let loaded = self.reads.loaded.remove(&key_id).expect("a held record is loaded");
+            let is_current =
+                self.index.find(key_id).is_some_and(|it| it.location == loaded.location);
+            if pending.purpose == Purpose::Client && is_current {
                 self.keep_loaded(&loaded);
             }
         }
@@ -392,11 +395,11 @@ impl<D: Disk> FileStorage<D> {
 
     /// Returns true while reads are in flight.
     pub(super) fn is_reading(&self) -> bool {
-        !self.reads.reading.is_empty() || self.walks.is_reading()
+        !self.reads.reading.is_empty() || self.scan_reads.is_reading()
     }
 }
 
-enum Judgement {
+enum Verdict {
     /// The record, or at least its key, is valid.
     Good {
         is_whole: bool,
@@ -406,11 +409,11 @@ enum Judgement {
     Bad,
 }
 
-/// Returns the blocks that cover `len` bytes at `place`: their file offset, the position of the
+/// Returns the blocks that cover `len` bytes at `location`: their file offset, the position of the
 /// bytes within them, and a buffer of their size.
-pub(super) fn extent(place: Place, len: usize) -> (u64, usize, Buffer) {
-    let start = place.offset as usize % BLOCK_BYTES;
-    let offset = place.offset as usize - start;
+pub(super) fn extent(location: Location, len: usize) -> (u64, usize, Buffer) {
+    let start = location.offset as usize % BLOCK_BYTES;
+    let offset = location.offset as usize - start;
     let buffer = crate::disk::zeroed((start + len).next_multiple_of(BLOCK_BYTES));
     (offset as u64, start, buffer)
 }
@@ -423,16 +426,16 @@ mod tests {
 
     /// Waiters for space retry in order, a bounded number at a time.
     #[test]
-    fn waiters_for_room_retry_in_bounded_batches() {
+    fn waiters_for_space_retry_in_bounded_batches() {
         let mut reads = Reads::default();
-        let waiting: Vec<Ticket> = (0..600).map(|_| reads.wait_for_room()).collect();
+        let waiting: Vec<Ticket> = (0..600).map(|_| reads.wait_for_space()).collect();
         let mut told = Vec::new();
-        for count in [ROOM_COUNT, 2 * ROOM_COUNT, 600] {
-            assert!(reads.wants_room());
-            reads.room_made();
+        for count in [WAKE_COUNT_MAX, 2 * WAKE_COUNT_MAX, 600] {
+            assert!(reads.has_space_waiters());
+            reads.wake_space_waiters();
             told.extend(std::iter::from_fn(|| reads.poll_ready()).map(|(ticket, _)| ticket));
             assert_eq!(told.len(), count);
         }
-        assert_eq!((told, reads.wants_room()), (waiting, false));
+        assert_eq!((told, reads.has_space_waiters()), (waiting, false));
     }
 }

@@ -23,22 +23,22 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use fastrand::Rng;
 use gridkv_cluster::{Timestamp, TokenKey, Version, WallTime};
 
-use super::ahead::{ReadAhead, Stretch};
 use super::checkpoint;
 use super::compact::Compaction;
 use super::failure::OpenFailure;
-use super::forgotten::Endings;
 use super::format::{
     DATA_START, Entry, FINGERPRINT_BITS, Kind, SegmentId, contents_bytes, is_segment_size,
     read_contents, read_key, record_bytes, record_bytes_max,
 };
-use super::index::{Gathered, Ident, Index, Indexed, Merged, Place};
+use super::index::{Index, Indexed, KeyId, LoadBatch, Location, MergeEvent};
 use super::log::{FoundLog, Log, State};
+use super::purge::PurgeMap;
+use super::read_ahead::{ByteRange, ReadAhead};
 use super::reads::Reads;
 use super::scan::{Hole, Scan, scan};
+use super::scan_reads::ScanReads;
 use super::scrub::Scrub;
 use super::survey::{Survey, SurveyedSegment, header_damage, read, survey};
-use super::walks::Walks;
 use super::{Counters, FileStorage, Setup};
 use crate::backend::{Eviction, Keyspace as _, LogPosition, Options, Tombstones};
 use crate::disk::{BLOCK_BYTES, Disk, FileId, Op};
@@ -141,7 +141,7 @@ impl<D: Disk> FileStorage<D> {
         let found_log = FoundLog { files, segment_max, version_max, floor };
         let segment_bytes = setup.segment_bytes as usize;
         let mut log = Log::new(disk, segment_bytes, setup.durability, found_log, token_key);
-        log.share_room(setup.room);
+        log.set_shared_space(setup.space);
         log.keeps_ballast = options.tombstones == Tombstones::Keep;
         (log.promised, log.half_free) = (survey.promised, survey.half_free);
         let mut store = Self {
@@ -155,7 +155,7 @@ impl<D: Disk> FileStorage<D> {
                 ..options.clone()
             }),
             reads: Reads::default(),
-            walks: Walks::default(),
+            scan_reads: ScanReads::default(),
             compaction: Compaction::default(),
             scrub: Scrub::new(setup.scrub_interval),
             range: options.range,
@@ -164,7 +164,7 @@ impl<D: Disk> FileStorage<D> {
             directory: setup.directory,
             memory_bytes_max: None,
             cache_bytes_max: setup.cache_bytes_max,
-            is_giving_way: false,
+            is_reclaiming_memory: false,
             floor,
             cleared: Version::ZERO,
             rng: Rng::with_seed(options.seed),
@@ -174,18 +174,18 @@ impl<D: Disk> FileStorage<D> {
             observer: None,
             damaged_count: 0,
             lost_count: 0,
-            damaged_places: BTreeSet::new(),
+            damaged_locations: BTreeSet::new(),
             compacted_bytes: 0,
             pin_count: 0,
-            endings: Endings::default(),
-            fading: VecDeque::new(),
+            purges: PurgeMap::default(),
+            transient_tombstones: VecDeque::new(),
             dropped_at: LogPosition(0),
         };
         let recovered = Recovered { damages, ..Recovered::default() };
         let recovered = match loaded {
             Some(loaded) => {
-                store.find_endings(found.iter())?;
-                store.take_over(loaded, recovered)
+                store.load_purges(found.iter())?;
+                store.load_checkpoint(loaded, recovered)
             }
             None => Recovery::new(&mut store, recovered, extent).run(found)?,
         };
@@ -197,7 +197,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Initializes the store from a checkpoint.
-    fn take_over(&mut self, loaded: checkpoint::Loaded, recovered: Recovered) -> Recovered {
+    fn load_checkpoint(&mut self, loaded: checkpoint::Loaded, recovered: Recovered) -> Recovered {
         let checkpoint::Loaded { index, version_max, floor, promised } = loaded;
         self.index = index;
         self.log.version_max = self.log.version_max.max(version_max);
@@ -222,7 +222,7 @@ impl<D: Disk> FileStorage<D> {
         for number in 0..self.log.files.len() {
             let file = FileId(u32::try_from(number).expect("fewer files than 2^32"));
             let is_unfinished = self.log.files[number]
-                .is_some_and(|it| it.state == State::Leaving && it.id == SegmentId(0));
+                .is_some_and(|it| it.state == State::Releasing && it.id == SegmentId(0));
             if is_unfinished && !self.log.half_free.contains(&file) {
                 self.log.discard(file);
             }
@@ -230,9 +230,9 @@ impl<D: Disk> FileStorage<D> {
         for file in std::mem::take(&mut self.log.half_free) {
             self.log.mark_free(file);
         }
-        self.turn_until(|log| log.has_active() || log.is_full())?;
+        self.run_until(|log| log.has_active() || log.is_full())?;
         if !self.log.has_active() {
-            self.go_on_in_last()?;
+            self.resume_last_segment()?;
         }
         if self.log.disk.files().iter().any(|(file, _)| *file == FileId::CHECKPOINT) {
             // The checkpoint is now stale.
@@ -257,7 +257,7 @@ struct Recovery<'a, D> {
     /// The first segment of each run, with the location at which the preceding WAL ends.
     ends: Vec<(SegmentId, (SegmentId, u32))>,
     /// Records that are not in the index yet.
-    gathered: Gathered,
+    gathered: LoadBatch,
 }
 
 impl<'a, D: Disk> Recovery<'a, D> {
@@ -268,7 +268,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             cleared: Version::ZERO,
             extent,
             ends: Vec::new(),
-            gathered: Gathered::with_room(0),
+            gathered: LoadBatch::with_capacity(0),
         }
     }
 
@@ -283,27 +283,27 @@ impl<'a, D: Disk> Recovery<'a, D> {
             *claim = (*claim).max(*offset);
         }
         let counts = found.iter().filter_map(|it| Some(it.trailer.as_ref()?.count as usize));
-        self.gathered = Gathered::with_room(counts.sum::<usize>().min(GATHERED_MAX));
-        let mut scanned = self.judge_scanned(&found, scans, &claims);
-        self.store.find_endings(found.iter().filter(|it| !scanned.contains_key(&it.id)))?;
+        self.gathered = LoadBatch::with_capacity(counts.sum::<usize>().min(GATHERED_MAX));
+        let mut scanned = self.classify_scanned(&found, scans, &claims);
+        self.store.load_purges(found.iter().filter(|it| !scanned.contains_key(&it.id)))?;
         let sealed = found.iter().filter(|found| !scanned.contains_key(&found.id));
-        let mut contents = ReadAhead::new(sealed.map(contents_stretch));
+        let mut contents = ReadAhead::new(sealed.map(contents_range));
         for (done, found) in (1..).zip(&found) {
             if let Some(entries) = scanned.remove(&found.id) {
                 entries.into_iter().for_each(|it| self.gather(found, it.into_iter()));
             } else {
                 let bytes = contents.next(&mut self.store.log.disk).map_err(OpenFailure::Begin)?;
-                self.take_sealed(found, bytes.as_deref())?;
-                bytes.into_iter().for_each(|bytes| contents.give_back(bytes));
+                self.load_sealed(found, bytes.as_deref())?;
+                bytes.into_iter().for_each(|bytes| contents.recycle(bytes));
             }
-            self.tell_progress(done);
+            self.log_progress(done);
         }
         self.merge_gathered();
         self.finish();
         Ok(self.recovered)
     }
 
-    fn tell_progress(&self, done: usize) {
+    fn log_progress(&self, done: usize) {
         let count = self.recovered.segment_count;
         if count >= PROGRESS_FROM && (done * 10 / count) != ((done - 1) * 10 / count) {
             tracing::info!(
@@ -346,7 +346,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let sealed_before = scans.values().map(|scan| scan.sealed_before).max();
         let sealed_before = sealed_before.unwrap_or_default();
         for found in found.iter().filter(|it| it.trailer.is_some() && it.id >= sealed_before) {
-            let (file, offset, len) = contents_stretch(found);
+            let (file, offset, len) = contents_range(found);
             let bytes = read(&mut self.store.log.disk, file, offset, len)?;
             if read_contents(found.id, &bytes).is_none() {
                 scans.insert(found.id, self.scan_whole(found)?);
@@ -373,7 +373,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
     }
 
     /// Loads a sealed segment from its table of contents, or scans it if that is corrupt.
-    fn take_sealed(
+    fn load_sealed(
         &mut self,
         found: &SurveyedSegment,
         contents: Option<&[u8]>,
@@ -451,24 +451,24 @@ impl<'a, D: Disk> Recovery<'a, D> {
     }
 
     /// Classifies the scanned segments. Returns the valid entries of each, `None` if no commits.
-    fn judge_scanned(
+    fn classify_scanned(
         &mut self,
         found: &[SurveyedSegment],
         mut scans: BTreeMap<SegmentId, Scan>,
         claims: &BTreeMap<SegmentId, u32>,
     ) -> BTreeMap<SegmentId, Option<Vec<Entry>>> {
         let mut is_cut = false;
-        let mut judged = BTreeMap::new();
+        let mut classified = BTreeMap::new();
         for found in found {
             let Some(scan) = scans.remove(&found.id) else { continue };
-            let entries = self.take_scanned(found, scan, claims, &mut is_cut);
-            entries.iter().flatten().for_each(|entry| self.store.endings.take(entry));
-            judged.insert(found.id, entries);
+            let entries = self.load_scanned(found, scan, claims, &mut is_cut);
+            entries.iter().flatten().for_each(|entry| self.store.purges.take(entry));
+            classified.insert(found.id, entries);
         }
-        judged
+        classified
     }
 
-    fn take_scanned(
+    fn load_scanned(
         &mut self,
         found: &SurveyedSegment,
         scan: Scan,
@@ -484,7 +484,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             return None;
         }
         self.recovered.scanned_count += 1;
-        let entries = self.judge(found, scan, claims, is_cut);
+        let entries = self.classify(found, scan, claims, is_cut);
         let is_damaged = self.store.log.file(found.file).state == State::Damaged;
         if !is_damaged {
             self.store.log.close_recovered(found.file, &entries);
@@ -497,8 +497,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let mut count = 0;
         for entry in entries {
             count += 1;
-            if let Some((ident, known)) = self.judge_entry(found.file, found.id, &entry) {
-                self.gathered.add(ident, &known);
+            if let Some((key_id, known)) = self.replay_entry(found.file, found.id, &entry) {
+                self.gathered.add(key_id, &known);
             }
         }
         if self.gathered.len() >= GATHERED_MAX {
@@ -529,7 +529,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
     }
 
     /// Distinguishes torn writes from corruption, and returns the valid entries.
-    fn judge(
+    fn classify(
         &mut self,
         found: &SurveyedSegment,
         scan: Scan,
@@ -582,14 +582,14 @@ impl<'a, D: Disk> Recovery<'a, D> {
     }
 
     /// Applies an entry's side effects, and returns its record if it may be its key's newest.
-    // Inlined for the same reason as `Gathered::add`.
+    // Inlined for the same reason as `LoadBatch::add`.
     #[inline(always)]
-    fn judge_entry(
+    fn replay_entry(
         &mut self,
         file: FileId,
         id: SegmentId,
         entry: &Entry,
-    ) -> Option<(Ident, Indexed)> {
+    ) -> Option<(KeyId, Indexed)> {
         if entry.kind == Kind::Promise {
             // A promise above the cut also counts, because a higher promise is harmless.
             self.store.log.promised = self.store.log.promised.max(entry.version);
@@ -601,7 +601,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 return None;
             }
             store.log.version_max = store.log.version_max.max(entry.version);
-            if entry.kind.has_key() && store.endings.cover(entry.token, (id, entry.offset)) {
+            if entry.kind.has_key() && store.purges.cover(entry.token, (id, entry.offset)) {
                 return None;
             }
         }
@@ -620,15 +620,15 @@ impl<'a, D: Disk> Recovery<'a, D> {
             return None;
         }
         let position = store.range.position(entry.token);
-        let ident = Ident { position, fingerprint: entry.fingerprint };
+        let key_id = KeyId { position, fingerprint: entry.fingerprint };
         let known = Indexed {
-            place: Place { file, offset: entry.offset },
+            location: Location { file, offset: entry.offset },
             version: entry.version,
             expires_at: entry.expires_at,
             payload_bytes: entry.payload_bytes,
             is_tombstone: matches!(entry.kind, Kind::Tombstone | Kind::Ended),
         };
-        Some((ident, known))
+        Some((key_id, known))
     }
 
     /// Merges the batched records into the index, keeping the newest record of each key.
@@ -636,8 +636,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let store = &mut *self.store;
         let mut index = std::mem::replace(&mut store.index, Index::without_parts());
         index.merge(&mut self.gathered, &mut |merged| match merged {
-            Merged::Added(known) => store.adopt(known),
-            Merged::Outdated(known) => store.forsake(known),
+            MergeEvent::Added(known) => store.mark_live(known),
+            MergeEvent::Outdated(known) => store.mark_dead(known),
         });
         store.index = index;
         assert_eq!(self.gathered.len(), 0, "the merge drains the batch");
@@ -654,16 +654,16 @@ impl<'a, D: Disk> Recovery<'a, D> {
         }
         if store.tombstones == Tombstones::Drop {
             let mut tombstones = Vec::new();
-            store.index.walk(0, u64::MAX, usize::MAX, &mut |ident, known| {
+            store.index.walk(0, u64::MAX, usize::MAX, &mut |key_id, known| {
                 if known.is_tombstone {
-                    tombstones.push((ident, known));
+                    tombstones.push((key_id, known));
                 }
             });
-            for (ident, known) in tombstones {
-                store.index.remove(ident);
-                store.forsake(&known);
+            for (key_id, known) in tombstones {
+                store.index.remove(key_id);
+                store.mark_dead(&known);
                 let bytes = record_bytes(known.payload_bytes as usize) as u64;
-                let file = store.log.file_mut(known.place.file);
+                let file = store.log.file_mut(known.location.file);
                 file.tombstone_bytes += bytes;
                 if known.expires_at.is_some() {
                     // An expired record has no origin, so use the segment that holds it.
@@ -681,7 +681,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
 }
 
 /// Returns the byte range of a sealed segment's table of contents.
-pub(super) fn contents_stretch(found: &SurveyedSegment) -> Stretch {
+pub(super) fn contents_range(found: &SurveyedSegment) -> ByteRange {
     let trailer = found.trailer.as_ref().expect("the segment is sealed");
     let len = contents_bytes(trailer.count as usize).min(found.bytes - DATA_START);
     (found.file, (found.bytes - len) as u64, len)

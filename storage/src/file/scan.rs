@@ -6,11 +6,11 @@
 
 use gridkv_cluster::{Token, TokenKey, Version};
 
-use super::forgotten::Forgotten;
 use super::format::{
     COMMIT_HEADER_BYTES, CommitHeader, DATA_START, Entry, GRANULE_BYTES, Kind, RECORD_HEADER_BYTES,
     Record, SegmentId, read_record,
 };
+use super::purge::Purge;
 use super::recover::fingerprint;
 use crate::disk::BLOCK_BYTES;
 
@@ -87,7 +87,7 @@ pub(super) fn scan(segment: SegmentId, bytes: &[u8], token_key: &TokenKey) -> Sc
     }
     let next_index = last_index.map_or(0, |last| last + 1);
     let tail = bytes.get(scan.end..).unwrap_or_default();
-    scan.has_damaged_tail = CommitHeader::was(segment, next_index, tail);
+    scan.has_damaged_tail = CommitHeader::is_corrupt_header(segment, next_index, tail);
     for hole in &mut scan.holes {
         hole.is_followed = hole.commit_at < last_commit_at || hole.bytes == 0;
     }
@@ -143,7 +143,7 @@ fn scan_commit(
 pub(super) fn entry_of(record: &Record<'_>, offset: usize, token_key: &TokenKey) -> Entry {
     let mutation = &record.mutation;
     let (token, fingerprint) = match record.header.kind {
-        Kind::Forgotten => Forgotten::read_key(mutation.key).unwrap_or((Token::MAX, 0)),
+        Kind::Purge => Purge::read_key(mutation.key).unwrap_or((Token::MAX, 0)),
         kind if kind.has_key() => {
             (token_key.token(mutation.key), fingerprint(token_key, mutation.key))
         }

@@ -26,17 +26,17 @@ use std::time::Duration;
 use gridkv_cluster::{Instant, mutation};
 
 use super::format::{COMMIT_HEADER_BYTES, CommitHeader, DATA_START, SegmentId, read_record};
-use super::index::{Ident, Indexed};
+use super::index::{Indexed, KeyId};
 use super::log::{File, State};
 use super::reads::{Purpose, Wanted};
-use super::{FileStorage, WALK_LOADS_MAX};
+use super::{FileStorage, SCAN_LOADS_MAX};
 use crate::backend::{Records as _, Ticket};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, OpId};
 
 /// Bytes per read, unless a single commit is longer.
 const CHUNK_BYTES: usize = 128 << 10;
 /// When it has nothing to read, the scrub checks again this many times per interval.
-const LOOKS_PER_INTERVAL: u32 = 64;
+const IDLE_CHECKS_PER_INTERVAL: u32 = 64;
 
 pub(super) struct Scrub {
     /// Duration of one pass over all data. Zero disables the scrub.
@@ -100,7 +100,7 @@ impl Scrub {
     }
 
     /// Records that the reads of a ticket have completed.
-    pub(super) fn end_look(&mut self, ticket: Ticket) {
+    pub(super) fn on_records_checked(&mut self, ticket: Ticket) {
         self.reading.take_if(|it| *it == Reading::Records(ticket));
     }
 
@@ -128,8 +128,8 @@ impl<D: Disk> FileStorage<D> {
             self.log.files[file.0 as usize].filter(|it| it.id == id && is_worth_reading(it));
         let Some(found) = found else { return };
         match (found.state, next) {
-            (State::Damaged, Next::Commits { .. }) => self.look_at_records(file, id, 0),
-            (_, Next::Records { from }) => self.look_at_records(file, id, from),
+            (State::Damaged, Next::Commits { .. }) => self.check_records(file, id, 0),
+            (_, Next::Records { from }) => self.check_records(file, id, from),
             (_, Next::Commits { offset, bytes }) => {
                 let left = self.log.written_end(file).saturating_sub(offset);
                 if left > 0 {
@@ -147,7 +147,7 @@ impl<D: Disk> FileStorage<D> {
 
     /// Schedules the next check when nothing is available to read.
     fn scrub_later(&mut self) {
-        self.scrub.next_at = self.log.now() + self.scrub.interval / LOOKS_PER_INTERVAL;
+        self.scrub.next_at = self.log.now() + self.scrub.interval / IDLE_CHECKS_PER_INTERVAL;
     }
 
     /// Selects the next file to scrub, wrapping around at the end.
@@ -185,7 +185,7 @@ impl<D: Disk> FileStorage<D> {
             Verdict::Longer(_) | Verdict::Bad => {
                 // A file that is still being written keeps its state.
                 if self.log.file(file).state == State::Sealed {
-                    self.leave_alone(file, offset, "a commit is damaged");
+                    self.quarantine(file, offset, "a commit is damaged");
                 }
                 Next::Records { from: 0 }
             }
@@ -202,26 +202,27 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Reads the next batch of indexed records in a corrupt file, to find out which are lost.
-    fn look_at_records(&mut self, file: FileId, id: SegmentId, from: u64) {
+    fn check_records(&mut self, file: FileId, id: SegmentId, from: u64) {
         let mut found = Vec::new();
-        let next = self.index.walk(from, u64::MAX, WALK_LOADS_MAX, &mut |ident, known| {
-            if known.place.file == file {
-                found.push(Wanted { ident, known, needs_value: true });
+        let next = self.index.walk(from, u64::MAX, SCAN_LOADS_MAX, &mut |key_id, known| {
+            if known.location.file == file {
+                found.push(Wanted { key_id, known, needs_value: true });
             }
         });
         self.scrub.work = next.map(|from| Work { file, id, next: Next::Records { from } });
         if !found.is_empty() {
-            let ticket = self.start_loading(found, Purpose::Look);
+            let ticket = self.start_loading(found, Purpose::Scrub);
             let is_reading = self.reads.is_pending(ticket);
             self.scrub.reading = is_reading.then_some(Reading::Records(ticket));
         }
     }
 
     /// Rewrites a record that is corrupt on disk, if the cache holds it.
-    pub(super) fn mend_from_cache(&mut self, ident: Ident, known: &Indexed) {
-        let token = self.range.token_at(ident.position);
+    pub(super) fn repair_from_cache(&mut self, key_id: KeyId, known: &Indexed) {
+        let token = self.range.token_at(key_id.position);
         let key = token.and_then(|token| Some((token, self.cache.key_of_token(token)?.to_vec())));
-        let Some((token, key)) = key.filter(|(token, key)| self.ident(*token, key) == ident) else {
+        let Some((token, key)) = key.filter(|(token, key)| self.key_id(*token, key) == key_id)
+        else {
             return;
         };
         let record = self.cache.kept(token, &key).filter(|it| it.version == known.version);

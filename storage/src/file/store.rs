@@ -7,11 +7,11 @@ use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
 
 use super::format::{Kind, contents_bytes, record_bytes, record_bytes_max};
-use super::index::{Ident, Indexed};
+use super::index::{Indexed, KeyId};
 use super::log::{Append, Priority, Refusal, State};
 use super::reads::{Purpose, Wanted};
-use super::walks::Content;
-use super::{Counters, FileStorage, WALK_LOADS_MAX, is_past};
+use super::scan_reads::Content;
+use super::{Counters, FileStorage, SCAN_LOADS_MAX, is_past};
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats, Lookup,
     Observer, ReadError, Records, Replicable, Reporting, Reserve, Stats, Step, Ticket, Tombstones,
@@ -60,30 +60,31 @@ impl<D: Disk> FileStorage<D> {
     ) -> Result<Applied, Error> {
         self.now = now;
         self.check_size(mutation)?;
-        let ident = self.ident(token, mutation.key);
-        let mut known = self.index.find(ident);
+        let key_id = self.key_id(token, mutation.key);
+        let mut known = self.index.find(key_id);
         if self.tombstones == Tombstones::Drop
             && known.is_some_and(|known| is_past(known.expires_at, now))
         {
             self.cache.forget(token, mutation.key);
-            self.expire(ident);
-            known = self.index.find(ident);
+            self.expire(key_id);
+            known = self.index.find(key_id);
         }
         let newest = known.map_or(self.floor, |known| known.version);
         // A corrupt record is accepted again with the same version.
-        let is_lost = || known.is_some_and(|known| self.damaged_places.contains(&known.place));
+        let is_lost =
+            || known.is_some_and(|known| self.damaged_locations.contains(&known.location));
         if mutation.version < newest || (mutation.version == newest && !is_lost()) {
             return Ok(Applied::Superseded);
         }
         if known.is_none() && !self.may_exceed_limit(mutation, reserve) {
-            self.make_room(&[ident], now)?;
+            self.reserve_memory(&[key_id], now)?;
         }
         let priority = if reserve.is_some() { Priority::Repair } else { Priority::Ordinary };
-        let before = self.apply_won(ident, mutation, token, now, priority)?;
+        let before = self.apply_won(key_id, mutation, token, now, priority)?;
         if let Some(max_bytes) = self.memory_bytes_max
             && self.memory_bytes() > max_bytes
         {
-            self.give_way(0, now);
+            self.reclaim_memory(0, now);
         }
         let is_live = |it: Indexed| !it.is_tombstone && !is_past(it.expires_at, now);
         Ok(Applied::Won { replaced: before.is_some_and(is_live) })
@@ -94,12 +95,12 @@ impl<D: Disk> Records for FileStorage<D> {
     #[inline]
     fn get(&mut self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
         self.now = now;
-        if let Some(place) = self.cache.touch(token, key, now) {
+        if let Some(location) = self.cache.touch(token, key, now) {
             self.counters.hit_count += 1;
-            return Lookup::Found(self.cache.record_at(place));
+            return Lookup::Found(self.cache.record_at(location));
         }
-        let ident = self.ident(token, key);
-        let Some(known) = self.index.find(ident).filter(|known| !known.is_tombstone) else {
+        let key_id = self.key_id(token, key);
+        let Some(known) = self.index.find(key_id).filter(|known| !known.is_tombstone) else {
             self.counters.miss_count += 1;
             return Lookup::Absent;
         };
@@ -107,18 +108,18 @@ impl<D: Disk> Records for FileStorage<D> {
             self.counters.miss_count += 1;
             self.cache.forget(token, key);
             if self.tombstones == Tombstones::Drop {
-                self.expire(ident);
+                self.expire(key_id);
             }
             return Lookup::Absent;
         }
-        let found = self.in_memory(ident, key, &known);
+        let found = self.in_memory(key_id, key, &known);
         match found {
             Lookup::Found(_) => self.counters.hit_count += 1,
             Lookup::Absent => self.counters.miss_count += 1,
             // The lookup is counted when it is retried after the read.
             Lookup::OnDisk | Lookup::Unknown => {}
         }
-        self.in_memory(ident, key, &known)
+        self.in_memory(key_id, key, &known)
     }
 
     fn peek(&self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
@@ -126,15 +127,15 @@ impl<D: Disk> Records for FileStorage<D> {
         if let Lookup::Found(_) = cached {
             return cached;
         }
-        let ident = self.ident(token, key);
-        match self.find_live(ident, now) {
-            Some(known) => self.in_memory(ident, key, &known),
+        let key_id = self.key_id(token, key);
+        match self.find_live(key_id, now) {
+            Some(known) => self.in_memory(key_id, key, &known),
             None => Lookup::Absent,
         }
     }
 
     fn expiry_on_disk(&self, token: Token, key: &[u8]) -> Option<Option<WallTime>> {
-        self.index.find(self.ident(token, key)).map(|known| known.expires_at)
+        self.index.find(self.key_id(token, key)).map(|known| known.expires_at)
     }
 
     fn apply(
@@ -158,17 +159,17 @@ impl<D: Disk> Records for FileStorage<D> {
 
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
         let (mut bytes, mut new) = (0, Vec::new());
-        let mut priority = Priority::MakesRoom;
+        let mut priority = Priority::Deletion;
         for (token, mutation) in mutations {
             self.check_size(mutation)?;
             bytes += record_bytes(payload_bytes(mutation));
             if mutation.value.is_some() {
                 priority = Priority::Ordinary;
-                let ident = self.ident(*token, mutation.key);
-                new.extend(self.index.find(ident).is_none().then_some(ident));
+                let key_id = self.key_id(*token, mutation.key);
+                new.extend(self.index.find(key_id).is_none().then_some(key_id));
             }
         }
-        self.make_room(&new, now)?;
+        self.reserve_memory(&new, now)?;
         if !self.log.may_hold(bytes + contents_bytes(mutations.len())) {
             return Err(Error::TooLarge { key_bytes: 0, value_bytes: bytes });
         }
@@ -178,7 +179,7 @@ impl<D: Disk> Records for FileStorage<D> {
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
         let bound = self.memory_bytes_max.take();
-        self.log.set_joined(true);
+        self.log.set_in_batch(true);
         for (token, mutation) in mutations {
             let applied = self.apply(*token, mutation, now);
             assert!(
@@ -186,7 +187,7 @@ impl<D: Disk> Records for FileStorage<D> {
                 "an admitted write must be applied: {applied:?}"
             );
         }
-        self.log.set_joined(false);
+        self.log.set_in_batch(false);
         self.memory_bytes_max = bound;
     }
 
@@ -198,21 +199,21 @@ impl<D: Disk> Records for FileStorage<D> {
     fn load_all(&mut self, keys: &[(Token, &[u8])]) -> Ticket {
         let (mut wanted, mut bytes) = (Vec::new(), 0);
         for (token, key) in keys {
-            let ident = self.ident(*token, key);
-            let Some(known) = self.index.find(ident) else { continue };
+            let key_id = self.key_id(*token, key);
+            let Some(known) = self.index.find(key_id) else { continue };
             bytes += (known.payload_bytes as usize).max(BLOCK_BYTES);
             if bytes > LOADED_BYTES_MAX && !wanted.is_empty() {
                 break;
             }
-            wanted.push(Wanted { ident, known, needs_value: true });
+            wanted.push(Wanted { key_id, known, needs_value: true });
         }
-        self.start_loading(wanted, Purpose::Use)
+        self.start_loading(wanted, Purpose::Client)
     }
 
     fn load_now(&mut self, token: Token, key: &[u8]) -> Result<Ticket, ReadError> {
-        let ident = self.ident(token, key);
-        match self.index.find(ident) {
-            Some(known) => self.read_now(ident, &known),
+        let key_id = self.key_id(token, key);
+        match self.index.find(key_id) {
+            Some(known) => self.read_now(key_id, &known),
             None => Ok(self.reads.ticket()),
         }
     }
@@ -227,7 +228,7 @@ impl<D: Disk> Records for FileStorage<D> {
     }
 
     fn release(&mut self, ticket: Ticket) {
-        if !self.release_walk(ticket) {
+        if !self.release_scan(ticket) {
             self.release_loaded(ticket);
         }
     }
@@ -238,25 +239,26 @@ impl<D: Disk> Log for FileStorage<D> {
         self.log.set_now(now);
         self.reap();
         self.log.turn(now);
-        self.fade();
+        self.drop_durable_tombstones();
         self.compact();
         self.scrub();
-        self.go_on_walking();
+        self.advance_scans();
         self.cache.turn(now);
-        if self.is_giving_way {
-            self.give_way(0, self.now);
+        if self.is_reclaiming_memory {
+            self.reclaim_memory(0, self.now);
         }
-        if self.log.takes_more() {
-            self.reads.room_made();
+        if self.log.accepts_writes() {
+            self.reads.wake_space_waiters();
         }
     }
 
     fn turn_due_at(&self) -> Option<Instant> {
-        let has_room = self.reads.wants_room() && self.log.takes_more();
-        let room = (has_room || self.walks.is_selecting()).then(|| self.log.now());
+        let has_space = self.reads.has_space_waiters() && self.log.accepts_writes();
+        let space = (has_space || self.scan_reads.is_selecting()).then(|| self.log.now());
         let cache = self.cache.turn_due_at().map(|_| self.log.now());
-        let background = [self.compaction_due_at(), self.scrub.due_at(), self.way_due_at(), cache];
-        [self.log.due_at(), room].into_iter().chain(background).flatten().min()
+        let background =
+            [self.compaction_due_at(), self.scrub.due_at(), self.reclaim_due_at(), cache];
+        [self.log.due_at(), space].into_iter().chain(background).flatten().min()
     }
 
     fn appended(&self) -> LogPosition {
@@ -271,10 +273,10 @@ impl<D: Disk> Log for FileStorage<D> {
         if self.log.durable() == self.log.appended() {
             return None;
         }
-        let known = self.index.find(self.ident(token, key));
+        let known = self.index.find(self.key_id(token, key));
         known.map_or_else(
             || (self.dropped_at > self.log.durable()).then_some(self.dropped_at),
-            |known| self.log.unsettled(known.place),
+            |known| self.log.unsettled(known.location),
         )
     }
 
@@ -291,11 +293,11 @@ impl<D: Disk> Log for FileStorage<D> {
     }
 
     fn close(&mut self) {
-        self.walks.give_up();
+        self.scan_reads.cancel();
         self.quiesce();
         self.log.end();
         self.quiesce();
-        self.fade();
+        self.drop_durable_tombstones();
         self.write_checkpoint();
     }
 
@@ -323,7 +325,7 @@ impl<D: Disk> Log for FileStorage<D> {
             let is_begun = file.is_some_and(|it| {
                 // A file that is being released is not needed, and may vanish before it can be
                 // linked.
-                it.has_records() && !matches!(it.state, State::Active | State::Leaving)
+                it.has_records() && !matches!(it.state, State::Active | State::Releasing)
             });
             is_begun.then(|| FileId(u32::try_from(number).unwrap_or(u32::MAX)))
         });
@@ -358,7 +360,7 @@ impl<D: Disk> Log for FileStorage<D> {
             cache_bytes: self.cache.bytes(),
             buffer_bytes: self.log.buffer_bytes()
                 + self.compaction.buffer_bytes()
-                + self.walks.bytes() as u64,
+                + self.scan_reads.bytes() as u64,
             failed_count: u64::from(self.log.has_failed()),
             full_count: u64::from(self.log.is_full()),
         })
@@ -426,8 +428,8 @@ impl<D: Disk> Replicable for FileStorage<D> {
             return false;
         }
         // Records purged under the previous token key must stay purged.
-        while !self.endings.is_empty()
-            && let Err(refusal) = self.end_records(Token::MIN, Token::MAX)
+        while !self.purges.is_empty()
+            && let Err(refusal) = self.purge_records(Token::MIN, Token::MAX)
         {
             if refusal != Refusal::Busy {
                 return false;
@@ -456,17 +458,17 @@ impl<D: Disk> Keyspace for FileStorage<D> {
             return Step::Done(None);
         }
         let from = self.range.position(from.max(self.range.first()));
-        let budget = budget.min(WALK_LOADS_MAX);
+        let budget = budget.min(SCAN_LOADS_MAX);
         let mut found = Vec::new();
-        let next = self.index.walk(from, u64::MAX, budget, &mut |ident, known| {
+        let next = self.index.walk(from, u64::MAX, budget, &mut |key_id, known| {
             if self.shows_key(&known) {
-                found.push((ident, known));
+                found.push((key_id, known));
             }
         });
         let mut next = next.and_then(|position| self.range.token_at(position));
-        let missing = found.iter().position(|(ident, known)| !self.has_key(*ident, known));
+        let missing = found.iter().position(|(key_id, known)| !self.has_key(*key_id, known));
         if let Some(missing) = missing {
-            let position = |(ident, _): &(Ident, Indexed)| ident.position;
+            let position = |(key_id, _): &(KeyId, Indexed)| key_id.position;
             let cut = self.cut_before(Content::Keys, from, &found, missing, position);
             let Some((count, token)) = cut else {
                 return Step::Loading(self.fetch_keys(from, found[missing].0, budget));
@@ -474,9 +476,9 @@ impl<D: Disk> Keyspace for FileStorage<D> {
             found.truncate(count);
             next = Some(token);
         }
-        for (ident, known) in &found {
-            if let Some(token) = self.range.token_at(ident.position) {
-                self.with_key(*ident, known, |key| visit(self.entry(token, key, known)));
+        for (key_id, known) in &found {
+            if let Some(token) = self.range.token_at(key_id.position) {
+                self.with_key(*key_id, known, |key| visit(self.entry(token, key, known)));
             }
         }
         Step::Done(next)
@@ -487,8 +489,8 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         self.index.free_some(budget.div_ceil(SLOTS_PER_FREED_PART));
         self.cache.collect_expired(budget / 2, now);
         let (mut left, mut collected) = (budget, 0);
-        while let Some(ident) = self.index.next_due(&mut left, now) {
-            self.expire(ident);
+        while let Some(key_id) = self.index.next_due(&mut left, now) {
+            self.expire(key_id);
             collected += 1;
         }
         collected
@@ -498,30 +500,30 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         self.now = now;
         // A record loaded for one caller's sample is equally random for whichever caller comes
         // first.
-        let is_read = |ident: &Ident| {
-            self.find_live(*ident, now).is_some_and(|known| self.has_key(*ident, &known))
+        let is_read = |key_id: &KeyId| {
+            self.find_live(*key_id, now).is_some_and(|known| self.has_key(*key_id, &known))
         };
         let read = self.draws.iter().position(is_read);
         let read = read.and_then(|at| self.draws.remove(at));
-        let read = read.and_then(|ident| Some((ident, self.find_live(ident, now)?)));
-        let Some((ident, known)) = read.or_else(|| self.draw_live(now)) else {
+        let read = read.and_then(|key_id| Some((key_id, self.find_live(key_id, now)?)));
+        let Some((key_id, known)) = read.or_else(|| self.draw_live(now)) else {
             return Step::Done(None);
         };
-        if !self.has_key(ident, &known) {
+        if !self.has_key(key_id, &known) {
             self.draws.truncate(DRAWS_KEPT_MAX);
-            self.draws.push_front(ident);
-            let wanted = vec![Wanted { ident, known, needs_value: false }];
+            self.draws.push_front(key_id);
+            let wanted = vec![Wanted { key_id, known, needs_value: false }];
             return Step::Loading(self.start_loading(wanted, Purpose::Visit));
         }
-        let token = self.range.token_at(ident.position).unwrap_or(Token::MIN);
-        Step::Done(self.key_of(ident, &known).map(|key| self.entry(token, key, &known)))
+        let token = self.range.token_at(key_id.position).unwrap_or(Token::MIN);
+        Step::Done(self.key_of(key_id, &known).map(|key| self.entry(token, key, &known)))
     }
 
     fn idle_time(&self, token: Token, key: &[u8], now: WallTime) -> Option<Duration> {
         let cached = self.cache.idle_time(token, key, now);
         // A record that is not cached has not been accessed for a long time.
         let long = Duration::from_secs(u64::from(crate::table::STAMP_AGE_MAX));
-        cached.or_else(|| self.find_live(self.ident(token, key), now).map(|_| long))
+        cached.or_else(|| self.find_live(self.key_id(token, key), now).map(|_| long))
     }
 
     fn frequency(&self, token: Token) -> Option<u8> {
@@ -529,7 +531,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
     }
 
     fn record_bytes(&self, token: Token, key: &[u8], now: WallTime) -> Option<u64> {
-        let known = self.find_live(self.ident(token, key), now)?;
+        let known = self.find_live(self.key_id(token, key), now)?;
         let cached = self.cache.record_bytes(token, key, now).unwrap_or(0);
         // Report the larger size rather than the sum, because both hold the same record.
         Some(cached.max(record_bytes(known.payload_bytes as usize) as u64))
@@ -543,13 +545,13 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         }
         let is_newest = version >= self.log.version_max;
         let mutation = Mutation::new(b"", None, version);
-        let place = self.append(&Append {
+        let location = self.append(&Append {
             kind: Kind::Clear,
             origin: None,
             mutation: &mutation,
             token: Token::MIN,
             fingerprint: 0,
-            priority: Priority::MakesRoom,
+            priority: Priority::Deletion,
         })?;
         self.floor = self.floor.max(version);
         self.cleared = self.cleared.max(version);
@@ -557,8 +559,8 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         self.dropped_at = self.log.appended();
         self.cache.forget_all();
         let left = self.index.clear(version);
-        self.is_giving_way = true;
-        let cleared = self.log.file(place.file).id;
+        self.is_reclaiming_memory = true;
+        let cleared = self.log.file(location.file).id;
         for file in self.log.files.iter_mut().flatten() {
             file.live_bytes = 0;
             if file.id < cleared && is_newest {
@@ -602,6 +604,6 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         self.memory_bytes_max = memory_bytes_max;
         let half = memory_bytes_max.map_or(u64::MAX, |bytes| bytes / 2);
         self.cache.set_memory_limit(Some(self.cache_bytes_max.min(half)), Eviction::Lfu);
-        self.is_giving_way = true;
+        self.is_reclaiming_memory = true;
     }
 }

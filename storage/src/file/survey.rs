@@ -46,7 +46,7 @@ pub(super) struct Survey {
 /// The state of a file's header.
 enum Head {
     /// Both copies are the same.
-    Whole(SegmentHeader),
+    Intact(SegmentHeader),
     /// One copy is corrupt.
     Patched(SegmentHeader),
     /// One copy is blank: either a crash interrupted the first header write of a new file, or the
@@ -68,7 +68,7 @@ impl Head {
         }
         match copies {
             [FirstBlock::Header(one), FirstBlock::Header(other)] if one == other => {
-                Self::Whole(one)
+                Self::Intact(one)
             }
             // The torn write either freed the file or started a segment in a free file. In both
             // cases the file holds no needed records.
@@ -101,7 +101,7 @@ pub(super) fn survey<D: Disk>(disk: &mut D, segment_bytes: usize) -> Result<Surv
         survey.take(disk, file, bytes, segment_bytes)?;
     }
     survey.found.sort_unstable_by_key(|found| (found.id, found.file));
-    survey.set_copies_aside(disk);
+    survey.exclude_duplicates(disk);
     Ok(survey)
 }
 
@@ -126,12 +126,12 @@ impl Survey {
         let (state, header) = match head {
             Head::Unknown(format) => return Err(OpenFailure::UnknownFormat { file: name, format }),
             // The creation of the file was interrupted.
-            Head::Blank if !is_size => (State::Leaving, None),
+            Head::Blank if !is_size => (State::Releasing, None),
             Head::Blank => (State::Free, None),
             Head::Torn(headers) => {
                 headers.iter().for_each(|header| self.raise(header));
                 self.half_free.push(file);
-                (State::Leaving, None)
+                (State::Releasing, None)
             }
             Head::Damaged => {
                 self.damages.push(header_damage(name.clone(), None, DATA_START));
@@ -141,7 +141,7 @@ impl Survey {
                 self.damages.push(header_damage(name.clone(), header.segment, BLOCK_BYTES));
                 (State::Free, Some(header))
             }
-            Head::Whole(header) | Head::Half(header) => (State::Free, Some(header)),
+            Head::Intact(header) | Head::Half(header) => (State::Free, Some(header)),
         };
         self.files[file.0 as usize] = Some(File::new(state, SegmentId(0), size));
         let Some(header) = header else { return Ok(()) };
@@ -175,7 +175,7 @@ impl Survey {
 
     /// Keeps the first of several files with the same segment number. The others can only be manual
     /// copies, and are reported as damage.
-    fn set_copies_aside<D: Disk>(&mut self, disk: &D) {
+    fn exclude_duplicates<D: Disk>(&mut self, disk: &D) {
         let mut last = None;
         self.found.retain(|found| {
             let is_first = last != Some(found.id);

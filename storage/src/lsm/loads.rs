@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, VecDeque};
 use gridkv_cluster::Token;
 use smallvec::SmallVec;
 
-use super::threads::Done;
+use super::threads::Completion;
 use crate::backend::{ReadError, Ticket};
 
 /// A key with its token.
@@ -35,10 +35,10 @@ pub(super) struct Loads {
     /// The tickets waiting for each key that is being read.
     reading: BTreeMap<Name, SmallVec<[Ticket; 1]>>,
     /// Number of outstanding requests to the reader threads.
-    asked_count: usize,
+    request_count: usize,
     ready: VecDeque<(Ticket, Result<(), ReadError>)>,
     /// Tickets of writes that are waiting for free memory.
-    room: Vec<Ticket>,
+    space: Vec<Ticket>,
 }
 
 impl Loads {
@@ -67,7 +67,7 @@ impl Loads {
             }
             tickets.push(ticket);
         }
-        self.asked_count += new.len();
+        self.request_count += new.len();
         (ticket, new)
     }
 
@@ -75,7 +75,7 @@ impl Loads {
     pub(super) fn wait_for_blocks(&mut self, from: Token) -> Ticket {
         let ticket = self.ticket();
         self.held.get_mut(&ticket).expect("the ticket is open").blocks = Some((from, false));
-        self.asked_count += 1;
+        self.request_count += 1;
         ticket
     }
 
@@ -87,9 +87,9 @@ impl Loads {
     }
 
     /// Creates a ticket that becomes ready when the tree has absorbed pending writes.
-    pub(super) fn wait_for_room(&mut self) -> Ticket {
+    pub(super) fn wait_for_space(&mut self) -> Ticket {
         let ticket = self.ticket();
-        self.room.push(ticket);
+        self.space.push(ticket);
         ticket
     }
 
@@ -107,8 +107,8 @@ impl Loads {
         ticket
     }
 
-    pub(super) fn room_made(&mut self) {
-        self.ready.extend(self.room.drain(..).map(|ticket| (ticket, Ok(()))));
+    pub(super) fn wake_space_waiters(&mut self) {
+        self.ready.extend(self.space.drain(..).map(|ticket| (ticket, Ok(()))));
     }
 
     /// Returns true if the blocks starting at `from` were fetched for a ticket that is still held.
@@ -147,7 +147,7 @@ impl Loads {
         }
     }
 
-    /// Creates a ticket for a listing that is requested later. See [`Loads::note_asked`].
+    /// Creates a ticket for a listing that is requested later. See [`Loads::count_request`].
     pub(super) fn wait_for_listing(&mut self) -> Ticket {
         self.ticket()
     }
@@ -169,18 +169,21 @@ impl Loads {
     }
 
     /// Counts a reader request that is not already counted by a ticket.
-    pub(super) fn note_asked(&mut self) {
-        self.asked_count += 1;
+    pub(super) fn count_request(&mut self) {
+        self.request_count += 1;
     }
 
     /// Returns true if the reader threads have outstanding requests from this store.
     pub(super) fn is_reading(&self) -> bool {
-        self.asked_count > 0
+        self.request_count > 0
     }
 
     /// Counts a reply from a reader thread.
-    pub(super) fn note(&mut self, done: &Done) {
-        let is_read = matches!(done, Done::Read { .. } | Done::Cached { .. } | Done::Listed { .. });
-        self.asked_count -= usize::from(is_read);
+    pub(super) fn note(&mut self, done: &Completion) {
+        let is_read = matches!(
+            done,
+            Completion::Read { .. } | Completion::Cached { .. } | Completion::Listed { .. }
+        );
+        self.request_count -= usize::from(is_read);
     }
 }

@@ -10,7 +10,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `record` | the encoding of keys and values in the trees |
-//! | `fresh` | records that must stay in memory |
+//! | `resident` | records that must stay in memory |
 //! | `loads` | tickets and the operations that they wait for |
 //! | `names` | scans in key order |
 //! | `scan` | scans in token order |
@@ -34,10 +34,10 @@
 //! steps that purge or reclaim records cannot wait. They read synchronously on the core and
 //! prefetch the next blocks.
 
-mod fresh;
 mod loads;
 mod names;
 mod record;
+mod resident;
 mod scan;
 mod store;
 mod threads;
@@ -54,18 +54,18 @@ use std::{fs, io};
 use fastrand::Rng;
 use gridkv_cluster::{Mutation, ShardRange, Token, TokenKey, Version, WallTime};
 
-use self::fresh::Fresh;
 use self::loads::Loads;
 use self::names::Listings;
 use self::record::{RecordMeta, StoreState, Stored, expiry_key, tree_key};
+use self::resident::Resident;
 use self::scan::ScannedRecord;
-use self::threads::{Answers, Done, Job, Readers, Sync, Trees, Writer};
+use self::threads::{Completion, Job, Readers, ReplySender, Sync, Trees, Writer};
 use crate::backend::{
     DiskOptions, Durability, Error, Eviction, Keyspace as _, LogPosition, Observer, Options,
     ReadError, RemovalCause, Storage, StoreEvent, Tombstones,
 };
 use crate::directory::LSM_DIRECTORY;
-use crate::disk::Bell;
+use crate::disk::Wakeup;
 use crate::memory::MemoryStorage;
 use crate::registry::{Backend, OpenError, Retention};
 use crate::table::item::{KEY_LEN_MAX, VALUE_LEN_MAX};
@@ -74,16 +74,16 @@ use crate::table::item::{KEY_LEN_MAX, VALUE_LEN_MAX};
 /// caches tree blocks.
 const RECORDS_SHARE: u64 = 4;
 /// Maximum bytes of writes waiting for the tree, unless the memory limit implies less.
-const FRESH_BYTES_MAX: u64 = 32 << 20;
+const RESIDENT_BYTES_MAX: u64 = 32 << 20;
 
 /// A store that keeps its records in LSM trees on disk.
 pub(crate) struct LsmStorage {
     trees: Trees,
     writer: Writer,
     readers: Readers,
-    answers: Answers,
-    done: mpsc::Receiver<Done>,
-    bell: Option<Bell>,
+    replies: ReplySender,
+    done: mpsc::Receiver<Completion>,
+    bell: Option<Wakeup>,
     directory: PathBuf,
     range: ShardRange,
     token_key: TokenKey,
@@ -91,7 +91,7 @@ pub(crate) struct LsmStorage {
     durability: Durability,
     cache_bytes_max: u64,
     memory_bytes_max: Option<u64>,
-    fresh: Fresh,
+    resident: Resident,
     /// Recently used records that are also in the trees.
     cache: MemoryStorage,
     loads: Loads,
@@ -111,7 +111,7 @@ pub(crate) struct LsmStorage {
     is_writing: bool,
     must_sync: bool,
     /// Free disk space at the last check, in bytes.
-    room_bytes: u64,
+    free_bytes: u64,
     has_failed: bool,
     /// The key in `expiries` at which the expiry sweep resumes. Earlier entries have been
     /// reclaimed.
@@ -132,7 +132,7 @@ pub(crate) struct LsmStorage {
 #[derive(Clone, Copy, Debug)]
 struct Draw {
     from: Token,
-    looked_at: u64,
+    examined: u64,
 }
 
 /// Writes for the next batch.
@@ -184,14 +184,15 @@ pub(crate) fn backend() -> Backend {
 }
 
 /// Returns true if another backend has written to a shard's directory.
-fn is_others(directory: &Path) -> io::Result<bool> {
+fn is_foreign(directory: &Path) -> io::Result<bool> {
     let mut entries = fs::read_dir(directory)?;
-    entries.try_fold(false, |is_others, entry| Ok(is_others || entry?.file_name() != LSM_DIRECTORY))
+    entries
+        .try_fold(false, |is_foreign, entry| Ok(is_foreign || entry?.file_name() != LSM_DIRECTORY))
 }
 
 impl LsmStorage {
     fn open(options: &Options, disk: &DiskOptions, readers: Readers) -> fjall::Result<Self> {
-        if is_others(&disk.directory)? {
+        if is_foreign(&disk.directory)? {
             return Err(io::Error::other("its records were written by another backend").into());
         }
         let directory = disk.directory.join(LSM_DIRECTORY);
@@ -204,15 +205,15 @@ impl LsmStorage {
         let (done, received) = mpsc::channel();
         // If no wakeup channel can be created, the core polls for completions in its next
         // iteration.
-        let (bell, rope) = Bell::new(&disk.io).ok().unzip();
-        let answers = Answers { done, rope };
+        let (bell, wakeup_sender) = Wakeup::new(&disk.io).ok().unzip();
+        let replies = ReplySender { done, wakeup_sender };
         let mut store = Self {
-            writer: Writer::start(trees.clone(), answers.clone())?,
+            writer: Writer::start(trees.clone(), replies.clone())?,
             pending: Pending::new(&trees),
-            room_bytes: trees.room_bytes(),
+            free_bytes: trees.free_bytes(),
             trees,
             readers,
-            answers,
+            replies,
             done: received,
             bell,
             directory,
@@ -222,7 +223,7 @@ impl LsmStorage {
             durability: disk.durability,
             cache_bytes_max: record_bytes,
             memory_bytes_max: None,
-            fresh: Fresh::default(),
+            resident: Resident::default(),
             cache: MemoryStorage::new(&Options {
                 memory_bytes_max: Some(record_bytes),
                 eviction: Eviction::Lfu,
@@ -258,7 +259,7 @@ impl LsmStorage {
     /// Returns the metadata of a key's record from memory: `None` if only the trees know, and
     /// `Some(None)` if the key has no record.
     fn known(&self, token: Token, key: &[u8]) -> Option<Option<RecordMeta>> {
-        if let Some(entry) = self.fresh.find(token, key) {
+        if let Some(entry) = self.resident.find(token, key) {
             return Some(entry.stored.as_ref().map(|stored| stored.known(key.len())));
         }
         let record = self.cache.kept(token, key)?;
@@ -293,7 +294,7 @@ impl LsmStorage {
         }
         if let Some(before) = before {
             self.state.totals.subtract(&before);
-            if before.is_apart() && !known.is_some_and(|known| known.is_apart()) {
+            if before.is_separated() && !known.is_some_and(|known| known.is_separated()) {
                 batch.remove(values, &tree_key[..]);
             }
             if let Some(at) = before.expires_at.filter(|_| before.is_value()) {
@@ -322,7 +323,7 @@ impl LsmStorage {
         }
         self.cache.forget(token, key);
         let position = self.append();
-        self.fresh.write(token, key, stored, position);
+        self.resident.write(token, key, stored, position);
     }
 
     /// Counts a write in the next batch and returns its position.
@@ -376,18 +377,19 @@ impl LsmStorage {
     }
 
     /// Checks that a write can be accepted. It requires `free_bytes_min` bytes of free disk space.
-    fn check_room(&mut self, free_bytes_min: u64) -> Result<(), Error> {
+    fn check_space(&mut self, free_bytes_min: u64) -> Result<(), Error> {
         if self.has_failed {
             return Err(Error::LogFailed);
         }
-        if self.room_bytes < free_bytes_min {
+        if self.free_bytes < free_bytes_min {
             // A sync makes the writer recheck the free space.
             self.must_sync = true;
             return Err(Error::DiskFull);
         }
-        let limit = self.memory_bytes_max.map_or(FRESH_BYTES_MAX, |it| it / 4).min(FRESH_BYTES_MAX);
-        if self.fresh.bytes() > limit && self.fresh.has_written() {
-            return Err(Error::Busy(self.loads.wait_for_room()));
+        let limit =
+            self.memory_bytes_max.map_or(RESIDENT_BYTES_MAX, |it| it / 4).min(RESIDENT_BYTES_MAX);
+        if self.resident.bytes() > limit && self.resident.has_written() {
+            return Err(Error::Busy(self.loads.wait_for_space()));
         }
         Ok(())
     }
@@ -413,7 +415,7 @@ impl LsmStorage {
             _ if self.must_sync => Sync::Now,
             Durability::Commit => Sync::Now,
             Durability::Interval(time) => Sync::Within(time),
-            Durability::None => Sync::Whenever,
+            Durability::None => Sync::Deferred,
         };
         self.must_sync = false;
         self.is_writing = true;
@@ -437,11 +439,11 @@ impl LsmStorage {
         }
     }
 
-    fn on_done(&mut self, done: Done) {
+    fn on_done(&mut self, done: Completion) {
         self.loads.note(&done);
         match done {
-            Done::Written { through, is_durable, room_bytes, is_job, nanos } => {
-                self.room_bytes = room_bytes;
+            Completion::Written { through, is_durable, free_bytes, is_job, nanos } => {
+                self.free_bytes = free_bytes;
                 self.is_writing &= !is_job;
                 if is_durable {
                     self.counters.sync_count += 1;
@@ -450,23 +452,23 @@ impl LsmStorage {
                 }
                 self.on_written(through, is_durable);
             }
-            Done::Read { token, key, result } => self.on_read(token, &key, result),
-            Done::Cached { ticket, result } => {
+            Completion::Read { token, key, result } => self.on_read(token, &key, result),
+            Completion::Cached { ticket, result } => {
                 let result = result.map_err(|error| self.read_error(&error));
                 if let Some(ticket) = ticket {
                     self.loads.on_cached(ticket, result);
                 }
             }
-            Done::Listed { ticket, result } => {
+            Completion::Listed { ticket, result } => {
                 let result = result.map_err(|error| self.read_error(&error));
                 let result = result.map(|listing| self.listings.end(ticket, listing));
                 self.loads.on_listed(ticket, result);
             }
-            Done::Failed(error) => {
+            Completion::Failed(error) => {
                 tracing::error!(directory = %self.directory.display(), %error, "an LSM write failed; the shard is now read-only");
                 self.has_failed = true;
                 self.is_writing = false;
-                self.loads.room_made();
+                self.loads.wake_space_waiters();
                 self.send_listings();
             }
         }
@@ -482,12 +484,12 @@ impl LsmStorage {
             self.expiries_from = expiry.min(std::mem::take(&mut self.expiries_from));
         }
         let (loads, cache, now) = (&self.loads, &mut self.cache, self.now);
-        self.fresh.settle(
+        self.resident.settle(
             through,
             |token, key| loads.is_read(token, key),
             |token, entry| keep(cache, token, &entry, now),
         );
-        self.loads.room_made();
+        self.loads.wake_space_waiters();
         self.send_listings();
     }
 
@@ -498,12 +500,12 @@ impl LsmStorage {
     }
 
     fn memory_bytes(&self) -> u64 {
-        self.fresh.bytes() + self.cache.bytes()
+        self.resident.bytes() + self.cache.bytes()
     }
 }
 
 /// Caches a record that is no longer resident.
-fn keep(cache: &mut MemoryStorage, token: Token, entry: &fresh::Entry, now: WallTime) {
+fn keep(cache: &mut MemoryStorage, token: Token, entry: &resident::Entry, now: WallTime) {
     let mutation = entry.stored.as_ref().and_then(|stored| stored.mutation(&entry.key));
     if let Some(mutation) = mutation.filter(|mutation| mutation.value.is_some()) {
         cache.keep(token, &mutation, now);

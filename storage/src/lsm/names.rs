@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use gridkv_cluster::{TokenKey, Version, WallTime};
 
 use super::record::{self, RecordMeta, tree_key};
-use super::threads::{Trees, Want, damaged};
+use super::threads::{ReadRequest, Trees, damaged};
 use super::{LsmStorage, scan};
 use crate::backend::{KeyRange, LogPosition, Step, Ticket};
 
@@ -65,8 +65,8 @@ impl Listings {
     /// Returns the newest result for a range. An older result, made for another caller, may be
     /// missing later writes.
     fn find(&self, range: &KeyRange) -> Option<&Listing> {
-        let mut answers = self.by_ticket.values().rev().filter(|(asked, _)| asked == range);
-        answers.find_map(|(_, answer)| answer.as_ref())
+        let mut replies = self.by_ticket.values().rev().filter(|(asked, _)| asked == range);
+        replies.find_map(|(_, answer)| answer.as_ref())
     }
 }
 
@@ -119,10 +119,10 @@ impl LsmStorage {
     /// queries are sent and see whatever the trees have.
     pub(super) fn send_listings(&mut self) {
         let (written, has_failed) = (self.written, self.has_failed);
-        let can_ask = |(at, _, _): &mut (LogPosition, _, _)| has_failed || *at <= written;
-        for (_, ticket, query) in self.listings.waiting.extract_if(.., can_ask) {
-            self.loads.note_asked();
-            self.readers.send(Want::Names { query, ticket }, &self.trees, &self.answers);
+        let can_send = |(at, _, _): &mut (LogPosition, _, _)| has_failed || *at <= written;
+        for (_, ticket, query) in self.listings.waiting.extract_if(.., can_send) {
+            self.loads.count_request();
+            self.readers.send(ReadRequest::Names { query, ticket }, &self.trees, &self.replies);
         }
     }
 }
@@ -130,7 +130,7 @@ impl LsmStorage {
 impl Query {
     /// Lists the keys. Blocks the caller.
     pub(super) fn read(self, trees: &Trees) -> fjall::Result<Listing> {
-        let mut list = List::new(&self, trees);
+        let mut list = ListingBuilder::new(&self, trees);
         let KeyRange { first, end } = &self.range;
         if first.is_empty()
             && let Some(known) = self.look_up(trees, &[])?
@@ -139,8 +139,8 @@ impl Query {
         }
         // Very long keys with a common prefix are not ordered in the tree, so widen the range to
         // cover all of them.
-        let first = &first[..first.len().min(record::CROWDED_BYTES)];
-        let end = end.as_ref().and_then(|end| match end.get(..record::CROWDED_BYTES) {
+        let first = &first[..first.len().min(record::LONG_PREFIX_BYTES)];
+        let end = end.as_ref().and_then(|end| match end.get(..record::LONG_PREFIX_BYTES) {
             Some(begin) => KeyRange::of_prefix(begin.to_vec()).end,
             None => Some(end.clone()),
         });
@@ -148,24 +148,24 @@ impl Query {
             Some(end) => trees.names.range(first..&end[..]),
             None => trees.names.range(first..),
         };
-        let mut crowd = Crowd::default();
+        let mut group = PrefixGroup::default();
         for guard in names {
             let (name, named) = guard.into_inner()?;
             let (key, expires_at) = record::decode_named(&name, &named).map_err(|_| damaged())?;
             if !self.range.contains(&key) {
                 continue;
             }
-            let begin = name.get(..record::CROWDED_BYTES);
-            if begin != crowd.begin() && list.add_all(&mut crowd)? {
+            let begin = name.get(..record::LONG_PREFIX_BYTES);
+            if begin != group.begin() && list.add_all(&mut group)? {
                 return Ok(list.listing);
             }
             if begin.is_some() {
-                crowd.add(key, expires_at, self.count);
+                group.add(key, expires_at, self.count);
             } else if list.add(key, expires_at)? {
                 return Ok(list.listing);
             }
         }
-        list.add_all(&mut crowd)?;
+        list.add_all(&mut group)?;
         Ok(list.listing)
     }
 
@@ -177,48 +177,48 @@ impl Query {
     }
 }
 
-/// The smallest keys, in order, among those that share their first [`record::CROWDED_BYTES`] bytes.
+/// The smallest keys, in order, among those that share their first [`record::LONG_PREFIX_BYTES`] bytes.
 #[derive(Default)]
-struct Crowd(BTreeMap<Box<[u8]>, Option<WallTime>>);
+struct PrefixGroup(BTreeMap<Box<[u8]>, Option<WallTime>>);
 
-impl Crowd {
+impl PrefixGroup {
     /// Returns the common prefix, or `None` if the group is empty.
     fn begin(&self) -> Option<&[u8]> {
-        self.0.first_key_value().and_then(|(key, _)| key.get(..record::CROWDED_BYTES))
+        self.0.first_key_value().and_then(|(key, _)| key.get(..record::LONG_PREFIX_BYTES))
     }
 
     /// Adds a key, retaining only one more key than a step of `count` keys can use.
     fn add(&mut self, key: Box<[u8]>, expires_at: Option<WallTime>, count: usize) {
         self.0.insert(key, expires_at);
-        if self.0.len() > count.min(STEP_BYTES.div_ceil(record::CROWDED_BYTES)) + 1 {
+        if self.0.len() > count.min(STEP_BYTES.div_ceil(record::LONG_PREFIX_BYTES)) + 1 {
             self.0.pop_last();
         }
     }
 }
 
 /// Builds the result of a query.
-struct List<'q> {
+struct ListingBuilder<'q> {
     query: &'q Query,
     trees: &'q Trees,
     listing: Listing,
     /// The number and total size of the keys examined so far, including cleared ones.
-    looked_at: usize,
+    examined: usize,
     bytes: usize,
 }
 
-impl<'q> List<'q> {
+impl<'q> ListingBuilder<'q> {
     fn new(query: &'q Query, trees: &'q Trees) -> Self {
-        Self { query, trees, listing: Listing::default(), looked_at: 0, bytes: 0 }
+        Self { query, trees, listing: Listing::default(), examined: 0, bytes: 0 }
     }
 
     /// Adds the next key in order. Returns true if the listing is already full, in which case the
     /// next step starts at this key.
     fn add(&mut self, key: Box<[u8]>, expires_at: Option<WallTime>) -> fjall::Result<bool> {
-        if self.looked_at == self.query.count || self.bytes >= STEP_BYTES {
+        if self.examined == self.query.count || self.bytes >= STEP_BYTES {
             self.listing.next = Some(key.into_vec());
             return Ok(true);
         }
-        self.looked_at += 1;
+        self.examined += 1;
         self.bytes += key.len();
         let is_there = !self.query.is_sweeping || self.query.look_up(self.trees, &key)?.is_some();
         if is_there {
@@ -227,8 +227,8 @@ impl<'q> List<'q> {
         Ok(false)
     }
 
-    fn add_all(&mut self, crowd: &mut Crowd) -> fjall::Result<bool> {
-        for (key, expires_at) in std::mem::take(&mut crowd.0) {
+    fn add_all(&mut self, group: &mut PrefixGroup) -> fjall::Result<bool> {
+        for (key, expires_at) in std::mem::take(&mut group.0) {
             if self.add(key, expires_at)? {
                 return Ok(true);
             }

@@ -31,15 +31,15 @@ pub(super) const STATE_KEY: &[u8] = b"state";
 /// Maximum length of a key in `names`. A longer key is stored as a prefix and a hash.
 const NAME_BYTES_MAX: usize = u16::MAX as usize;
 /// Length of that prefix. Names that share this many bytes may sort differently from their keys.
-pub(super) const CROWDED_BYTES: usize = NAME_BYTES_MAX - size_of::<u64>();
+pub(super) const LONG_PREFIX_BYTES: usize = NAME_BYTES_MAX - size_of::<u64>();
 /// The expiry stored in `names` for a record that never expires, when the full key must follow it.
 const NEVER: u64 = u64::MAX;
 
 const TOKEN_BYTES: usize = size_of::<u64>();
 /// Tag: the mutation includes its value.
-const WHOLE: u8 = 0;
+const INLINE: u8 = 0;
 /// Tag: the value is in `values`, and the mutation holds only its length.
-const APART: u8 = 1;
+const SEPARATED: u8 = 1;
 
 /// Returns the tree key of a record.
 pub(super) fn tree_key(token_key: &TokenKey, token: Token, key: &[u8]) -> Vec<u8> {
@@ -76,7 +76,7 @@ pub(super) fn name<'a>(token_key: &TokenKey, key: &'a [u8]) -> Cow<'a, [u8]> {
         return Cow::Borrowed(key);
     }
     let hash = token_key.fingerprint(key).to_be_bytes();
-    Cow::Owned([&key[..CROWDED_BYTES], &hash].concat())
+    Cow::Owned([&key[..LONG_PREFIX_BYTES], &hash].concat())
 }
 
 /// Encodes a record's value in `names`: its expiry and, if the key is longer than its name, the
@@ -142,7 +142,7 @@ impl RecordMeta {
     }
 
     /// Returns true if the value is stored in `values`.
-    pub(super) fn is_apart(&self) -> bool {
+    pub(super) fn is_separated(&self) -> bool {
         self.value_len.is_some_and(|len| len > INLINE_BYTES_MAX)
     }
 
@@ -168,7 +168,7 @@ impl Stored {
     pub(super) fn new(mutation: &Mutation<'_>) -> Self {
         match mutation.value.filter(|value| value.len() > INLINE_BYTES_MAX) {
             Some(value) => Self { value: Some(Slice::from(value)), ..Self::outline(mutation) },
-            None => Self { record: encode(WHOLE, mutation), value: None },
+            None => Self { record: encode(INLINE, mutation), value: None },
         }
     }
 
@@ -177,7 +177,10 @@ impl Stored {
     pub(super) fn outline(mutation: &Mutation<'_>) -> Self {
         let length = mutation.value.map_or(0, <[u8]>::len) as u64;
         let length = length.to_be_bytes();
-        Self { record: encode(APART, &Mutation { value: Some(&length), ..*mutation }), value: None }
+        Self {
+            record: encode(SEPARATED, &Mutation { value: Some(&length), ..*mutation }),
+            value: None,
+        }
     }
 
     /// Validates bytes read from the tree. `key` is the part of their tree key after the token.
@@ -186,7 +189,7 @@ impl Stored {
         let (tag, mutation) = stored.parts().ok_or(Damaged)?;
         let has_length = mutation.value.is_some_and(|it| it.len() == size_of::<u64>());
         let is_key_whole = mutation.key.is_empty() || key.len() > KEY_BYTES_MAX;
-        let is_sound = tag == WHOLE || tag == APART && has_length;
+        let is_sound = tag == INLINE || tag == SEPARATED && has_length;
         if is_sound && is_key_whole { Ok(stored) } else { Err(Damaged) }
     }
 
@@ -208,7 +211,7 @@ impl Stored {
     pub(super) fn known(&self, key_len: usize) -> RecordMeta {
         let (tag, mutation) = self.sound_parts();
         let mut known = RecordMeta { key_len, ..RecordMeta::of(&mutation) };
-        if tag == APART {
+        if tag == SEPARATED {
             let length = mutation.value.and_then(|bytes| bytes.try_into().ok());
             let length = length.map_or(0, u64::from_be_bytes);
             known.value_len = Some(usize::try_from(length).unwrap_or(usize::MAX));
@@ -219,7 +222,7 @@ impl Stored {
     /// Returns the accepted mutation, or `None` if its value has not been read.
     pub(super) fn mutation<'a>(&'a self, key: &'a [u8]) -> Option<Mutation<'a>> {
         let (tag, mutation) = self.sound_parts();
-        let value = if tag == APART { Some(&**self.value.as_ref()?) } else { mutation.value };
+        let value = if tag == SEPARATED { Some(&**self.value.as_ref()?) } else { mutation.value };
         Some(Mutation { key, value, ..mutation })
     }
 

@@ -6,7 +6,7 @@ use gridkv_cluster::{Token, WallTime};
 
 use super::loads::Name;
 use super::record::{RecordMeta, Stored, split_expiry_key, split_tree_key};
-use super::threads::{Want, damaged};
+use super::threads::{ReadRequest, damaged};
 use super::{LsmStorage, Trees};
 use crate::backend::{Step, Ticket};
 
@@ -16,7 +16,7 @@ pub(super) const STEP_COUNT_MAX: usize = 256;
 const STEP_BYTES_MAX: usize = 8 << 20;
 
 /// Steps end at multiples of this, which client cursors can represent.
-const STOP: u64 = 1 << 11;
+const CURSOR_ALIGNMENT: u64 = 1 << 11;
 
 /// Sorts after every key in `expiries`.
 const LAST_EXPIRY: [u8; 8] = [0xff; 8];
@@ -62,31 +62,31 @@ impl LsmStorage {
         if first > last {
             return Ok((Vec::new(), None));
         }
-        let (mut found, mut looked_at, mut value_bytes) = (Vec::new(), 0, 0);
+        let (mut found, mut examined, mut value_bytes) = (Vec::new(), 0, 0);
         let mut last_seen = None;
         let mut in_tree = InTree::new(&self.trees, first, last);
-        let mut fresh = self.fresh.range(first..=last).peekable();
+        let mut resident = self.resident.range(first..=last).peekable();
         loop {
-            let next = [in_tree.token()?, fresh.peek().map(|(token, _)| *token)];
+            let next = [in_tree.token()?, resident.peek().map(|(token, _)| *token)];
             let Some(token) = next.into_iter().flatten().min() else { return Ok((found, None)) };
-            let stop = Token(token.0 & !(STOP - 1));
-            if (looked_at >= budget.max(1) || value_bytes >= STEP_BYTES_MAX)
+            let stop = Token(token.0 & !(CURSOR_ALIGNMENT - 1));
+            if (examined >= budget.max(1) || value_bytes >= STEP_BYTES_MAX)
                 && last_seen.is_some_and(|last| stop > last)
             {
                 return Ok((found, Some(stop)));
             }
             last_seen = Some(token);
-            let entries = fresh.next_if(|(it, _)| *it == token).map_or(&[][..], |(_, it)| it);
+            let entries = resident.next_if(|(it, _)| *it == token).map_or(&[][..], |(_, it)| it);
             let begin = found.len();
             while let Some(record) = in_tree.take(token)? {
-                looked_at += 1;
+                examined += 1;
                 let is_old = entries.iter().any(|entry| *entry.key == *record.key());
                 if !is_old {
                     found.push(record);
                 }
             }
             for entry in entries {
-                looked_at += 1;
+                examined += 1;
                 if let Some(stored) = entry.stored.clone() {
                     found.push(ScannedRecord { token, key: entry.key.clone(), stored });
                 }
@@ -94,7 +94,7 @@ impl LsmStorage {
             // Few keys share a token, so this sort is cheap.
             found[begin..].sort_by(|one, other| one.key().cmp(other.key()));
             let apart =
-                found[begin..].iter().map(ScannedRecord::known).filter(RecordMeta::is_apart);
+                found[begin..].iter().map(ScannedRecord::known).filter(RecordMeta::is_separated);
             value_bytes += apart.filter_map(|known| known.value_len).sum::<usize>();
         }
     }
@@ -121,24 +121,24 @@ impl LsmStorage {
 
     pub(super) fn fetch_blocks(&mut self, from: Token, count: usize) -> Ticket {
         let ticket = self.loads.wait_for_blocks(from);
-        let want = Want::Blocks { from, count, ticket: Some(ticket) };
-        self.readers.send(want, &self.trees, &self.answers);
+        let request = ReadRequest::Blocks { from, count, ticket: Some(ticket) };
+        self.readers.send(request, &self.trees, &self.replies);
         ticket
     }
 
     /// Prefetches the blocks that the next step will need.
     pub(super) fn fetch_ahead(&mut self, from: Option<Token>, count: usize) {
         if let Some(from) = from {
-            self.loads.note_asked();
-            let want = Want::Blocks { from, count, ticket: None };
-            self.readers.send(want, &self.trees, &self.answers);
+            self.loads.count_request();
+            let request = ReadRequest::Blocks { from, count, ticket: None };
+            self.readers.send(request, &self.trees, &self.replies);
         }
     }
 
     /// Returns the keys in `found` whose values must still be read.
     pub(super) fn without_values(found: &[ScannedRecord]) -> Vec<Name> {
-        let lacks = found.iter().filter(|it| it.stored.mutation(it.key()).is_none());
-        lacks.map(|it| (it.token, it.key().into())).collect()
+        let missing = found.iter().filter(|it| it.stored.mutation(it.key()).is_none());
+        missing.map(|it| (it.token, it.key().into())).collect()
     }
 
     /// Returns the records that have expired by `now`, earliest first, and the key at which to

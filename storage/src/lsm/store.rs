@@ -5,11 +5,11 @@ use std::time::Duration;
 use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
 
-use super::fresh::Entry as Fresh;
 use super::loads::Name;
 use super::record::{self, RecordMeta, StoreState, Stored, Totals};
+use super::resident::Entry as Resident;
 use super::scan::ScannedRecord;
-use super::threads::{DELETION_BYTES_MIN, Job, ROOM_BYTES_MIN, Want};
+use super::threads::{DELETION_BYTES_MIN, FREE_BYTES_MIN, Job, ReadRequest};
 use super::{Draw, LsmStorage, Pending, check_size, keep};
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
@@ -28,7 +28,7 @@ const DRAW_COUNT: usize = 32;
 /// trees.
 const CLEARED_PER_CALL: usize = 4_096;
 /// Number of records examined in each event loop iteration after that.
-const CLEARED_PER_TURN: usize = 256;
+const CLEARED_PER_TICK: usize = 256;
 
 impl LsmStorage {
     /// Applies a mutation if it is newer than the stored record. Writing a value requires
@@ -49,7 +49,7 @@ impl LsmStorage {
         if mutation.version <= newest {
             return Ok(Applied::Superseded);
         }
-        self.check_room(mutation.value.map_or(DELETION_BYTES_MIN, |_| free_bytes_min))?;
+        self.check_space(mutation.value.map_or(DELETION_BYTES_MIN, |_| free_bytes_min))?;
         if let Some(expired) = known.filter(|it| it.is_value() && it.is_expired(now))
             && self.tombstones == Tombstones::Drop
         {
@@ -63,7 +63,7 @@ impl LsmStorage {
 impl Records for LsmStorage {
     fn get(&mut self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
         self.now = now;
-        if self.fresh.find(token, key).is_none() {
+        if self.resident.find(token, key).is_none() {
             if let Some(place) = self.cache.touch(token, key, now) {
                 self.counters.hit_count += 1;
                 return Lookup::Found(self.cache.record_at(place));
@@ -79,15 +79,15 @@ impl Records for LsmStorage {
         if let Some(known) = known.filter(RecordMeta::is_value)
             && !is_live
             && self.tombstones == Tombstones::Drop
-            && self.room_bytes >= DELETION_BYTES_MIN
+            && self.free_bytes >= DELETION_BYTES_MIN
         {
             self.expire(token, key, known);
         }
-        self.fresh.find(token, key).map_or(Lookup::Absent, |entry| lookup(entry, now))
+        self.resident.find(token, key).map_or(Lookup::Absent, |entry| lookup(entry, now))
     }
 
     fn peek(&self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
-        match self.fresh.find(token, key) {
+        match self.resident.find(token, key) {
             Some(entry) => lookup(entry, now),
             None => match self.cache.kept(token, key) {
                 Some(record) if record.expires_at.is_none_or(|at| at > now) => {
@@ -105,7 +105,7 @@ impl Records for LsmStorage {
         mutation: &Mutation<'_>,
         now: WallTime,
     ) -> Result<Applied, Error> {
-        self.check_and_merge(token, mutation, now, ROOM_BYTES_MIN)
+        self.check_and_merge(token, mutation, now, FREE_BYTES_MIN)
     }
 
     fn repair(
@@ -115,7 +115,7 @@ impl Records for LsmStorage {
         now: WallTime,
         _: Reserve,
     ) -> Result<Applied, Error> {
-        self.check_and_merge(token, mutation, now, ROOM_BYTES_MIN.midpoint(DELETION_BYTES_MIN))
+        self.check_and_merge(token, mutation, now, FREE_BYTES_MIN.midpoint(DELETION_BYTES_MIN))
     }
 
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
@@ -131,7 +131,7 @@ impl Records for LsmStorage {
             return Err(Error::Busy(self.read_all(unknown)));
         }
         let has_value = mutations.iter().any(|(_, mutation)| mutation.value.is_some());
-        self.check_room(if has_value { ROOM_BYTES_MIN } else { DELETION_BYTES_MIN })
+        self.check_space(if has_value { FREE_BYTES_MIN } else { DELETION_BYTES_MIN })
     }
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
@@ -175,7 +175,7 @@ impl Records for LsmStorage {
         self.listings.forget(ticket);
         for (token, key) in self.loads.release(ticket).into_iter().flat_map(|it| it.pinned) {
             let is_read = self.loads.is_read(token, &key);
-            if let Some(entry) = self.fresh.unpin(token, &key, is_read) {
+            if let Some(entry) = self.resident.unpin(token, &key, is_read) {
                 keep(&mut self.cache, token, &entry, self.now);
             }
         }
@@ -186,7 +186,7 @@ impl Log for LsmStorage {
     fn turn(&mut self, now: Instant) {
         self.cache.turn(now);
         self.reap();
-        self.go_on_clearing(CLEARED_PER_TURN);
+        self.continue_clearing(CLEARED_PER_TICK);
         self.send_batch();
         if let Some(bell) = &mut self.bell
             && (self.is_writing || self.loads.is_reading())
@@ -216,7 +216,7 @@ impl Log for LsmStorage {
         if self.durable == self.appended {
             return None;
         }
-        let written_at = self.fresh.find(token, key).map(|entry| entry.written_at);
+        let written_at = self.resident.find(token, key).map(|entry| entry.written_at);
         // A key that is not resident may have been written by the most recent batch.
         let position = written_at.unwrap_or(self.written).max(self.cleared_at);
         (position > self.durable).then_some(position)
@@ -258,9 +258,9 @@ impl Log for LsmStorage {
             sync_nanos_last: counters.sync_nanos_last,
             sync_nanos_max: counters.sync_nanos_max,
             cache_bytes: self.cache.bytes() + trees.database.cache_size(),
-            buffer_bytes: self.fresh.bytes() + trees.database.write_buffer_size(),
+            buffer_bytes: self.resident.bytes() + trees.database.write_buffer_size(),
             failed_count: u64::from(self.has_failed),
-            full_count: u64::from(self.room_bytes < ROOM_BYTES_MIN),
+            full_count: u64::from(self.free_bytes < FREE_BYTES_MIN),
             ..LogStats::default()
         })
     }
@@ -268,7 +268,7 @@ impl Log for LsmStorage {
 
 impl Replicable for LsmStorage {
     fn accepted(&mut self, token: Token, key: &[u8]) -> Accepted<'_> {
-        let Some(entry) = self.fresh.find(token, key) else {
+        let Some(entry) = self.resident.find(token, key) else {
             return self.cache.kept(token, key).map_or(Accepted::Unknown, Accepted::Value);
         };
         let Some(stored) = &entry.stored else { return Accepted::Nothing };
@@ -294,7 +294,7 @@ impl Replicable for LsmStorage {
         if through <= self.state.promised {
             return Ok(());
         }
-        self.check_room(DELETION_BYTES_MIN)?;
+        self.check_space(DELETION_BYTES_MIN)?;
         self.state.promised = through;
         self.append();
         Ok(())
@@ -400,7 +400,7 @@ impl Keyspace for LsmStorage {
     fn collect_expired(&mut self, budget: usize, now: WallTime) -> usize {
         self.now = now;
         self.cache.collect_expired(budget / 2, now);
-        if !self.may_expire(now) || self.room_bytes < DELETION_BYTES_MIN {
+        if !self.may_expire(now) || self.free_bytes < DELETION_BYTES_MIN {
             return 0;
         }
         let (found, next) = match self.expired(budget, now) {
@@ -433,7 +433,7 @@ impl Keyspace for LsmStorage {
         let read = self.draws.iter().position(|draw| self.loads.has_blocks(draw.from));
         let draw = read.and_then(|at| self.draws.remove(at)).unwrap_or_else(|| {
             let (first, last) = (self.range.first().0, self.range.last().0);
-            Draw { from: Token(self.rng.u64(first..=last)), looked_at: 0 }
+            Draw { from: Token(self.rng.u64(first..=last)), examined: 0 }
         });
         let (mut found, next) = match self.walk_cached(draw.from, DRAW_COUNT) {
             Step::Done(found) => found,
@@ -442,15 +442,15 @@ impl Keyspace for LsmStorage {
                 return Step::Loading(ticket);
             }
         };
-        let looked_at = draw.looked_at + found.len() as u64;
+        let examined = draw.examined + found.len() as u64;
         found.retain(|it| it.known().is_live(now));
         if found.is_empty() {
-            if looked_at > key_count + tombstone_count {
+            if examined > key_count + tombstone_count {
                 return Step::Done(None);
             }
             // Wrap around to the start of the range.
             let from = next.unwrap_or_else(|| self.range.first());
-            self.keep_draw(Draw { from, looked_at: looked_at.max(draw.looked_at + 1) });
+            self.keep_draw(Draw { from, examined: examined.max(draw.examined + 1) });
             return Step::Loading(self.fetch_blocks(from, DRAW_COUNT));
         }
         let drawn = found.swap_remove(self.rng.usize(..found.len()));
@@ -458,7 +458,7 @@ impl Keyspace for LsmStorage {
     }
 
     fn idle_time(&self, token: Token, key: &[u8], now: WallTime) -> Option<Duration> {
-        let Some(entry) = self.fresh.find(token, key) else {
+        let Some(entry) = self.resident.find(token, key) else {
             return self.cache.idle_time(token, key, now);
         };
         // A record that had to be loaded for this call has not been accessed for a long time.
@@ -482,7 +482,7 @@ impl Keyspace for LsmStorage {
         if version <= self.state.cleared {
             return Ok(());
         }
-        self.check_room(DELETION_BYTES_MIN)?;
+        self.check_space(DELETION_BYTES_MIN)?;
         let state = &mut self.state;
         state.floor = state.floor.max(version);
         state.cleared = version;
@@ -491,10 +491,10 @@ impl Keyspace for LsmStorage {
             state.is_sweeping = true;
             self.clearing_from = Some(self.range.first());
             self.cleared_at = self.append();
-            for (token, key, known) in self.fresh.up_to(version) {
+            for (token, key, known) in self.resident.up_to(version) {
                 self.replace(token, &key, Some(known), None);
             }
-            self.go_on_clearing(CLEARED_PER_CALL);
+            self.continue_clearing(CLEARED_PER_CALL);
             return Ok(());
         }
         state.totals = Totals::default();
@@ -507,7 +507,7 @@ impl Keyspace for LsmStorage {
         self.pending.before = Some(Job::Clear { begun });
         // The clear gets its own position, whether or not the discarded batch had one.
         self.cleared_at = self.append();
-        self.fresh.clear(self.cleared_at);
+        self.resident.clear(self.cleared_at);
         Ok(())
     }
 
@@ -552,8 +552,8 @@ impl LsmStorage {
         let (ticket, new) = self.loads.wait_for(names);
         for (token, key) in new {
             let tree_key = record::tree_key(&self.token_key, token, &key);
-            let want = Want::Record { token, key, tree_key };
-            self.readers.send(want, &self.trees, &self.answers);
+            let request = ReadRequest::Record { token, key, tree_key };
+            self.readers.send(request, &self.trees, &self.replies);
         }
         ticket
     }
@@ -573,7 +573,7 @@ impl LsmStorage {
         if pin_count > 0 {
             self.pin(token, key, stored, pin_count);
         } else {
-            self.fresh.drop_read(token, key);
+            self.resident.drop_read(token, key);
         }
     }
 
@@ -582,17 +582,17 @@ impl LsmStorage {
         let removed = known.filter(|known| known.version <= self.state.cleared);
         if let Some(known) = removed.filter(|known| known.version > self.wiped)
             && self.clearing_from.is_some()
-            && self.fresh.find(token, key).is_none()
+            && self.resident.find(token, key).is_none()
         {
             // Remove the cleared record now, so that its replacement inherits neither its counts
             // nor its expiry.
             self.replace(token, key, Some(known), None);
         }
-        self.fresh.pin(token, key, stored.filter(|_| removed.is_none()), count);
+        self.resident.pin(token, key, stored.filter(|_| removed.is_none()), count);
     }
 
     /// Removes cleared records that are still in the trees but are already invisible to lookups.
-    fn go_on_clearing(&mut self, budget: usize) {
+    fn continue_clearing(&mut self, budget: usize) {
         let Some(from) = self.clearing_from else { return };
         let cleared = self.state.cleared;
         let scanned = self.scan_raw(Stretch { first: from, last: Token::MAX }, budget);
@@ -626,7 +626,7 @@ impl LsmStorage {
     }
 }
 
-fn lookup(entry: &Fresh, now: WallTime) -> Lookup<'_> {
+fn lookup(entry: &Resident, now: WallTime) -> Lookup<'_> {
     let mutation = entry.stored.as_ref().and_then(|stored| stored.mutation(&entry.key));
     let record = mutation.as_ref().and_then(Record::of);
     record

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::backend::{KeyRange, Log as _, Lookup, Step};
 use crate::contract::{self, token_of, value_of, version, wait_until_durable};
-use crate::disk::{IoPort, SharedRoom, SyncMethod};
+use crate::disk::{IoPort, SharedSpace, SyncMethod};
 use crate::registry::Registry;
 
 const START: WallTime = WallTime::from_millis(1_700_000_000_000);
@@ -23,7 +23,7 @@ fn options(directory: &Path, durability: Durability, options: &Options) -> Optio
         segment_bytes: 0,
         sync_method: SyncMethod::Fdatasync,
         scrub_interval: Duration::ZERO,
-        room: SharedRoom::default(),
+        space: SharedSpace::default(),
     };
     Options { disk: Some(disk), ..options.clone() }
 }
@@ -34,7 +34,7 @@ fn open(directory: &TempDir, tombstones: Tombstones) -> Box<dyn Storage> {
 }
 
 #[test]
-fn lsm_keeps_the_contract() {
+fn lsm_satisfies_the_contract() {
     let registry = Registry::new();
     let directories = std::cell::RefCell::new(Vec::new());
     contract::check(&|asked| {
@@ -124,8 +124,8 @@ fn crash_keeps_durable_records_counts_and_marks() {
     assert_eq!(value_of(&mut *after, b"key:7", START), None);
     let is_late = u64::from(value_of(&mut *after, b"late", START).is_some());
     assert_eq!(after.stats().key_count, 201 + is_late);
-    let walked = contract::walked(&mut *after, 100, START);
-    assert_eq!(walked.len() as u64, after.stats().key_count);
+    let scan_all = contract::scan_all(&mut *after, 100, START);
+    assert_eq!(scan_all.len() as u64, after.stats().key_count);
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn flush_survives_a_crash_at_any_point() {
     for _ in 0..5 {
         let left = crash(&directory);
         let mut after = open(&left, Tombstones::Drop);
-        let keys = contract::walked(&mut *after, 100, START).len() as u64;
+        let keys = contract::scan_all(&mut *after, 100, START).len() as u64;
         assert_eq!(keys, after.stats().key_count);
         // The crash may come before the clear started on disk, after it, or after the subsequent
         // write.
@@ -247,7 +247,7 @@ fn new_record_inherits_no_expiry() {
     let mut store = open(&directory, Tombstones::Drop);
     assert_eq!(store.collect_expired(usize::MAX, ENDS_AT), 0);
     assert_eq!(value_of(&mut *store, &last, ENDS_AT).as_deref(), Some(&b"new"[..]));
-    assert_eq!(contract::walked(&mut *store, 100, ENDS_AT).len(), 2);
+    assert_eq!(contract::scan_all(&mut *store, 100, ENDS_AT).len(), 2);
     assert_eq!(store.stats().key_count, 2);
 }
 
@@ -264,7 +264,7 @@ fn collected_record_leaves_nothing_below_the_floor() {
 /// An idle store must have no I/O in flight, because a core waits for it to complete before
 /// shutting down.
 #[test]
-fn store_at_rest_leaves_no_operation_with_kernel() {
+fn idle_store_has_no_io_in_flight() {
     let directory = tempfile::tempdir().unwrap();
     let asked = contract::options(Tombstones::Drop);
     let options = options(directory.path(), Durability::None, &asked);

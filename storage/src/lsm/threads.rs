@@ -28,17 +28,17 @@ use gridkv_cluster::Token;
 use super::names::{Listing, Query};
 use super::record::{STATE_KEY, StoreState, Stored, split_tree_key};
 use crate::backend::{LogPosition, Ticket};
-use crate::disk::BellRope;
+use crate::disk::WakeupSender;
 
 /// Number of reader threads shared by all stores of a node.
 const READER_COUNT: usize = 8;
 /// The disk counts as full with less free space than this, because fjall does not survive a failed
 /// write.
-pub(super) const ROOM_BYTES_MIN: u64 = 512 << 20;
+pub(super) const FREE_BYTES_MIN: u64 = 512 << 20;
 /// With less free space than this, deletions are also rejected.
 pub(super) const DELETION_BYTES_MIN: u64 = 4 << 20;
 /// Interval between checks of the free disk space.
-const ROOM_INTERVAL: Duration = Duration::from_secs(1);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between attempts to reclaim space on a full disk, and the time that an attempt waits
 /// for its flush.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(2);
@@ -72,7 +72,7 @@ impl Trees {
         let directory = directory.to_owned();
         // fjall's threads inherit the affinity and priority of the thread that opens the database.
         let opening = thread::Builder::new().name("lsm-open".to_owned()).spawn(move || {
-            leave_core();
+            reset_affinity();
             // If the priority cannot be changed, they run at normal priority.
             let _ = rustix::process::nice(BACKGROUND_NICE);
             Self::open_here(&directory, cache_bytes)
@@ -111,9 +111,9 @@ impl Trees {
     }
 
     /// Returns the free disk space in bytes, or `u64::MAX` if it cannot be determined.
-    pub(super) fn room_bytes(&self) -> u64 {
-        let room = rustix::fs::statvfs(self.records.path());
-        room.map_or(u64::MAX, |it| it.f_bavail.saturating_mul(it.f_frsize))
+    pub(super) fn free_bytes(&self) -> u64 {
+        let space = rustix::fs::statvfs(self.records.path());
+        space.map_or(u64::MAX, |it| it.f_bavail.saturating_mul(it.f_frsize))
     }
 
     /// Removes all records.
@@ -124,14 +124,14 @@ impl Trees {
         self.names.clear()
     }
 
-    /// Reclaims the space of deleted records, on a disk with `room_bytes` free. Without new writes,
+    /// Reclaims the space of deleted records, on a disk with `free_bytes` free. Without new writes,
     /// fjall would keep its journals and the files that hold the deleted values.
-    pub(super) fn reclaim(&self, room_bytes: u64) -> fjall::Result<()> {
+    pub(super) fn reclaim(&self, free_bytes: u64) -> fjall::Result<()> {
         // One compaction detects a file whose values are all dead, and the next removes it.
         for _ in 0..2 {
             self.flush()?;
             let live_bytes = self.read_state()?.unwrap_or_default().totals.payload_bytes;
-            if live_bytes >= room_bytes / 4 {
+            if live_bytes >= free_bytes / 4 {
                 return Ok(());
             }
             // Rewrites the live data and removes all other files.
@@ -176,7 +176,7 @@ impl Trees {
             Stored::read(record, key).map(Some).map_err(|_| damaged())
         };
         let found = stored(self.records.get(tree_key)?)?;
-        if found.as_ref().is_none_or(|it| !it.known(0).is_apart()) {
+        if found.as_ref().is_none_or(|it| !it.known(0).is_separated()) {
             return Ok(found);
         }
         // Read the record and its value from one snapshot.
@@ -184,7 +184,7 @@ impl Trees {
         let Some(mut found) = stored(snapshot.get(&self.records, tree_key)?)? else {
             return Ok(None);
         };
-        if found.known(0).is_apart() {
+        if found.known(0).is_separated() {
             found.value = Some(snapshot.get(&self.values, tree_key)?.ok_or_else(damaged)?);
         }
         Ok(Some(found))
@@ -204,7 +204,7 @@ fn caught<T>(work: impl FnOnce() -> fjall::Result<T>) -> fjall::Result<T> {
 }
 
 /// Allows a thread spawned by a pinned core to run on all CPUs of the process.
-fn leave_core() {
+fn reset_affinity() {
     let process = rustix::process::getpid();
     if let Ok(all) = rustix::thread::sched_getaffinity(Some(process)) {
         // If this is not permitted, the thread shares the core's CPU.
@@ -217,7 +217,7 @@ fn leave_core() {
 pub(super) enum Sync {
     Now,
     Within(Duration),
-    Whenever,
+    Deferred,
 }
 
 /// A job for the writer thread.
@@ -233,7 +233,7 @@ pub(super) enum Job {
 }
 
 /// A request to a reader thread.
-pub(super) enum Want {
+pub(super) enum ReadRequest {
     Record {
         token: Token,
         key: Box<[u8]>,
@@ -253,12 +253,12 @@ pub(super) enum Want {
 }
 
 /// A completion reported by a background thread.
-pub(super) enum Done {
+pub(super) enum Completion {
     /// A job or a timed sync has completed.
     Written {
         through: LogPosition,
         is_durable: bool,
-        room_bytes: u64,
+        free_bytes: u64,
         is_job: bool,
         nanos: u64,
     },
@@ -281,17 +281,17 @@ pub(super) enum Done {
 
 /// Sends completions back to a core and wakes it.
 #[derive(Clone)]
-pub(super) struct Answers {
-    pub(super) done: mpsc::Sender<Done>,
-    pub(super) rope: Option<BellRope>,
+pub(super) struct ReplySender {
+    pub(super) done: mpsc::Sender<Completion>,
+    pub(super) wakeup_sender: Option<WakeupSender>,
 }
 
-impl Answers {
-    fn send(&self, done: Done) {
+impl ReplySender {
+    fn send(&self, done: Completion) {
         // The send fails only if the store was dropped.
         let _ = self.done.send(done);
-        if let Some(rope) = &self.rope {
-            rope.ring();
+        if let Some(wakeup_sender) = &self.wakeup_sender {
+            wakeup_sender.wake();
         }
     }
 }
@@ -303,13 +303,13 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    pub(super) fn start(trees: Trees, answers: Answers) -> io::Result<Self> {
+    pub(super) fn start(trees: Trees, replies: ReplySender) -> io::Result<Self> {
         let (jobs, received) = crossbeam_channel::unbounded();
         let thread = thread::Builder::new().name("lsm-write".to_owned()).spawn(move || {
-            leave_core();
+            reset_affinity();
             let reclaimed = (LogPosition::default(), None);
-            let (written, due_at, room) = (LogPosition::default(), None, None);
-            Writing { trees, answers, written, due_at, room, reclaimed }.run(&received);
+            let (written, due_at, space) = (LogPosition::default(), None, None);
+            Writing { trees, replies, written, due_at, space, reclaimed }.run(&received);
         })?;
         Ok(Self { jobs: Some(jobs), thread: Some(thread) })
     }
@@ -332,12 +332,12 @@ impl Writer {
 
 struct Writing {
     trees: Trees,
-    answers: Answers,
+    replies: ReplySender,
     written: LogPosition,
     /// Deadline by which `written` must be durable; `None` if it already is.
     due_at: Option<Instant>,
     /// The time of the last free space check, and its result in bytes.
-    room: Option<(Instant, u64)>,
+    space: Option<(Instant, u64)>,
     /// The write position and the time at which space was last reclaimed.
     reclaimed: (LogPosition, Option<Instant>),
 }
@@ -361,7 +361,7 @@ impl Writing {
             };
             if let Err(error) = done {
                 tracing::error!(%error, "the LSM writer failed; the store accepts no more writes");
-                return self.answers.send(Done::Failed(error));
+                return self.replies.send(Completion::Failed(error));
             }
         }
     }
@@ -379,9 +379,9 @@ impl Writing {
                     Sync::Within(time) => {
                         self.due_at.get_or_insert(begun_at + time);
                     }
-                    Sync::Whenever => {}
+                    Sync::Deferred => {}
                 }
-                self.tell(sync == Sync::Now, true, begun_at);
+                self.report_written(sync == Sync::Now, true, begun_at);
                 if self.trees.database.write_buffer_size() > memtable_bytes_max {
                     self.trees.flush()?;
                 }
@@ -399,90 +399,90 @@ impl Writing {
         let begun_at = Instant::now();
         self.trees.database.persist(PersistMode::SyncData)?;
         self.due_at = None;
-        self.tell(true, is_job, begun_at);
+        self.report_written(true, is_job, begun_at);
         Ok(())
     }
 
-    fn tell(&mut self, is_durable: bool, is_job: bool, begun_at: Instant) {
+    fn report_written(&mut self, is_durable: bool, is_job: bool, begun_at: Instant) {
         let now = Instant::now();
         let nanos = u64::try_from((now - begun_at).as_nanos()).unwrap_or(u64::MAX);
-        let room_bytes = match self.room {
-            Some((at, room_bytes)) if now - at < ROOM_INTERVAL => room_bytes,
+        let free_bytes = match self.space {
+            Some((at, free_bytes)) if now - at < SPACE_CHECK_INTERVAL => free_bytes,
             _ => {
-                let room_bytes = self.make_room();
-                self.room = Some((Instant::now(), room_bytes));
-                room_bytes
+                let free_bytes = self.reclaim_if_low();
+                self.space = Some((Instant::now(), free_bytes));
+                free_bytes
             }
         };
         let through = self.written;
-        self.answers.send(Done::Written { through, is_durable, room_bytes, is_job, nanos });
+        self.replies.send(Completion::Written { through, is_durable, free_bytes, is_job, nanos });
     }
 
     /// Returns the free disk space, after first reclaiming the space of recent deletions if it is
     /// low.
-    fn make_room(&mut self) -> u64 {
-        let room_bytes = self.trees.room_bytes();
+    fn reclaim_if_low(&mut self) -> u64 {
+        let free_bytes = self.trees.free_bytes();
         let (through, at) = self.reclaimed;
         // Reclaiming flushes the memtables to new files first, and fjall does not survive a failed
         // write.
         let needed_bytes = FLUSH_BYTES_MIN + 2 * self.trees.database.write_buffer_size();
-        if room_bytes >= ROOM_BYTES_MIN
-            || room_bytes < needed_bytes
+        if free_bytes >= FREE_BYTES_MIN
+            || free_bytes < needed_bytes
             || through == self.written
             || at.is_some_and(|at| at.elapsed() < RECLAIM_INTERVAL)
         {
-            return room_bytes;
+            return free_bytes;
         }
-        if let Err(error) = caught(|| self.trees.reclaim(room_bytes)) {
+        if let Err(error) = caught(|| self.trees.reclaim(free_bytes)) {
             tracing::warn!(%error, "cannot reclaim the space of deleted records");
         }
         self.reclaimed = (self.written, Some(Instant::now()));
-        self.trees.room_bytes()
+        self.trees.free_bytes()
     }
 }
 
 /// The pool of reader threads shared by all stores of a node.
 #[derive(Clone)]
-pub(super) struct Readers(Sender<(Want, Trees, Answers)>);
+pub(super) struct Readers(Sender<(ReadRequest, Trees, ReplySender)>);
 
 impl Readers {
     pub(super) fn start() -> io::Result<Self> {
-        let (wants, received) = crossbeam_channel::unbounded::<(Want, Trees, Answers)>();
+        let (wants, received) = crossbeam_channel::unbounded::<(ReadRequest, Trees, ReplySender)>();
         for _ in 0..READER_COUNT {
             let received = received.clone();
             thread::Builder::new().name("lsm-read".to_owned()).spawn(move || {
-                leave_core();
-                while let Ok((want, trees, answers)) = received.recv() {
-                    let done = fetch(&trees, want);
+                reset_affinity();
+                while let Ok((request, trees, replies)) = received.recv() {
+                    let done = fetch(&trees, request);
                     // Drop the trees before replying, because the store may close the database as
                     // soon as it has the reply.
                     drop(trees);
-                    answers.send(done);
+                    replies.send(done);
                 }
             })?;
         }
         Ok(Self(wants))
     }
 
-    pub(super) fn send(&self, want: Want, trees: &Trees, answers: &Answers) {
-        let sent = self.0.send((want, trees.clone(), answers.clone()));
+    pub(super) fn send(&self, request: ReadRequest, trees: &Trees, replies: &ReplySender) {
+        let sent = self.0.send((request, trees.clone(), replies.clone()));
         assert!(sent.is_ok(), "the reader threads outlive their senders");
     }
 }
 
-fn fetch(trees: &Trees, want: Want) -> Done {
-    match want {
-        Want::Record { token, key, tree_key } => {
-            Done::Read { token, key, result: caught(|| trees.read(&tree_key)) }
+fn fetch(trees: &Trees, request: ReadRequest) -> Completion {
+    match request {
+        ReadRequest::Record { token, key, tree_key } => {
+            Completion::Read { token, key, result: caught(|| trees.read(&tree_key)) }
         }
-        Want::Blocks { from, count, ticket } => {
+        ReadRequest::Blocks { from, count, ticket } => {
             let from = from.0.to_be_bytes().to_vec();
             let mut blocks = trees.records.range(from..).take(count);
             let result = caught(|| blocks.try_for_each(|record| record.key().map(drop)));
-            Done::Cached { ticket, result }
+            Completion::Cached { ticket, result }
         }
-        Want::Names { query, ticket } => {
-            Done::Listed { ticket, result: caught(|| query.read(trees)) }
+        ReadRequest::Names { query, ticket } => {
+            Completion::Listed { ticket, result: caught(|| query.read(trees)) }
         }
     }
 }

@@ -23,7 +23,7 @@ use super::MemoryStorage;
 use crate::backend::{Error, Eviction, RemovalCause, Reserve, Ticket, Tombstones};
 use crate::lfu::Sketch;
 use crate::table::item::Item;
-use crate::table::{Place, STAMP_AGE_MAX, Table, is_expired, stamp_age};
+use crate::table::{STAMP_AGE_MAX, SlotRef, Table, is_expired, stamp_age};
 
 /// Maximum number of keys evicted per call, unless the call has more mutations than this.
 const EVICTIONS_PER_CALL: usize = 1_024;
@@ -90,7 +90,7 @@ struct Waiter {
     needed_bytes: u64,
     /// The sorted tokens of the keys being written, which must not be evicted.
     kept: Vec<Token>,
-    asked_at: WallTime,
+    requested_at: WallTime,
 }
 
 impl Waiters {
@@ -102,13 +102,13 @@ impl Waiters {
 impl MemoryStorage {
     /// Ensures that a mutation fits within the memory limit, evicting if the policy allows it.
     /// Returns the slot of the key's item, which eviction may have changed.
-    pub(super) fn make_room(
+    pub(super) fn reserve_memory(
         &mut self,
         token: Token,
         mutation: &Mutation<'_>,
-        place: Option<Place>,
+        place: Option<SlotRef>,
         now: WallTime,
-    ) -> Result<Option<Place>, Error> {
+    ) -> Result<Option<SlotRef>, Error> {
         if self.memory_bytes_max.is_none() {
             return Ok(place);
         }
@@ -121,9 +121,9 @@ impl MemoryStorage {
         })
     }
 
-    /// Like [`Self::make_room`], for a batch of mutations. None of the batch's keys is evicted, and
+    /// Like [`Self::reserve_memory`], for a batch of mutations. None of the batch's keys is evicted, and
     /// its deletions count as freed memory.
-    pub(super) fn make_room_for_all(
+    pub(super) fn reserve_memory_for_all(
         &mut self,
         mutations: &[(Token, Mutation<'_>)],
         now: WallTime,
@@ -147,7 +147,7 @@ impl MemoryStorage {
         let mut kept: Vec<Token> = mutations.iter().map(|(token, _)| *token).collect();
         kept.sort_unstable();
         let made = self.free(added.saturating_sub(freed), self.limit(), &kept, now);
-        made.map(drop).map_err(|refusal| self.wait_for_room(refusal, &kept, now))
+        made.map(drop).map_err(|refusal| self.wait_for_space(refusal, &kept, now))
     }
 
     /// Checks that a tombstone for an unknown key fits into the reserve. Unlike other deletions, it
@@ -186,7 +186,7 @@ impl MemoryStorage {
         let (mut count, count_max) = (0, EVICTIONS_PER_CALL.max(kept.len()));
         // Do not evict while cleared tables hold memory, because freeing that memory loses no
         // records.
-        if self.demolitions.is_empty() && self.can_free(needed_bytes, kept) {
+        if self.teardowns.is_empty() && self.can_free(needed_bytes, kept) {
             while count < count_max && !fits(self, limit) && self.evict(kept, now) {
                 count += 1;
             }
@@ -213,13 +213,18 @@ impl MemoryStorage {
             if is_volatile(self.eviction) { totals.volatile_key_count } else { totals.key_count };
         self.eviction != Eviction::Refuse
             && self.memory_bytes_max.is_none_or(|max_bytes| least < max_bytes)
-            && (count > spared_count || !self.demolitions.is_empty())
+            && (count > spared_count || !self.teardowns.is_empty())
     }
 
     /// Converts an out-of-memory error into a ticket if later event loop iterations can free enough
     /// memory.
     #[cold]
-    pub(super) fn wait_for_room(&mut self, refusal: Error, kept: &[Token], now: WallTime) -> Error {
+    pub(super) fn wait_for_space(
+        &mut self,
+        refusal: Error,
+        kept: &[Token],
+        now: WallTime,
+    ) -> Error {
         let Error::OutOfMemory { needed_bytes, .. } = refusal else { return refusal };
         if !self.can_free(needed_bytes, kept) {
             return refusal;
@@ -230,7 +235,7 @@ impl MemoryStorage {
             ticket,
             needed_bytes,
             kept: kept.to_vec(),
-            asked_at: now,
+            requested_at: now,
         });
         Error::Busy(ticket)
     }
@@ -238,9 +243,9 @@ impl MemoryStorage {
     /// Evicts a batch of records for the write that has waited longest.
     pub(super) fn evict_for_waiter(&mut self) {
         let Some(waiter) = self.waiters.queue.pop_front() else { return };
-        let Waiter { ticket, needed_bytes, ref kept, asked_at } = waiter;
+        let Waiter { ticket, needed_bytes, ref kept, requested_at } = waiter;
         let limit = self.memory_bytes_max.unwrap_or(u64::MAX);
-        if self.free(needed_bytes, limit, kept, asked_at).is_ok()
+        if self.free(needed_bytes, limit, kept, requested_at).is_ok()
             || !self.can_free(needed_bytes, kept)
         {
             self.waiters.ready.push_back(ticket);
@@ -250,7 +255,7 @@ impl MemoryStorage {
     }
 
     /// Returns the bytes that the mutation adds to memory use; 0 if it does not enlarge the record.
-    fn needed_bytes(&self, token: Token, mutation: &Mutation<'_>, place: Option<Place>) -> u64 {
+    fn needed_bytes(&self, token: Token, mutation: &Mutation<'_>, place: Option<SlotRef>) -> u64 {
         let new_bytes = Table::item_bytes(mutation);
         match place {
             Some(place) => new_bytes.saturating_sub(self.table.bytes_at(place)),
@@ -281,7 +286,7 @@ impl MemoryStorage {
     }
 
     /// Ranks a record according to the policy. The lowest rank is evicted first.
-    fn worth(&self, token: Token, place: Place, now: WallTime) -> (u64, u64) {
+    fn rank(&self, token: Token, place: SlotRef, now: WallTime) -> (u64, u64) {
         let item = self.table.item(place);
         let written = item.version().timestamp;
         match (&self.lfu, self.eviction) {
@@ -295,8 +300,8 @@ impl MemoryStorage {
     }
 
     /// Samples a few random records and returns the lowest ranked, or the first expired one.
-    fn sample_victim(&mut self, kept: &[Token], now: WallTime) -> Option<Place> {
-        let mut least: Option<((u64, u64), Place)> = None;
+    fn sample_victim(&mut self, kept: &[Token], now: WallTime) -> Option<SlotRef> {
+        let mut least: Option<((u64, u64), SlotRef)> = None;
         let mut sampled = 0;
         for _ in 0..SAMPLE_BUCKETS_MAX {
             for place in self.table.draw_neighbours(&mut self.rng) {
@@ -308,13 +313,13 @@ impl MemoryStorage {
                 if is_expired(item, now) {
                     return Some(place);
                 }
-                let worth = self.worth(token, place, now);
-                if least.is_none_or(|(smallest, _)| worth < smallest) {
-                    least = Some((worth, place));
+                let rank = self.rank(token, place, now);
+                if least.is_none_or(|(smallest, _)| rank < smallest) {
+                    least = Some((rank, place));
                 }
                 sampled += 1;
                 // No record can rank below zero, so stop early.
-                if sampled == SAMPLE_LEN || worth == (0, 0) {
+                if sampled == SAMPLE_LEN || rank == (0, 0) {
                     return least.map(|(_, place)| place);
                 }
             }

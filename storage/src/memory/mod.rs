@@ -35,7 +35,7 @@ use crate::backend::{
 };
 use crate::table::item::{Item, KEY_LEN_MAX, VALUE_LEN_MAX};
 use crate::table::{
-    Demolition, Locator, Place, Sweep, Table, TokenOf, is_expired, stamp_age, stamp_at,
+    Locator, SlotRef, Sweep, Table, Teardown, TokenOf, is_expired, stamp_age, stamp_at,
 };
 
 /// Number of slots of a cleared table freed per write.
@@ -43,7 +43,7 @@ const RECLAIMED_PER_WRITE: usize = 32;
 /// Cost of one step of [`Table::compact`], measured in freed slots.
 const COMPACTION_COST: usize = 16;
 /// Number of slots of a cleared table freed per event loop iteration.
-const RECLAIMED_PER_TURN: usize = 512;
+const RECLAIMED_PER_TICK: usize = 512;
 /// The expiry sweep frees one slot of a cleared table per this many slots of its budget.
 const RECLAIMED_SHARE: usize = 4;
 /// Maximum number of records that [`MemoryStorage::trim`] drops per call.
@@ -68,7 +68,7 @@ pub struct MemoryStorage {
     waiters: Waiters,
     rng: Rng,
     sweep: Sweep,
-    demolitions: VecDeque<Demolition>,
+    teardowns: VecDeque<Teardown>,
     counters: Counters,
     observer: Option<Observer>,
 }
@@ -103,7 +103,7 @@ impl MemoryStorage {
             waiters: Waiters::default(),
             rng: Rng::with_seed(options.seed),
             sweep: Sweep::default(),
-            demolitions: VecDeque::new(),
+            teardowns: VecDeque::new(),
             counters: Counters::default(),
             observer: None,
         };
@@ -112,15 +112,15 @@ impl MemoryStorage {
     }
 
     /// Returns the slot of the key's live record.
-    fn find_live(&self, token: Token, key: &[u8], now: WallTime) -> Option<Place> {
+    fn find_live(&self, token: Token, key: &[u8], now: WallTime) -> Option<SlotRef> {
         self.table.find(token, key).filter(|place| is_live(self.table.item(*place), now))
     }
 
     /// Reclaims an expired record by freeing its value or the whole item. Invalidates `place`.
-    fn expire(&mut self, place: Place) {
+    fn expire(&mut self, place: SlotRef) {
         self.note_removal(place, RemovalCause::Expired);
         match self.tombstones {
-            Tombstones::Keep => self.table.bury(place),
+            Tombstones::Keep => self.table.free_value(place),
             Tombstones::Drop => {
                 self.floor = self.floor.max(self.table.item(place).version());
                 self.table.remove(place);
@@ -129,7 +129,7 @@ impl MemoryStorage {
     }
 
     /// Counts and reports a value that is about to be expired or evicted.
-    fn note_removal(&mut self, place: Place, cause: RemovalCause) {
+    fn note_removal(&mut self, place: SlotRef, cause: RemovalCause) {
         match cause {
             RemovalCause::Expired => self.counters.expired_count += 1,
             RemovalCause::Evicted => self.counters.evicted_count += 1,
@@ -141,17 +141,17 @@ impl MemoryStorage {
     }
 
     fn memory_bytes(&self) -> u64 {
-        let demolitions: u64 = self.demolitions.iter().map(Demolition::bytes).sum();
+        let teardowns: u64 = self.teardowns.iter().map(Teardown::bytes).sum();
         let lfu = self.lfu.as_ref().map_or(0, |lfu| lfu.sketch.bytes());
-        self.table.memory_bytes() + demolitions + lfu
+        self.table.memory_bytes() + teardowns + lfu
     }
 
     /// Frees about `budget` slots of cleared tables, or else defragments the heap.
     #[inline]
     fn reclaim(&mut self, budget: usize) {
-        if let Some(demolition) = self.demolitions.front_mut() {
-            if demolition.step(budget) {
-                self.demolitions.pop_front();
+        if let Some(teardown) = self.teardowns.front_mut() {
+            if teardown.step(budget) {
+                self.teardowns.pop_front();
             }
         } else if self.table.is_sparse() {
             self.table.compact(budget / COMPACTION_COST);
@@ -159,15 +159,15 @@ impl MemoryStorage {
     }
 
     /// The background counterpart of [`Self::reclaim`], which may also make a system call.
-    fn reclaim_in_turn(&mut self) {
-        self.reclaim(RECLAIMED_PER_TURN);
+    fn reclaim_in_background(&mut self) {
+        self.reclaim(RECLAIMED_PER_TICK);
         if self.table.has_excess() {
             self.table.purge_step();
         }
     }
 
     /// Applies a deletion that has passed the version check.
-    fn apply_deletion(&mut self, token: Token, mutation: &Mutation<'_>, place: Option<Place>) {
+    fn apply_deletion(&mut self, token: Token, mutation: &Mutation<'_>, place: Option<SlotRef>) {
         match (self.tombstones, place) {
             (Tombstones::Keep, Some(place)) => {
                 self.table.overwrite(place, mutation);
@@ -187,10 +187,10 @@ impl MemoryStorage {
         &mut self,
         token: Token,
         mutation: &Mutation<'_>,
-        place: Option<Place>,
+        place: Option<SlotRef>,
         now: WallTime,
     ) -> Result<(), Error> {
-        let place = self.make_room(token, mutation, place, now)?;
+        let place = self.reserve_memory(token, mutation, place, now)?;
         if let Some(place) = place {
             let place = self.table.overwrite(place, mutation);
             self.table.set_stamp(place, stamp_at(now));
@@ -223,12 +223,12 @@ impl MemoryStorage {
         self.range.token_at(next)
     }
 
-    fn entry(&self, place: Place) -> Entry<'_> {
+    fn entry(&self, place: SlotRef) -> Entry<'_> {
         let item = self.table.item(place);
         entry(self.table.token_of(item), item)
     }
 
-    fn random_place(&mut self, now: WallTime) -> Option<Place> {
+    fn random_place(&mut self, now: WallTime) -> Option<SlotRef> {
         for _ in 0..DRAW_COUNT_MAX {
             if let Some(place) = self.draw()
                 && is_live(self.table.item(place), now)
@@ -241,7 +241,7 @@ impl MemoryStorage {
     }
 
     /// Samples a few random slots and returns an item if one is occupied.
-    fn draw(&mut self) -> Option<Place> {
+    fn draw(&mut self) -> Option<SlotRef> {
         self.table.draw(&mut self.rng)
     }
 }
@@ -250,7 +250,7 @@ impl MemoryStorage {
 impl MemoryStorage {
     /// Returns the slot of the key's live record. Counts as an access, even on a miss.
     #[inline]
-    pub(crate) fn touch(&mut self, token: Token, key: &[u8], now: WallTime) -> Option<Place> {
+    pub(crate) fn touch(&mut self, token: Token, key: &[u8], now: WallTime) -> Option<SlotRef> {
         if let Some(lfu) = &mut self.lfu {
             lfu.sketch.record(token);
         }
@@ -266,7 +266,7 @@ impl MemoryStorage {
     }
 
     #[inline]
-    pub(crate) fn record_at(&self, place: Place) -> Record<'_> {
+    pub(crate) fn record_at(&self, place: SlotRef) -> Record<'_> {
         record(self.table.item(place))
     }
 
@@ -295,9 +295,9 @@ impl MemoryStorage {
 
     /// Drops all records.
     pub(crate) fn forget_all(&mut self) {
-        let demolition = self.table.clear(Version::MAX);
-        if !demolition.is_nothing() {
-            self.demolitions.push_back(demolition);
+        let teardown = self.table.clear(Version::MAX);
+        if !teardown.is_empty() {
+            self.teardowns.push_back(teardown);
         }
         self.sweep = Sweep::default();
     }
@@ -305,8 +305,8 @@ impl MemoryStorage {
     /// Frees cleared tables, then evicts records until at most `bytes` are in use, but no more than
     /// [`TRIMMED_PER_CALL`]. Returns true if another call would free more.
     pub(crate) fn trim(&mut self, bytes: u64, now: WallTime) -> bool {
-        self.reclaim_in_turn();
-        if !self.demolitions.is_empty() {
+        self.reclaim_in_background();
+        if !self.teardowns.is_empty() {
             return true;
         }
         for _ in 0..TRIMMED_PER_CALL {
@@ -317,9 +317,9 @@ impl MemoryStorage {
         self.memory_bytes() > bytes
     }
 
-    /// Returns true if [`Self::reclaim_in_turn`] has work to do.
+    /// Returns true if [`Self::reclaim_in_background`] has work to do.
     fn is_reclaiming(&self) -> bool {
-        !self.demolitions.is_empty() || self.table.is_sparse() || self.table.has_excess()
+        !self.teardowns.is_empty() || self.table.is_sparse() || self.table.has_excess()
     }
 
     /// Returns the memory used by the store, in bytes.
@@ -329,7 +329,7 @@ impl MemoryStorage {
 
     /// See [`Stats::fragmentation_bytes`].
     pub(crate) fn fragmentation_bytes(&self) -> u64 {
-        let cleared: u64 = self.demolitions.iter().map(Demolition::fragmentation_bytes).sum();
+        let cleared: u64 = self.teardowns.iter().map(Teardown::fragmentation_bytes).sum();
         self.table.fragmentation_bytes() + cleared
     }
 }
@@ -403,7 +403,7 @@ impl Records for MemoryStorage {
                 lfu.sketch.record(token);
             }
             self.apply_value(token, mutation, place, now)
-                .map_err(|refusal| self.wait_for_room(refusal, &[token], now))?;
+                .map_err(|refusal| self.wait_for_space(refusal, &[token], now))?;
         }
         Ok(Applied::Won { replaced })
     }
@@ -444,7 +444,7 @@ impl Records for MemoryStorage {
         for (_, mutation) in mutations {
             check_size(mutation)?;
         }
-        self.make_room_for_all(mutations, now)
+        self.reserve_memory_for_all(mutations, now)
     }
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
@@ -477,7 +477,7 @@ impl Records for MemoryStorage {
 
 impl Log for MemoryStorage {
     fn turn(&mut self, _: Instant) {
-        self.reclaim_in_turn();
+        self.reclaim_in_background();
         self.evict_for_waiter();
     }
 
@@ -637,9 +637,9 @@ impl Keyspace for MemoryStorage {
             return Ok(());
         }
         self.floor = self.floor.max(version);
-        let demolition = self.table.clear(version);
-        if !demolition.is_nothing() {
-            self.demolitions.push_back(demolition);
+        let teardown = self.table.clear(version);
+        if !teardown.is_empty() {
+            self.teardowns.push_back(teardown);
         }
         self.sweep = Sweep::default();
         Ok(())

@@ -13,7 +13,7 @@ const START: WallTime = WallTime::from_millis(1_700_000_000_000);
 const KEY_COUNT: u16 = 3_000;
 
 #[test]
-fn contract_is_kept() {
+fn memory_store_satisfies_the_contract() {
     let registry = Registry::new();
     contract::check(&|options| registry.open("memory", options).unwrap());
 }
@@ -256,7 +256,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
-    fn store_does_what_the_model_does(
+    fn store_matches_the_model(
         steps in proptest::collection::vec(step(), 1..40), keeps: bool, tokens in 0_usize..3,
     ) {
         let tombstones = if keeps { Tombstones::Keep } else { Tombstones::Drop };
@@ -267,7 +267,7 @@ proptest! {
         }
         pair.store.table.assert_invariants();
         pair.walk(100);
-        while !pair.store.demolitions.is_empty() {
+        while !pair.store.teardowns.is_empty() {
             pair.store.reclaim(1_000);
         }
         prop_assert_eq!(pair.store.memory_bytes(), pair.store.table.memory_bytes());
@@ -289,7 +289,7 @@ fn bounded(bound: u64, eviction: Eviction) -> MemoryStorage {
 }
 
 #[test]
-fn bound_holds_through_every_write_with_either_policy() {
+fn memory_limit_holds_with_either_policy() {
     const BOUND: u64 = 1 << 20;
     for eviction in [Eviction::Refuse, Eviction::Lfu] {
         let mut store = bounded(BOUND, eviction);
@@ -305,7 +305,7 @@ fn bound_holds_through_every_write_with_either_policy() {
 }
 
 #[test]
-fn much_used_keys_survive_a_flood_of_others() {
+fn hot_keys_survive_a_flood_of_others() {
     const HOT_COUNT: u64 = 500;
     let mut store = bounded(1 << 20, Eviction::Lfu);
     let mut rng = Rng::with_seed(3);
@@ -348,7 +348,7 @@ fn skewed_load_beats_the_capacity_share() {
 }
 
 #[test]
-fn oldest_stamp_is_told_in_seconds() {
+fn idle_time_is_reported_in_seconds() {
     let mut store = MemoryStorage::new(&options(Tombstones::Drop));
     write(&mut store, &set(1, 5, 1));
     let key = b"key:1";
@@ -362,7 +362,7 @@ fn oldest_stamp_is_told_in_seconds() {
 }
 
 #[test]
-fn cleared_store_is_taken_down_in_bounded_steps() {
+fn cleared_store_is_freed_in_bounded_steps() {
     let mut store = MemoryStorage::new(&options(Tombstones::Drop));
     for number in 0..100_000 {
         write(&mut store, &set(number, 50, 1));
@@ -373,7 +373,7 @@ fn cleared_store_is_taken_down_in_bounded_steps() {
     let mut left = store.stats().memory_bytes;
     assert!(left > full * 9 / 10, "what is not freed yet is counted");
     let mut calls = 0;
-    while !store.demolitions.is_empty() {
+    while !store.teardowns.is_empty() {
         store.collect_expired(200, START);
         let now = store.stats().memory_bytes;
         assert!(left - now < 140_000, "{} bytes freed at once", left - now);
@@ -384,7 +384,7 @@ fn cleared_store_is_taken_down_in_bounded_steps() {
 }
 
 #[test]
-fn idle_core_takes_cleared_store_down_in_turns() {
+fn idle_core_frees_a_cleared_store_incrementally() {
     let mut store = MemoryStorage::new(&options(Tombstones::Drop));
     let empty = store.stats().memory_bytes;
     for number in 0..100_000 {
@@ -403,15 +403,15 @@ fn idle_core_takes_cleared_store_down_in_turns() {
 
 /// A scan from below the range starts at its beginning, and a scan from above it ends immediately.
 #[test]
-fn walk_is_clamped_to_the_range() {
+fn scan_is_clamped_to_the_range() {
     let range = ShardRange::new(1, 3);
     let mut store = MemoryStorage::new(&Options { range, ..options(Tombstones::Drop) });
     let records = (0..100).map(|number| set(number, 5, 1));
     let records: Vec<_> = records.filter(|it| range.contains(contract::token_of(&it.0))).collect();
     records.iter().for_each(|record| assert!(write(&mut store, record)));
     let mut count = 0;
-    let walked = store.walk(Token::MIN, usize::MAX, START, &mut |_| count += 1);
-    assert_eq!(walked, crate::Step::Done(None));
+    let scan_all = store.walk(Token::MIN, usize::MAX, START, &mut |_| count += 1);
+    assert_eq!(scan_all, crate::Step::Done(None));
     assert_eq!(count, records.len());
     let behind = store.walk(Token::MAX, usize::MAX, START, &mut |_| panic!("behind"));
     assert_eq!(behind, crate::Step::Done(None));

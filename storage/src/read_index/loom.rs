@@ -72,7 +72,7 @@ fn race(write: fn(&mut ReadIndex)) {
 }
 
 #[test]
-fn published_entry_is_whole() {
+fn published_entry_is_not_torn() {
     race(|index| publish(index, 2));
 }
 

@@ -259,7 +259,7 @@ impl ReadIndex {
     #[inline]
     pub fn prefetch(&self, token: Token) {
         if self.oldest < self.position {
-            crate::processor::prefetch_line(self.shared.locate(token).0.as_ptr().addr());
+            crate::cpu::prefetch_line(self.shared.locate(token).0.as_ptr().addr());
         }
     }
 
@@ -306,15 +306,15 @@ impl IndexReader {
         shared.rank(slot, load(&shared.oldest))?;
         // The value is needed next, so prefetch it together with the key.
         let address = shared.words_at(slot).as_ptr().addr();
-        [64, 128].into_iter().for_each(|offset| crate::processor::prefetch_line(address + offset));
+        [64, 128].into_iter().for_each(|offset| crate::cpu::prefetch_line(address + offset));
         // Until the entry is verified as intact, its words may contain anything.
         let (header, rest) = shared.words_at(slot).split_first_chunk::<HEADER_WORDS>()?;
         let [lengths, timestamp, expiry] = header.each_ref().map(load);
-        let (its_key, value) = rest.split_at_checked(key.len().div_ceil(WORD_BYTES))?;
-        let is_its =
-            lengths & LENGTH == key.len() as u64 && words_of(key).eq(its_key.iter().map(load));
+        let (stored_key, value) = rest.split_at_checked(key.len().div_ceil(WORD_BYTES))?;
+        let is_match =
+            lengths & LENGTH == key.len() as u64 && words_of(key).eq(stored_key.iter().map(load));
         let value_len = lengths >> LENGTH_BITS & LENGTH;
-        (is_its && shared.is_intact(slot)).then(|| Hit {
+        (is_match && shared.is_intact(slot)).then(|| Hit {
             shared,
             slot,
             value,

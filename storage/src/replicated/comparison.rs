@@ -5,20 +5,20 @@
 //! accepted, acknowledged or not, just as it eventually would if this node kept running.
 
 use gridkv_cluster::anti_entropy::{Stretch, VERSION_COUNT_MAX, Versions, compare};
-use gridkv_cluster::replication::{Answer, Context, Hold, comparable};
-use gridkv_cluster::wire::comparison::{AnswerWriter, Own, Question};
-use gridkv_cluster::wire::message::{Ask, Reason, Reply, ReplyKind};
+use gridkv_cluster::replication::{Context, Hold, Response, comparable};
+use gridkv_cluster::wire::comparison::{ComparisonReplyWriter, ComparisonRequest, Own};
+use gridkv_cluster::wire::message::{PeerRequest, Reason, Reply, ReplyKind};
 use gridkv_cluster::{Mutation, Token, Version};
 
-use super::store::Lack;
+use super::store::WaitReason;
 use crate::backend::{Step, Storage};
 
 /// Approximate maximum number of entries examined for one reply.
-const LOOKED_AT_MAX: usize = 32 << 10;
+const EXAMINED_MAX: usize = 32 << 10;
 /// Number of entries examined per step.
 const STEP_COUNT: usize = 512;
 /// A reply is cut off once it reaches this many bytes.
-const ANSWER_BYTES: usize = 256 << 10;
+const REPLY_BYTES: usize = 256 << 10;
 
 /// The versions that a store has accepted.
 struct Accepted<'a>(&'a dyn Storage);
@@ -43,18 +43,18 @@ pub(super) fn answer(
     store: &mut dyn Storage,
     context: &Context<'_>,
     token: Token,
-    ask: Ask,
+    ask: PeerRequest,
     mutation: &Mutation<'_>,
-) -> Result<Answer, Lack> {
+) -> Result<Response, WaitReason> {
     let said = |kind, record| {
         let reply = Some(Reply::new(ask.request, kind));
-        Ok(Answer { reply, record, hold: Hold::Nothing })
+        Ok(Response { reply, record, hold: Hold::Nothing })
     };
     let is_whole = match comparable(context, ask, token) {
         Ok(is_whole) => is_whole,
         Err(refused) => return said(refused, None),
     };
-    let Ok(question) = Question::decode(mutation) else {
+    let Ok(question) = ComparisonRequest::decode(mutation) else {
         let epoch = context.view.epoch();
         return said(ReplyKind::Refused { epoch, reason: Reason::Failed }, None);
     };
@@ -62,7 +62,7 @@ pub(super) fn answer(
         Own::Digest(theirs) => {
             let (stretch, newer_than) = (question.stretch, question.newer_than);
             let answer = compare(&Accepted(store), stretch, newer_than, *theirs);
-            AnswerWriter::digests(&answer).finish(None)
+            ComparisonReplyWriter::digests(&answer).finish(None)
         }
         Own::Versions(theirs) => {
             let collected = context.view.topology.collection.collected();
@@ -98,11 +98,11 @@ fn gone(
 /// Returns the records that the peer is missing.
 fn records(
     store: &mut dyn Storage,
-    question: &Question,
+    question: &ComparisonRequest,
     theirs: &[(Token, Version)],
     gone: &[(Token, Version)],
-) -> Result<rkyv::util::AlignedVec, Lack> {
-    let Question { stretch, newer_than, .. } = question;
+) -> Result<rkyv::util::AlignedVec, WaitReason> {
+    let ComparisonRequest { stretch, newer_than, .. } = question;
     let mut known = theirs.to_vec();
     known.sort_unstable();
     let mut is_beyond = |token, version: Version| {
@@ -110,7 +110,7 @@ fn records(
             && version.timestamp > *newer_than
             && known.binary_search(&(token, version)).is_err()
     };
-    let (mut writer, mut looked_at) = (AnswerWriter::records(gone), 0);
+    let (mut writer, mut examined) = (ComparisonReplyWriter::records(gone), 0);
     let (mut from, empty) = (stretch.first, writer.len());
     loop {
         let mut push = |record: &Mutation<'_>| writer.push(record);
@@ -118,12 +118,12 @@ fn records(
             Step::Done(next) => next.filter(|next| stretch.contains(*next)),
             // Send the records found so far. The rest will be in memory when the peer asks again.
             Step::Loading(_) if writer.len() > empty => return Ok(writer.finish(Some(from))),
-            Step::Loading(ticket) => return Err(Lack::Ticket(ticket)),
+            Step::Loading(ticket) => return Err(WaitReason::Ticket(ticket)),
         };
-        looked_at += STEP_COUNT;
+        examined += STEP_COUNT;
         let Some(next) = next else { return Ok(writer.finish(None)) };
         assert!(next > from, "a scan makes progress");
-        if writer.len() >= ANSWER_BYTES || looked_at >= LOOKED_AT_MAX {
+        if writer.len() >= REPLY_BYTES || examined >= EXAMINED_MAX {
             return Ok(writer.finish(Some(next)));
         }
         from = next;

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! This is a state machine without I/O. Its inputs are messages, the store's ready tickets, and the
-//! end of each event loop iteration. [`Replicated::poll_answer`] returns the replies that may be
+//! end of each event loop iteration. [`Replicated::poll_reply`] returns the replies that may be
 //! sent. Nodes and the simulator drive the same machine. `S` is the opaque return address of a
 //! reply.
 //!
@@ -32,11 +32,11 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 
 use gridkv_cluster::replication::{self, Busy, Context, Hold, Replica, ReplicaState};
-use gridkv_cluster::wire::message::{Ask, AskKind, Reason, Reply, ReplyKind};
+use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind};
 use gridkv_cluster::{HybridClock, Mutation, Token, Version, WallTime, mutation};
 use rkyv::util::AlignedVec;
 
-use self::store::{Followers, Lack, View};
+use self::store::{Followers, View, WaitReason};
 use crate::backend::{
     Applied, Durability, Error, LogPosition, Observer, Patch, ReadError, Reporting, Reserve,
     Storage, StoreEvent, Ticket,
@@ -45,7 +45,7 @@ use crate::changes::ChangeLog;
 
 /// A reply to a coordinator.
 #[derive(Debug)]
-pub struct Answer<S> {
+pub struct Response<S> {
     /// The return address, as passed to [`Replicated::ask`].
     pub source: S,
     /// The token that the request concerned.
@@ -58,7 +58,7 @@ pub struct Answer<S> {
 
 struct Message<S> {
     source: S,
-    ask: Ask,
+    ask: PeerRequest,
     mutation: AlignedVec,
 }
 
@@ -84,10 +84,10 @@ pub struct Replicated<S> {
     waiting_count: usize,
     waiting_bytes: usize,
     /// Held replies, ordered by the WAL position that they wait for and then by arrival.
-    held: BTreeMap<(LogPosition, u64), Answer<S>>,
+    held: BTreeMap<(LogPosition, u64), Response<S>>,
     /// Total number of replies that have ever been held.
     held_count: u64,
-    answers: VecDeque<Answer<S>>,
+    replies: VecDeque<Response<S>>,
     followers: Followers,
     refused_bytes: Option<u64>,
 }
@@ -108,7 +108,7 @@ impl<S> Replicated<S> {
             waiting_bytes: 0,
             held: BTreeMap::new(),
             held_count: 0,
-            answers: VecDeque::new(),
+            replies: VecDeque::new(),
             followers: Followers::default(),
             refused_bytes: None,
         }
@@ -144,10 +144,10 @@ impl<S> Replicated<S> {
         context: &Context<'_>,
         source: S,
         token: Token,
-        ask: Ask,
+        ask: PeerRequest,
         mutation: &Mutation<'_>,
     ) {
-        assert!(self.answers.is_empty(), "all replies must be polled before the next message");
+        assert!(self.replies.is_empty(), "all replies must be polled before the next message");
         if let Some(queue) = self.queues.get_mut(&token) {
             let message = Message::new(source, ask, mutation);
             self.waiting_count += 1;
@@ -155,14 +155,14 @@ impl<S> Replicated<S> {
             return queue.messages.push_back(message);
         }
         match self.answer(clock, context, token, ask, mutation) {
-            Ok((answer, until)) => self.hand_on(source, token, answer, until),
-            Err(lack) => {
+            Ok((answer, until)) => self.queue_reply(source, token, answer, until),
+            Err(wait_reason) => {
                 let message = Message::new(source, ask, mutation);
                 self.waiting_count += 1;
                 self.waiting_bytes += message.memory_bytes();
                 let queue = Queue { messages: VecDeque::from([message]), kept: Vec::new() };
                 self.queues.insert(token, queue);
-                self.wait(token, lack);
+                self.wait(token, wait_reason);
             }
         }
         self.assert_invariants();
@@ -181,7 +181,7 @@ impl<S> Replicated<S> {
         ticket: Ticket,
         result: &Result<(), ReadError>,
     ) -> bool {
-        assert!(self.answers.is_empty(), "all replies must be polled before the next event");
+        assert!(self.replies.is_empty(), "all replies must be polled before the next event");
         let Some(token) = self.tickets.remove(&ticket) else { return false };
         let mut queue = self.queues.remove(&token).expect("a message waits for the ticket");
         if result.is_err() {
@@ -192,14 +192,14 @@ impl<S> Replicated<S> {
         while let Some(message) = self.next(&mut queue) {
             let mutation = mutation::access(&message.mutation).expect("a local archive is valid");
             match self.answer(clock, context, token, message.ask, &mutation) {
-                Ok((answer, until)) => self.hand_on(message.source, token, answer, until),
-                Err(lack) => {
+                Ok((answer, until)) => self.queue_reply(message.source, token, answer, until),
+                Err(wait_reason) => {
                     self.waiting_count += 1;
                     self.waiting_bytes += message.memory_bytes();
                     queue.messages.push_front(message);
                     queue.kept.push(ticket);
                     self.queues.insert(token, queue);
-                    self.wait(token, lack);
+                    self.wait(token, wait_reason);
                     self.assert_invariants();
                     return true;
                 }
@@ -217,7 +217,7 @@ impl<S> Replicated<S> {
     ///
     /// Panics if a reply has not been polled yet.
     pub fn settle(&mut self) {
-        assert!(self.answers.is_empty(), "all replies must be polled before the next event");
+        assert!(self.replies.is_empty(), "all replies must be polled before the next event");
         if self.held.is_empty() {
             return;
         }
@@ -225,7 +225,7 @@ impl<S> Replicated<S> {
         while let Some(entry) = self.held.first_entry()
             && entry.key().0 <= durable
         {
-            self.answers.push_back(entry.remove());
+            self.replies.push_back(entry.remove());
         }
         if self.store.has_failed() {
             self.held.clear();
@@ -233,14 +233,14 @@ impl<S> Replicated<S> {
     }
 
     /// Returns the next reply that may be sent.
-    pub fn poll_answer(&mut self) -> Option<Answer<S>> {
-        self.answers.pop_front()
+    pub fn poll_reply(&mut self) -> Option<Response<S>> {
+        self.replies.pop_front()
     }
 
     /// Returns true if no message or reply is waiting.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        self.queues.is_empty() && self.held.is_empty() && self.answers.is_empty()
+        self.queues.is_empty() && self.held.is_empty() && self.replies.is_empty()
     }
 
     /// Returns the number of waiting messages.
@@ -376,7 +376,7 @@ impl<S> Replicated<S> {
 
     /// Makes the changes that may be acknowledged under the current durability visible to
     /// followers. Returns true if any became visible.
-    pub fn show_changes(&mut self) -> bool {
+    pub fn publish_changes(&mut self) -> bool {
         let Some(changes) = &mut self.followers.changes else { return false };
         let appended = self.store.appended();
         let is_sure = self.durability != Durability::Commit;
@@ -389,19 +389,19 @@ impl<S> Replicated<S> {
         clock: &mut HybridClock,
         context: &Context<'_>,
         token: Token,
-        ask: Ask,
+        ask: PeerRequest,
         mutation: &Mutation<'_>,
-    ) -> Result<(replication::Answer, Option<LogPosition>), Lack> {
-        if ask.kind == AskKind::Compare {
+    ) -> Result<(replication::Response, Option<LogPosition>), WaitReason> {
+        if ask.kind == PeerRequestKind::Compare {
             let answer = comparison::answer(&mut *self.store, context, token, ask, mutation)?;
             return Ok((answer, None));
         }
-        let mut lack = None;
+        let mut wait_reason = None;
         let is_recovering = context.replica_state == ReplicaState::Behind;
         let mut view = View {
             store: &mut *self.store,
             now: context.wall,
-            lack: &mut lack,
+            wait_reason: &mut wait_reason,
             promise_at: &mut self.promise_at,
             followers: &mut self.followers,
             reserve: if is_recovering { Reserve::Recovery } else { Reserve::Repair },
@@ -412,7 +412,7 @@ impl<S> Replicated<S> {
                 let until = self.held_until(answer.hold, token, mutation.key);
                 Ok((answer, until))
             }
-            Err(Busy) => Err(lack.expect("a busy store records what it is waiting for")),
+            Err(Busy) => Err(wait_reason.expect("a busy store records what it is waiting for")),
         }
     }
 
@@ -431,11 +431,11 @@ impl<S> Replicated<S> {
         (position > self.store.durable()).then_some(position)
     }
 
-    fn hand_on(
+    fn queue_reply(
         &mut self,
         source: S,
         token: Token,
-        answer: replication::Answer,
+        answer: replication::Response,
         until: Option<LogPosition>,
     ) {
         assert!(
@@ -446,10 +446,10 @@ impl<S> Replicated<S> {
             // Otherwise the store might defer the write.
             self.store.request_commit();
         }
-        let replication::Answer { reply: Some(reply), record, .. } = answer else { return };
-        let answer = Answer { source, token, reply, record };
+        let replication::Response { reply: Some(reply), record, .. } = answer else { return };
+        let answer = Response { source, token, reply, record };
         match until {
-            None => self.answers.push_back(answer),
+            None => self.replies.push_back(answer),
             Some(position) => {
                 self.held_count += 1;
                 self.held.insert((position, self.held_count), answer);
@@ -459,19 +459,19 @@ impl<S> Replicated<S> {
 
     /// Rejects a message whose record cannot be read.
     fn refuse(&mut self, token: Token, message: Message<S>) {
-        let Ask { request, epoch, .. } = message.ask;
+        let PeerRequest { request, epoch, .. } = message.ask;
         if request == 0 {
             return;
         }
         let kind = ReplyKind::Refused { epoch, reason: Reason::Failed };
         let reply = Reply::new(request, kind);
-        self.answers.push_back(Answer { source: message.source, token, reply, record: None });
+        self.replies.push_back(Response { source: message.source, token, reply, record: None });
     }
 
-    fn wait(&mut self, token: Token, lack: Lack) {
-        let ticket = match lack {
-            Lack::Ticket(ticket) => ticket,
-            Lack::Record(token, key) => self.store.load(token, &key),
+    fn wait(&mut self, token: Token, wait_reason: WaitReason) {
+        let ticket = match wait_reason {
+            WaitReason::Ticket(ticket) => ticket,
+            WaitReason::Record(token, key) => self.store.load(token, &key),
         };
         let before = self.tickets.insert(ticket, token);
         assert!(before.is_none(), "a ticket is issued only once");
@@ -498,7 +498,7 @@ impl<S> Replicated<S> {
 }
 
 impl<S> Message<S> {
-    fn new(source: S, ask: Ask, mutation: &Mutation<'_>) -> Self {
+    fn new(source: S, ask: PeerRequest, mutation: &Mutation<'_>) -> Self {
         Self { source, ask, mutation: mutation::encode(mutation) }
     }
 

@@ -11,7 +11,7 @@ use crate::changes::ChangeLog;
 
 /// What the store must wait for before a message can be processed.
 #[derive(Debug)]
-pub(super) enum Lack {
+pub(super) enum WaitReason {
     /// A ticket must become ready.
     Ticket(Ticket),
     /// The record of a key must be read from disk.
@@ -48,7 +48,7 @@ pub(super) struct View<'a> {
     pub(super) store: &'a mut dyn Storage,
     pub(super) now: WallTime,
     /// Set if the message must wait.
-    pub(super) lack: &'a mut Option<Lack>,
+    pub(super) wait_reason: &'a mut Option<WaitReason>,
     /// WAL position of the most recent promise watermark.
     pub(super) promise_at: &'a mut LogPosition,
     pub(super) followers: &'a mut Followers,
@@ -62,7 +62,7 @@ impl View<'_> {
     fn refused(&mut self, error: Error) -> Unready {
         Unready::Refused(match error {
             Error::Busy(ticket) => {
-                *self.lack = Some(Lack::Ticket(ticket));
+                *self.wait_reason = Some(WaitReason::Ticket(ticket));
                 return Unready::Busy;
             }
             Error::DiskFull => Reason::DiskFull,
@@ -104,7 +104,7 @@ impl Records for View<'_> {
             Accepted::Deleted(version) => (version, None),
             Accepted::Ended(version, expires_at) => (version, Some(expires_at)),
             Accepted::OnDisk(_) | Accepted::Unknown => {
-                *self.lack = Some(Lack::Record(token, key.to_vec()));
+                *self.wait_reason = Some(WaitReason::Record(token, key.to_vec()));
                 return Err(Unready::Busy);
             }
         };
@@ -113,7 +113,7 @@ impl Records for View<'_> {
 
     fn version(&mut self, token: Token, key: &[u8]) -> Result<Version, Unready> {
         self.store.accepted(token, key).version().map_err(|OnDisk| {
-            *self.lack = Some(Lack::Record(token, key.to_vec()));
+            *self.wait_reason = Some(WaitReason::Record(token, key.to_vec()));
             Unready::Busy
         })
     }

@@ -9,21 +9,21 @@ use gridkv_cluster::replication::{ReplicaState, View};
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::{Member, Topology};
 use gridkv_cluster::wire::VERSION;
-use gridkv_cluster::wire::message::AskKind;
+use gridkv_cluster::wire::message::PeerRequestKind;
 use gridkv_cluster::{Instant, NodeId, WallTime};
 
 use super::*;
 use crate::backend::Tombstones;
 use crate::changes::{Seen, change_log};
 use crate::contract::{self, token_of, version};
-use crate::disk::{Faults, SharedRoom, SimulatedDisk};
+use crate::disk::{Faults, SharedSpace, SimulatedDisk};
 use crate::file::{FileStorage, Setup};
 
 const START: WallTime = WallTime::from_millis(1_700_000_000_000);
 const EPOCH: u64 = 1;
 /// Size of the cache in bytes, enough for a few dozen of the values that these tests write.
 const CACHE_BYTES: u64 = 32 << 10;
-const TURN_COUNT_MAX: usize = 100_000;
+const TICK_COUNT_MAX: usize = 100_000;
 
 struct World {
     shard: Replicated<u32>,
@@ -32,7 +32,7 @@ struct World {
     view: View,
     now: Instant,
     /// The replies received, each with the source of its request.
-    answers: Vec<(u32, ReplyKind, Option<AlignedVec>)>,
+    replies: Vec<(u32, ReplyKind, Option<AlignedVec>)>,
 }
 
 impl World {
@@ -48,7 +48,7 @@ impl World {
             segment_bytes: 1 << 20,
             scrub_interval: Duration::ZERO,
             directory: "simulated".to_owned(),
-            room: SharedRoom::default(),
+            space: SharedSpace::default(),
         };
         let options = contract::options(Tombstones::Keep);
         let (store, _) =
@@ -77,14 +77,14 @@ impl World {
             clock: HybridClock::new(NodeId(1), version(0).timestamp, Duration::from_secs(1)),
             view: View::new(Arc::new(topology), Arc::new(placement), own),
             now: Instant::ZERO,
-            answers: Vec::new(),
+            replies: Vec::new(),
         }
     }
 
     fn ask(
         &mut self,
         source: u32,
-        kind: AskKind,
+        kind: PeerRequestKind,
         request: u64,
         key: &[u8],
         value: Option<&[u8]>,
@@ -98,23 +98,23 @@ impl World {
             wall: START,
         };
         let mutation = Mutation::new(key, value, version(number));
-        let ask = Ask { request, epoch: EPOCH, kind };
+        let ask = PeerRequest { request, epoch: EPOCH, kind };
         self.shard.ask(&mut self.clock, &context, source, token_of(key), ask, &mutation);
-        self.take_answers();
+        self.take_replies();
     }
 
     fn write(&mut self, source: u32, key: &[u8], value: &[u8], number: u64) {
-        self.ask(source, AskKind::Write, 1, key, Some(value), number);
+        self.ask(source, PeerRequestKind::Write, 1, key, Some(value), number);
     }
 
     fn read(&mut self, source: u32, key: &[u8]) {
-        self.ask(source, AskKind::Read, 1, key, None, 0);
+        self.ask(source, PeerRequestKind::Read, 1, key, None, 0);
     }
 
-    fn take_answers(&mut self) {
-        while let Some(Answer { source, reply, record, .. }) = self.shard.poll_answer() {
+    fn take_replies(&mut self) {
+        while let Some(Response { source, reply, record, .. }) = self.shard.poll_reply() {
             assert_ne!(reply.request, 0, "who wants no answer gets none");
-            self.answers.push((source, reply.kind, record));
+            self.replies.push((source, reply.kind, record));
         }
     }
 
@@ -133,17 +133,17 @@ impl World {
                 // The anti-entropy reply was sent without waiting for this ticket.
                 self.shard.store_mut().release(ticket);
             }
-            self.take_answers();
+            self.take_replies();
         }
         self.shard.settle();
-        self.take_answers();
+        self.take_replies();
     }
 
     /// Drives the store until nothing is waiting, and returns the new replies in order.
     fn settled(&mut self) -> Vec<(u32, ReplyKind, Option<AlignedVec>)> {
-        for _ in 0..TURN_COUNT_MAX {
+        for _ in 0..TICK_COUNT_MAX {
             if self.shard.is_settled() {
-                return std::mem::take(&mut self.answers);
+                return std::mem::take(&mut self.replies);
             }
             self.turn();
         }
@@ -179,26 +179,29 @@ fn write_is_answered_only_when_durable() {
     let mut world = World::new(Durability::Commit);
     world.write(1, b"key", b"value", 1);
     world.read(2, b"key");
-    assert!(world.answers.is_empty(), "nobody is told what is not durable");
+    assert!(world.replies.is_empty(), "nobody is told what is not durable");
     assert_eq!((world.shard.held_count(), world.shard.waiting_count()), (2, 0));
     let wanted = world.shard.store().appended();
-    let answers = world.settled();
+    let replies = world.settled();
     assert!(world.shard.store().durable() >= wanted);
-    assert!(matches!(answers[0], (1, ReplyKind::Written { replaced: false }, None)));
-    assert!(matches!(answers[1], (2, ReplyKind::Found { .. }, Some(_))));
-    assert_eq!(value_of(answers[1].2.as_ref()), Some(b"value".to_vec()));
+    assert!(matches!(replies[0], (1, ReplyKind::Written { replaced: false }, None)));
+    assert!(matches!(replies[1], (2, ReplyKind::Found { .. }, Some(_))));
+    assert_eq!(value_of(replies[1].2.as_ref()), Some(b"value".to_vec()));
 }
 
 #[test]
-fn promise_is_told_when_its_bound_is_durable() {
+fn promise_reply_waits_for_durable_watermark() {
     let mut world = World::new(Durability::Commit);
-    world.ask(1, AskKind::Prepare, 1, b"key", None, 5);
-    assert!(world.answers.is_empty());
+    world.ask(1, PeerRequestKind::Prepare, 1, b"key", None, 5);
+    assert!(world.replies.is_empty());
     assert!(world.shard.store().promised() >= version(5));
     assert!(matches!(world.settled()[..], [(1, ReplyKind::Promised { .. }, None)]));
-    world.ask(2, AskKind::Prepare, 1, b"other", None, 6);
-    let told = &world.answers[..];
-    assert!(matches!(told, [(2, ReplyKind::Promised { .. }, None)]), "it lies within the bound");
+    world.ask(2, PeerRequestKind::Prepare, 1, b"other", None, 6);
+    let received = &world.replies[..];
+    assert!(
+        matches!(received, [(2, ReplyKind::Promised { .. }, None)]),
+        "it lies within the bound"
+    );
     assert_eq!(world.shard.promise_count(), 2);
 }
 
@@ -207,7 +210,7 @@ fn promise_is_told_when_its_bound_is_durable() {
 fn weak_durability_holds_no_answer() {
     let mut world = World::new(Durability::None);
     world.write(1, b"key", b"value", 1);
-    assert!(matches!(world.answers[..], [(1, ReplyKind::Written { .. }, None)]));
+    assert!(matches!(world.replies[..], [(1, ReplyKind::Written { .. }, None)]));
     assert!(world.shard.is_settled());
     (0..1_000).for_each(|_| world.turn());
     let durable = world.shard.store().durable();
@@ -220,7 +223,7 @@ fn changed_durability_applies_to_an_open_store() {
     let mut world = World::new(Durability::None);
     world.shard.set_durability(Durability::Commit);
     world.write(1, b"key", b"value", 1);
-    assert!(world.answers.is_empty());
+    assert!(world.replies.is_empty());
     // Without a commit request, the store would write only after a second.
     let started_at = world.now;
     assert_eq!(world.settled().len(), 1);
@@ -235,21 +238,21 @@ fn messages_keep_their_order_per_key() {
     world.read(1, &key);
     world.write(2, &key, b"new", 1_000);
     world.read(3, &key);
-    assert_eq!((world.shard.waiting_count(), world.answers.len()), (3, 0));
+    assert_eq!((world.shard.waiting_count(), world.replies.len()), (3, 0));
     assert!(world.shard.waiting_bytes() > 0);
     world.read(4, &cached);
-    assert_eq!(world.answers.len(), 1, "what is in the cache waits for nothing");
-    let answers = world.settled();
-    let sources: Vec<u32> = answers.iter().map(|(source, ..)| *source).collect();
+    assert_eq!(world.replies.len(), 1, "what is in the cache waits for nothing");
+    let replies = world.settled();
+    let sources: Vec<u32> = replies.iter().map(|(source, ..)| *source).collect();
     assert_eq!(sources, [4, 1, 2, 3]);
-    assert_eq!(value_of(answers[1].2.as_ref()), Some(vec![7; 500]));
-    assert_eq!(value_of(answers[3].2.as_ref()), Some(b"new".to_vec()));
+    assert_eq!(value_of(replies[1].2.as_ref()), Some(vec![7; 500]));
+    assert_eq!(value_of(replies[3].2.as_ref()), Some(b"new".to_vec()));
     assert_eq!((world.shard.waiting_count(), world.shard.waiting_bytes()), (0, 0));
 }
 
 /// Messages that repeatedly wait for WAL space keep their order.
 #[test]
-fn repeated_waits_for_room_keep_order() {
+fn repeated_waits_for_space_keep_order() {
     const COUNT: u32 = 400;
     let mut world = World::new(Durability::Commit);
     for source in 0..COUNT {
@@ -301,11 +304,11 @@ fn unreadable_record_fails_one_message() {
     let key = world.key(false);
     world.read(1, &key);
     world.write(2, &key, b"new", 1_000);
-    world.ask(3, AskKind::Repair, 0, &key, Some(b"old"), 1);
-    let answers = world.settled();
+    world.ask(3, PeerRequestKind::Repair, 0, &key, Some(b"old"), 1);
+    let replies = world.settled();
     let refused = ReplyKind::Refused { epoch: EPOCH, reason: Reason::Failed };
-    assert_eq!((answers[0].0, answers[0].1), (1, refused));
-    assert!(matches!(answers[1..], [(2, ReplyKind::Written { .. }, None)]), "a repair wants none");
+    assert_eq!((replies[0].0, replies[0].1), (1, refused));
+    assert!(matches!(replies[1..], [(2, ReplyKind::Written { .. }, None)]), "a repair wants none");
 }
 
 #[test]
@@ -318,7 +321,7 @@ fn failed_log_releases_no_answer() {
     assert!(world.shard.store().has_failed());
     world.write(3, b"key", b"later", 2);
     let refused = ReplyKind::Refused { epoch: EPOCH, reason: Reason::Failed };
-    assert_eq!(world.answers.pop().map(|(source, kind, _)| (source, kind)), Some((3, refused)));
+    assert_eq!(world.replies.pop().map(|(source, kind, _)| (source, kind)), Some((3, refused)));
 }
 
 /// Only a node without any data may join a cluster.
@@ -327,7 +330,7 @@ fn empty_store_has_neither_values_nor_tombstones() {
     let mut world = World::new(Durability::None);
     assert!(world.shard.is_empty());
     for (value, number) in [(Some(&b"value"[..]), 1), (None, 2)] {
-        world.ask(1, AskKind::Write, 1, b"key", value, number);
+        world.ask(1, PeerRequestKind::Write, 1, b"key", value, number);
         assert!(!world.shard.is_empty());
     }
     for (through, is_empty) in [(1, false), (2, true)] {
@@ -341,7 +344,7 @@ fn new_versions_exceed_writes_promises_and_flushes() {
     let mut world = World::new(Durability::None);
     world.write(1, b"key", b"value", 5);
     assert_eq!(world.shard.resume_after(), version(5));
-    world.ask(1, AskKind::Prepare, 1, b"key", None, 7);
+    world.ask(1, PeerRequestKind::Prepare, 1, b"key", None, 7);
     let promised = world.shard.store().promised();
     assert!(promised >= version(7));
     assert_eq!(world.shard.resume_after(), promised);
@@ -359,9 +362,9 @@ fn promises_exceed_accepted_and_flushed_versions() {
     let ballots =
         [(&b"key"[..], 5, false), (b"key", 6, true), (b"other", 3, false), (b"other", 4, true)];
     for (key, ballot, is_above) in ballots {
-        world.answers.clear();
-        world.ask(1, AskKind::Prepare, 1, key, None, ballot);
-        let [(1, kind, _)] = world.answers[..] else { panic!("{:?}", world.answers) };
+        world.replies.clear();
+        world.ask(1, PeerRequestKind::Prepare, 1, key, None, ballot);
+        let [(1, kind, _)] = world.replies[..] else { panic!("{:?}", world.replies) };
         assert_eq!(matches!(kind, ReplyKind::Promised { .. }), is_above, "{kind:?}");
     }
 }
@@ -373,7 +376,7 @@ fn followers_see_changes_at_their_durability() {
         let mut world = World::new(durability);
         let (log, reader) = change_log(0);
         let mut next = reader.next();
-        assert!(!world.shard.show_changes(), "nobody follows");
+        assert!(!world.shard.publish_changes(), "nobody follows");
         world.shard.set_changes(log);
         let set = |key, number| {
             let (value, version) = (Some(&b"value"[..]), version(number));
@@ -387,12 +390,12 @@ fn followers_see_changes_at_their_durability() {
         world.shard.store_mut().admit(&joined, START).unwrap();
         world.shard.apply_all(&joined, START);
         world.shard.clear(version(9)).unwrap();
-        assert_eq!(world.shard.show_changes(), durability == Durability::None);
+        assert_eq!(world.shard.publish_changes(), durability == Durability::None);
         while world.shard.store().durable() < world.shard.store().appended() {
             world.shard.store_mut().request_commit();
             world.turn();
         }
-        assert_eq!(world.shard.show_changes(), durability == Durability::Commit);
+        assert_eq!(world.shard.publish_changes(), durability == Durability::Commit);
         let (mut seen, mut buffer) = (Vec::new(), AlignedVec::new());
         while next < reader.next() {
             seen.push(match reader.read(next, &mut buffer) {

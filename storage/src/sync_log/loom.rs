@@ -83,7 +83,7 @@ fn race(word_count: usize, slot_count: usize, entry_words: usize, before: usize,
 }
 
 #[test]
-fn entry_that_is_published_is_whole() {
+fn published_entry_is_not_torn() {
     race(16, 8, 2, 0, 2);
 }
 
@@ -94,7 +94,7 @@ fn overwritten_words_are_noticed() {
 }
 
 #[test]
-fn overwritten_place_in_the_index_is_noticed() {
+fn overwritten_index_slot_is_noticed() {
     race(32, 2, 2, 1, 2);
     race(32, 4, 2, 3, 3);
 }

@@ -150,7 +150,7 @@ impl SyncLog {
         let entry = if is_kept { entry } else { &[] };
         let word_count = entry.len().div_ceil(WORD_BYTES);
         let end = self.position + word_count as u64;
-        self.give_up_until(end);
+        self.retire_until(end);
         let mut rest = entry;
         for words in self.shared.extent(self.position, word_count) {
             let (now, later) = rest.split_at(rest.len().min(words.len() * WORD_BYTES));
@@ -174,7 +174,7 @@ impl SyncLog {
     }
 
     /// Advances `oldest` past every entry that a new entry ending at `end` will overwrite.
-    fn give_up_until(&mut self, end: u64) {
+    fn retire_until(&mut self, end: u64) {
         let shared = &*self.shared;
         let before = self.oldest;
         // The end of the new entry is the start of the next one, which needs a slot.

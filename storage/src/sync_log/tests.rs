@@ -150,7 +150,7 @@ fn follow(reader: &SyncReader, is_done: &AtomicBool, seed: u64) -> (u64, u64) {
 
 /// Entries read concurrently with a writer are intact and in order.
 #[test]
-fn concurrent_reads_are_whole_and_ordered() {
+fn concurrent_reads_are_intact_and_ordered() {
     const ENTRY_COUNT: u64 = 400_000;
     let (mut log, reader) = sync_log(64 << 10);
     let is_done = AtomicBool::new(false);

@@ -14,17 +14,17 @@
 //! rebuilt.
 
 use super::heap::{Heap, HeapSlot};
-use crate::processor::{equal_bytes, prefetch_line};
+use crate::cpu::{equal_bytes, prefetch_line};
 
 /// Number of slots per bucket.
 pub(super) const SLOT_COUNT: usize = 9;
 
 const BYTES: usize = 64;
-const PASSED: usize = SLOT_COUNT;
-const PASSED_STUCK: u8 = u8::MAX;
+const OVERFLOW_COUNT_AT: usize = SLOT_COUNT;
+const OVERFLOW_SATURATED: u8 = u8::MAX;
 const ALL_SLOTS: u32 = (1 << SLOT_COUNT) - 1;
 
-const _: () = assert!(PASSED + 1 + SLOT_COUNT * HeapSlot::BYTES == BYTES);
+const _: () = assert!(OVERFLOW_COUNT_AT + 1 + SLOT_COUNT * HeapSlot::BYTES == BYTES);
 
 /// One byte of a key's token, used to filter candidates quickly. 0 marks an empty slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,7 +103,7 @@ impl Bucket {
     /// Returns the offset of the 8-byte word whose last six bytes are the slot.
     #[inline]
     const fn word_at(index: usize) -> usize {
-        PASSED + 1 + index * HeapSlot::BYTES - (size_of::<u64>() - HeapSlot::BYTES)
+        OVERFLOW_COUNT_AT + 1 + index * HeapSlot::BYTES - (size_of::<u64>() - HeapSlot::BYTES)
     }
 
     /// Returns the contents of an occupied slot.
@@ -137,20 +137,20 @@ impl Bucket {
 
     /// Returns the number of items that have overflowed past this bucket.
     #[inline]
-    pub(super) const fn passed(&self) -> u8 {
-        self.0[PASSED]
+    pub(super) const fn overflow_count(&self) -> u8 {
+        self.0[OVERFLOW_COUNT_AT]
     }
 
     /// Increments the overflow count.
-    pub(super) const fn pass(&mut self) {
-        self.0[PASSED] = self.passed().saturating_add(1);
+    pub(super) const fn increment_overflow(&mut self) {
+        self.0[OVERFLOW_COUNT_AT] = self.overflow_count().saturating_add(1);
     }
 
     /// Decrements the overflow count, unless it is saturated.
-    pub(super) const fn unpass(&mut self) {
-        assert!(self.passed() != 0);
-        if self.passed() != PASSED_STUCK {
-            self.0[PASSED] -= 1;
+    pub(super) const fn decrement_overflow(&mut self) {
+        assert!(self.overflow_count() != 0);
+        if self.overflow_count() != OVERFLOW_SATURATED {
+            self.0[OVERFLOW_COUNT_AT] -= 1;
         }
     }
 
@@ -181,15 +181,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn tags_are_found_where_they_are(tags in proptest::collection::vec(any::<u8>(), SLOT_COUNT), passed in 0..255) {
+        fn tags_match_their_slots(tags in proptest::collection::vec(any::<u8>(), SLOT_COUNT), overflow_count in 0..255) {
             let mut bucket = Bucket::new();
             for (index, tag) in tags.iter().enumerate() {
                 if *tag != 0 {
                     bucket.put(index, Tag(*tag), slot(index));
                 }
             }
-            for _ in 0..passed {
-                bucket.pass();
+            for _ in 0..overflow_count {
+                bucket.increment_overflow();
             }
             for tag in 1..=255 {
                 let expected: Vec<usize> = (0..SLOT_COUNT).filter(|at| tags[*at] == tag).collect();
@@ -207,19 +207,19 @@ mod tests {
     }
 
     #[test]
-    fn count_of_the_passed_sticks_at_its_bound() {
+    fn overflow_count_saturates() {
         let mut bucket = Bucket::new();
         for _ in 0..254 {
-            bucket.pass();
+            bucket.increment_overflow();
         }
-        bucket.unpass();
-        assert_eq!(bucket.passed(), 253);
+        bucket.decrement_overflow();
+        assert_eq!(bucket.overflow_count(), 253);
         for _ in 0..10 {
-            bucket.pass();
+            bucket.increment_overflow();
         }
-        assert_eq!(bucket.passed(), 255);
-        bucket.unpass();
-        assert_eq!(bucket.passed(), 255);
+        assert_eq!(bucket.overflow_count(), 255);
+        bucket.decrement_overflow();
+        assert_eq!(bucket.overflow_count(), 255);
         assert_eq!(bucket.vacant(), Some(0));
     }
 }

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn elements_keep_their_numbers_and_growth_its_bound() {
+    fn elements_keep_their_numbers_during_bounded_growth() {
         let mut chunks: Chunks<u64, 8> = Chunks::new();
         assert_eq!((chunks.len(), chunks.bytes()), (0, 0));
         for count in 0..1_000_u32 {

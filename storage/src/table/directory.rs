@@ -68,10 +68,10 @@ impl Directory {
     pub(super) fn split(&mut self, index: u32, items: &Items) -> u64 {
         let depth = self.segment(index).depth();
         assert!(depth < DEPTH_MAX);
-        let Split { path, given } = self.segment_mut(index).split(depth_max(depth), items);
-        let added_bytes = given.iter().map(Segment::array_bytes).sum();
+        let Split { path, new_segments } = self.segment_mut(index).split(depth_max(depth), items);
+        let added_bytes = new_segments.iter().map(Segment::array_bytes).sum();
         // Add the longest prefix first, so that each trie node is allocated at its final size.
-        for segment in given.into_iter().rev() {
+        for segment in new_segments.into_iter().rev() {
             let depth = segment.depth();
             let other = path ^ 1 << (64 - depth);
             let index = self.segments.push(segment);

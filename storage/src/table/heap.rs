@@ -43,7 +43,7 @@ use gridkv_cluster::Mutation;
 use super::arena::{Arena, UNIT_BYTES};
 use super::item::{Item, VALUE_ALIGNMENT, patch_item, used_bytes, write_item};
 use crate::backend::Patch;
-use crate::processor::prefetch_line;
+use crate::cpu::prefetch_line;
 
 /// Stamps are stored modulo this value.
 pub(crate) const STAMP_COUNT: u16 = 1 << STAMP_BITS;
@@ -72,7 +72,7 @@ const CELL_BYTES_MAX: usize = 16 << 10;
 const CELL_UNIT: usize = 4;
 /// Number of size classes per doubling.
 const CLASS_STEPS: usize = 32;
-const ROW_COUNT: usize = row_of(CELL_BYTES_MAX) + 1;
+const CLASS_COUNT: usize = class_of(CELL_BYTES_MAX) + 1;
 
 /// A size class is sparse when more than one in this many of its cells are holes.
 const HOLE_SHARE_MAX: usize = 32;
@@ -113,7 +113,7 @@ const fn units_of(bytes: usize) -> (usize, u32) {
 }
 
 /// Returns the size class for an item of `bytes` bytes.
-const fn row_of(bytes: usize) -> usize {
+const fn class_of(bytes: usize) -> usize {
     let (count, shift) = units_of(bytes);
     (shift - CELL_UNIT.ilog2()) as usize * CLASS_STEPS + count - 1
 }
@@ -241,7 +241,7 @@ struct Large {
 
 /// A size class: all cells of one size.
 #[derive(Default)]
-struct Row {
+struct SizeClass {
     /// The number and the cell count of each page.
     pages: Vec<(u32, u32)>,
     cell_count: usize,
@@ -251,7 +251,7 @@ struct Row {
     is_sparse: bool,
 }
 
-impl Row {
+impl SizeClass {
     /// Returns the last cell that has been allocated.
     fn last(&self) -> Option<u32> {
         self.pages.last().map(|(page, _)| page << INDEX_BITS | (self.taken - 1))
@@ -280,8 +280,8 @@ pub(crate) struct Heap {
     pages: Vec<Page>,
     /// Unused page numbers.
     free_numbers: Vec<u32>,
-    rows: Box<[Row]>,
-    sparse_rows: Vec<usize>,
+    classes: Box<[SizeClass]>,
+    sparse_classes: Vec<usize>,
     large: Vec<Large>,
     free_large: Vec<u32>,
 }
@@ -293,8 +293,8 @@ impl Heap {
             arena: Arena::default(),
             pages: Vec::new(),
             free_numbers: Vec::new(),
-            rows: std::iter::repeat_with(Row::default).take(ROW_COUNT).collect(),
-            sparse_rows: Vec::new(),
+            classes: std::iter::repeat_with(SizeClass::default).take(CLASS_COUNT).collect(),
+            sparse_classes: Vec::new(),
             large: Vec::new(),
             free_large: Vec::new(),
         }
@@ -400,13 +400,13 @@ impl Heap {
         }
         assert_eq!(self.hole_index(number), None, "a cell is freed once");
         let cell_bytes = self.page(number).cell_bytes();
-        let row = &mut self.rows[row_of(cell_bytes)];
-        row.holes.push(number);
-        let hole_count = row.holes.len();
-        let is_sparse = hole_count > row.cell_count / HOLE_SHARE_MAX + 1;
-        if is_sparse && !row.is_sparse {
-            row.is_sparse = true;
-            self.sparse_rows.push(row_of(cell_bytes));
+        let class = &mut self.classes[class_of(cell_bytes)];
+        class.holes.push(number);
+        let hole_count = class.holes.len();
+        let is_sparse = hole_count > class.cell_count / HOLE_SHARE_MAX + 1;
+        if is_sparse && !class.is_sparse {
+            class.is_sparse = true;
+            self.sparse_classes.push(class_of(cell_bytes));
         }
         self.mark_hole(number, hole_count - 1);
     }
@@ -435,16 +435,16 @@ impl Heap {
         if bytes > CELL_BYTES_MAX {
             return None;
         }
-        let row = &mut self.rows[row_of(bytes)];
-        if let Some(cell) = row.holes.pop() {
+        let class = &mut self.classes[class_of(bytes)];
+        if let Some(cell) = class.holes.pop() {
             return Some(cell);
         }
-        if row.taken == row.last_page_len() {
+        if class.taken == class.last_page_len() {
             self.add_page(cell_bytes(bytes))?;
         }
-        let row = &mut self.rows[row_of(bytes)];
-        row.taken += 1;
-        row.last()
+        let class = &mut self.classes[class_of(bytes)];
+        class.taken += 1;
+        class.last()
     }
 
     /// Adds a page to the size class of `cell_bytes`. Returns `None` if all page numbers are in
@@ -458,10 +458,10 @@ impl Heap {
             }
             None => return None,
         };
-        let row = &mut self.rows[row_of(cell_bytes)];
-        let len = next_page_len(row.cell_count, cell_bytes);
-        row.pages.push((number, len as u32));
-        (row.cell_count, row.taken) = (row.cell_count + len, 0);
+        let class = &mut self.classes[class_of(cell_bytes)];
+        let len = next_page_len(class.cell_count, cell_bytes);
+        class.pages.push((number, len as u32));
+        (class.cell_count, class.taken) = (class.cell_count + len, 0);
         let address = self.arena.allocate(page_bytes(len, cell_bytes));
         self.pages[number as usize] = Page::new(address, cell_bytes);
         Some(())
@@ -481,15 +481,15 @@ impl Heap {
 
     /// Shrinks a size class by its last cell, which must be neither an item nor in the hole list.
     /// Frees the last page if it becomes empty.
-    fn drop_last(&mut self, row: usize) {
-        let row = &mut self.rows[row];
-        assert!(row.taken > 0, "a size class with pages has cells");
-        row.taken -= 1;
-        if row.taken != 0 {
+    fn drop_last(&mut self, class: usize) {
+        let class = &mut self.classes[class];
+        assert!(class.taken > 0, "a size class with pages has cells");
+        class.taken -= 1;
+        if class.taken != 0 {
             return;
         }
-        let (number, len) = row.pages.pop().expect("a size class with cells has pages");
-        (row.cell_count, row.taken) = (row.cell_count - len as usize, row.last_page_len());
+        let (number, len) = class.pages.pop().expect("a size class with cells has pages");
+        (class.cell_count, class.taken) = (class.cell_count - len as usize, class.last_page_len());
         let page = std::mem::replace(&mut self.pages[number as usize], Page::NONE);
         self.free_numbers.push(number);
         // SAFETY: this extent was allocated by `add_page`, it holds no items, and its only
@@ -506,7 +506,7 @@ impl Heap {
 
     /// Returns true if any size class has many holes.
     pub(super) const fn is_sparse(&self) -> bool {
-        !self.sparse_rows.is_empty()
+        !self.sparse_classes.is_empty()
     }
 
     /// Returns true if [`Heap::purge_step`] has work to do.
@@ -522,25 +522,25 @@ impl Heap {
     /// Performs or returns the next step of defragmentation.
     #[inline]
     pub(super) fn next_step(&mut self) -> HeapStep {
-        let Some(row) = self.sparse_rows.last() else { return HeapStep::Done };
-        self.step_row(*row)
+        let Some(class) = self.sparse_classes.last() else { return HeapStep::Done };
+        self.step_class(*class)
     }
 
-    fn step_row(&mut self, row: usize) -> HeapStep {
-        let cells = &self.rows[row];
+    fn step_class(&mut self, class: usize) -> HeapStep {
+        let cells = &self.classes[class];
         let last = cells.last().filter(|_| cells.holes.len() > cells.cell_count / HOLE_SHARE);
         let Some(last) = last else {
-            self.rows[row].is_sparse = false;
-            self.sparse_rows.pop();
+            self.classes[class].is_sparse = false;
+            self.sparse_classes.pop();
             return HeapStep::Again;
         };
         let Some(index) = self.hole_index(last) else { return HeapStep::Move(last) };
-        let holes = &mut self.rows[row].holes;
+        let holes = &mut self.classes[class].holes;
         holes.swap_remove(index);
         if let Some(moved) = holes.get(index).copied() {
             self.mark_hole(moved, index);
         }
-        self.drop_last(row);
+        self.drop_last(class);
         HeapStep::Again
     }
 
@@ -557,36 +557,36 @@ impl Heap {
     /// Moves the item that [`Heap::next_step`] just returned into a hole, and returns its new slot.
     pub(super) fn relocate(&mut self, slot: HeapSlot) -> HeapSlot {
         let cell_bytes = self.bytes_of(slot);
-        let row = row_of(cell_bytes);
+        let class = class_of(cell_bytes);
         assert_eq!(
-            self.rows[row].last(),
+            self.classes[class].last(),
             Some(slot.cell()),
             "only the last item of a size class is moved"
         );
-        let hole = self.rows[row].holes.pop().expect("a sparse size class has holes");
+        let hole = self.classes[class].holes.pop().expect("a sparse size class has holes");
         let from = with_exposed_provenance::<u8>(self.address(slot));
         let to = with_exposed_provenance_mut(self.cell_address(hole));
         // SAFETY: both cells have the same size, and they are distinct because only one holds an
         // item.
         unsafe { copy_nonoverlapping(from, to, cell_bytes) };
-        self.drop_last(row);
+        self.drop_last(class);
         HeapSlot(slot.0 & !CELL_MASK | u64::from(hole))
     }
 
     /// Discards all items, so that their memory can be released incrementally.
-    pub(super) fn into_remains(self) -> Remains {
-        Remains { arena: self.arena, credit_bytes: 0 }
+    pub(super) fn retire(self) -> RetiredHeap {
+        RetiredHeap { arena: self.arena, credit_bytes: 0 }
     }
 }
 
 /// The memory of a discarded heap.
-pub(super) struct Remains {
+pub(super) struct RetiredHeap {
     arena: Arena,
     /// Unused release budget from earlier steps, in bytes.
     credit_bytes: usize,
 }
 
-impl Remains {
+impl RetiredHeap {
     /// Returns the remaining physical memory, in bytes.
     pub(super) const fn resident_bytes(&self) -> usize {
         self.arena.resident_bytes()

@@ -45,7 +45,7 @@ use heap::{Heap, HeapSlot, HeapStep, item_bytes};
 use item::Item;
 use segment::{Cell, Items, SPLIT_BUCKET_COUNT, Segment};
 pub(crate) use segment::{Locator, STAMP_AGE_MAX, TokenOf, stamp_age, stamp_at};
-pub(crate) use sweep::{Demolition, Sweep};
+pub(crate) use sweep::{Sweep, Teardown};
 
 /// Number of tokens that [`Table::prefetch`] handles per batch.
 const PREFETCH_BATCH: usize = 32;
@@ -63,13 +63,13 @@ const STEPS_PER_REMOVAL: usize = 2;
 /// It is two words, so that the result of a search stays in registers. It includes a copy of the
 /// slot's contents, so the item can be accessed without going through the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct SlotRef {
     /// The segment number in the upper half, and the cell in the lower half.
     at: NonZeroU64,
     slot: HeapSlot,
 }
 
-impl Place {
+impl SlotRef {
     #[inline]
     fn new(segment: u32, cell: Cell, slot: HeapSlot) -> Self {
         Self { at: NonZeroU64::from(cell.0) | u64::from(segment) << u32::BITS, slot }
@@ -165,21 +165,21 @@ impl Table {
 
     /// Looks up the item of a key.
     #[inline]
-    pub(crate) fn find(&self, token: Token, key: &[u8]) -> Option<Place> {
+    pub(crate) fn find(&self, token: Token, key: &[u8]) -> Option<SlotRef> {
         debug_assert_eq!(token, (self.items.locator.token_of)(key));
         let position = self.items.locator.range.position(token);
         let index = self.directory.index_of(position);
         let segment = self.directory.segment(index);
         let (cell, slot) = segment.find(position, Tag::of(token.0), key, &self.items.heap)?;
-        Some(Place::new(index, cell, slot))
+        Some(SlotRef::new(index, cell, slot))
     }
 
-    pub(crate) fn find_token(&self, token: Token) -> Option<Place> {
+    pub(crate) fn find_token(&self, token: Token) -> Option<SlotRef> {
         self.find_where(token, |slot| self.token_of(self.items.heap.item(slot)) == token)
     }
 
     /// Returns the first slot that satisfies `accept`, among those whose tag matches the token.
-    fn find_where(&self, token: Token, accept: impl Fn(HeapSlot) -> bool) -> Option<Place> {
+    fn find_where(&self, token: Token, accept: impl Fn(HeapSlot) -> bool) -> Option<SlotRef> {
         let position = self.items.locator.range.position(token);
         let index = self.directory.index_of(position);
         let segment = self.directory.segment(index);
@@ -189,7 +189,7 @@ impl Table {
                 let found = bucket.slot(slot);
                 if accept(found) {
                     let bucket = (home + distance) % segment.bucket_count();
-                    return Some(Place::new(index, Cell::new(bucket, slot), found));
+                    return Some(SlotRef::new(index, Cell::new(bucket, slot), found));
                 }
             }
         }
@@ -202,30 +202,30 @@ impl Table {
     }
 
     #[inline]
-    pub(crate) fn item(&self, place: Place) -> Item<'_> {
+    pub(crate) fn item(&self, place: SlotRef) -> Item<'_> {
         self.items.heap.item(place.slot)
     }
 
-    pub(crate) const fn stamp(place: Place) -> u16 {
+    pub(crate) const fn stamp(place: SlotRef) -> u16 {
         place.slot.stamp()
     }
 
     #[inline]
-    pub(crate) fn set_stamp(&mut self, place: Place, stamp: u16) {
+    pub(crate) fn set_stamp(&mut self, place: SlotRef, stamp: u16) {
         // Write only if the stamp changed, so that the cache line stays clean.
         if place.slot.stamp() != stamp {
             self.set_slot(place, place.slot.with_stamp(stamp));
         }
     }
 
-    fn set_slot(&mut self, place: Place, slot: HeapSlot) {
+    fn set_slot(&mut self, place: SlotRef, slot: HeapSlot) {
         self.directory.segment_mut(place.segment()).set_slot(place.cell(), slot);
     }
 
     /// Adds an item for a key that is not in the table.
     pub(crate) fn insert(&mut self, token: Token, mutation: &Mutation<'_>, stamp: u16) {
         let position = self.items.locator.range.position(token);
-        self.make_room(position);
+        self.ensure_capacity(position);
         let heap = &mut self.items.heap;
         let slot = heap.insert(mutation).with_stamp(stamp);
         self.totals.add(Totals::of(slot, heap));
@@ -234,7 +234,7 @@ impl Table {
         segment.insert(position, Tag::of(token.0), slot, heap);
     }
 
-    fn make_room(&mut self, position: u64) {
+    fn ensure_capacity(&mut self, position: u64) {
         let index = self.directory.index_of(position);
         if splits(self.directory.segment(index)) {
             self.array_bytes -= self.directory.segment(index).array_bytes();
@@ -242,7 +242,7 @@ impl Table {
             self.array_bytes += self.directory.segment(index).array_bytes();
         }
         let segment = self.directory.segment_mut(self.directory.index_of(position));
-        if !segment.has_room() {
+        if !segment.has_space() {
             self.array_bytes -= segment.array_bytes();
             segment.grow(&self.items);
             self.array_bytes += segment.array_bytes();
@@ -255,7 +255,7 @@ impl Table {
         let segment = self.directory.segment(self.directory.index_of(position));
         if splits(segment) {
             segment.growth_bytes_max() + self.directory.growth_bytes_max(position)
-        } else if segment.has_room() {
+        } else if segment.has_space() {
             0
         } else {
             segment.growth_bytes_max()
@@ -264,7 +264,7 @@ impl Table {
 
     /// Replaces the record at `place` with another record of the same key, and returns the updated
     /// reference.
-    pub(crate) fn overwrite(&mut self, place: Place, mutation: &Mutation<'_>) -> Place {
+    pub(crate) fn overwrite(&mut self, place: SlotRef, mutation: &Mutation<'_>) -> SlotRef {
         let before = Totals::of(place.slot, &self.items.heap);
         self.timestamp_max = self.timestamp_max.max(mutation.version.timestamp);
         let segment = self.directory.segment_mut(place.segment());
@@ -284,12 +284,12 @@ impl Table {
         }
         self.totals.subtract(before);
         self.totals.add(Totals::of(slot, &self.items.heap));
-        Place { slot, ..place }
+        SlotRef { slot, ..place }
     }
 
     /// Modifies the value at `place` in place if the new value suits its cell. Returns true on
     /// success.
-    pub(crate) fn patch(&mut self, place: Place, patch: Patch<'_>) -> bool {
+    pub(crate) fn patch(&mut self, place: SlotRef, patch: Patch<'_>) -> bool {
         let before = Totals::of(place.slot, &self.items.heap);
         if !self.items.heap.patch(place.slot, patch) {
             return false;
@@ -302,7 +302,7 @@ impl Table {
     }
 
     /// Frees an item's value, keeping its version and expiry.
-    pub(crate) fn bury(&mut self, place: Place) {
+    pub(crate) fn free_value(&mut self, place: SlotRef) {
         let item = self.item(place);
         let key = item.key().to_vec();
         let (version, expires_at) = (item.version(), item.expires_at());
@@ -310,7 +310,7 @@ impl Table {
         self.compact(STEPS_PER_REMOVAL);
     }
 
-    pub(crate) fn remove(&mut self, place: Place) {
+    pub(crate) fn remove(&mut self, place: SlotRef) {
         let segment = self.directory.segment_mut(place.segment());
         self.array_bytes -= segment.array_bytes();
         let slot = segment.remove(place.cell(), &self.items);
@@ -368,13 +368,13 @@ impl Table {
             for (token, probe) in tokens.iter().zip(&mut probes) {
                 let position = self.items.locator.range.position(*token);
                 let segment = self.directory.segment(self.directory.index_of(position));
-                *probe = segment.begin_probe(position);
+                *probe = segment.start_probe(position);
             }
             for _ in 0..PROBE_COUNT_MAX {
                 let mut is_over = true;
                 for (token, probe) in tokens.iter().zip(&mut probes) {
                     *probe =
-                        probe.and_then(|probe| probe.go_on(Tag::of(token.0), &self.items.heap));
+                        probe.and_then(|probe| probe.advance(Tag::of(token.0), &self.items.heap));
                     is_over &= probe.is_none();
                 }
                 if is_over {
@@ -387,16 +387,16 @@ impl Table {
     /// Samples [`DRAW_COUNT`] random slots and returns the first item found. This is rejection
     /// sampling: every segment is chosen equally often and a small one usually yields nothing, so
     /// all slots are equally likely however the positions cluster.
-    pub(crate) fn draw(&self, rng: &mut Rng) -> Option<Place> {
+    pub(crate) fn draw(&self, rng: &mut Rng) -> Option<SlotRef> {
         (0..DRAW_COUNT).find_map(|_| self.draw_slot(rng.u64(..), rng.usize(..)))
     }
 
-    fn draw_slot(&self, segment_choice: u64, choice: usize) -> Option<Place> {
+    fn draw_slot(&self, segment_choice: u64, choice: usize) -> Option<SlotRef> {
         let (index, bucket) = self.draw_bucket(segment_choice, choice / SLOT_COUNT);
         let segment = self.directory.segment(index);
         let cell = Cell::new(bucket, choice % SLOT_COUNT);
         let is_taken = segment.bucket(bucket)?.is_taken(cell.slot());
-        is_taken.then(|| Place::new(index, cell, segment.slot(cell)))
+        is_taken.then(|| SlotRef::new(index, cell, segment.slot(cell)))
     }
 
     /// Returns a random segment and a bucket number, which may be beyond the end of a small
@@ -413,7 +413,7 @@ impl Table {
     pub(crate) fn draw_neighbours<'t>(
         &'t self,
         rng: &mut Rng,
-    ) -> impl Iterator<Item = Place> + use<'t> {
+    ) -> impl Iterator<Item = SlotRef> + use<'t> {
         let (index, number) = self.draw_bucket(rng.u64(..), rng.usize(..));
         let segment = self.directory.segment(index);
         let first = rng.usize(..SLOT_COUNT);
@@ -425,7 +425,7 @@ impl Table {
         let slots = slots.filter(move |slot| bucket.is_some_and(|bucket| bucket.is_taken(*slot)));
         slots.map(move |slot| {
             let cell = Cell::new(number, slot);
-            Place::new(index, cell, segment.slot(cell))
+            SlotRef::new(index, cell, segment.slot(cell))
         })
     }
 
@@ -446,7 +446,7 @@ impl Table {
     }
 
     /// Returns the memory used by an item, in bytes.
-    pub(crate) fn bytes_at(&self, place: Place) -> u64 {
+    pub(crate) fn bytes_at(&self, place: SlotRef) -> u64 {
         self.items.heap.bytes_of(place.slot) as u64
     }
 
@@ -464,8 +464,8 @@ impl Table {
 /// Returns true if a segment must split before its next insertion. Otherwise it grows when it is
 /// full.
 const fn splits(segment: &Segment) -> bool {
-    let is_full = !segment.has_room() && segment.bucket_count() >= SPLIT_BUCKET_COUNT;
-    (is_full || segment.is_crowded()) && segment.depth() < DEPTH_MAX
+    let is_full = !segment.has_space() && segment.bucket_count() >= SPLIT_BUCKET_COUNT;
+    (is_full || segment.is_clustered()) && segment.depth() < DEPTH_MAX
 }
 
 /// Returns true if the item has a value whose expiry has passed.

@@ -5,7 +5,7 @@
 //!
 //! - The *home* bucket of an item is derived from its position and increases monotonically with it.
 //!   An item is stored in its home bucket or a later one, wrapping around at the end of the array.
-//!   It is counted in `passed` of every bucket from its home up to, but excluding, the bucket that
+//!   It is counted in `overflow_count` of every bucket from its home up to, but excluding, the bucket that
 //!   stores it.
 //! - `expiry_next` is a lower bound on the expiry times of the items, and `timestamp_max` an upper
 //!   bound on their timestamps. While the expiry sweep is inside the segment, `expiry_next` covers
@@ -34,10 +34,10 @@ use super::item::Item;
 pub(super) const SPLIT_BUCKET_COUNT: usize = 127;
 /// A segment is clustered if, right after a rehash, the mean probe distance of its items exceeds
 /// this many buckets. With uniformly distributed positions, the mean is a third of a bucket.
-const CROWDED_DISTANCE: usize = 1;
+const CLUSTERED_DISTANCE: usize = 1;
 /// A segment with fewer buckets is never considered clustered: probing a few consecutive cache
 /// lines is cheaper than maintaining many small segments.
-const CROWDED_BUCKETS_MIN: usize = 16;
+const CLUSTERED_BUCKETS_MIN: usize = 16;
 /// Interval between two sweeps of a segment's access stamps, in seconds.
 const STAMP_SWEEP_SECONDS: u32 = 1_024;
 /// Maximum age of an access stamp, in seconds. The higher values are headroom for stamps that keep
@@ -176,17 +176,17 @@ impl Probe<'_> {
     /// bucket has overflowed, prefetches the next bucket and returns the probe that continues
     /// there.
     #[inline]
-    pub(super) fn go_on(self, tag: Tag, heap: &Heap) -> Option<Self> {
+    pub(super) fn advance(self, tag: Tag, heap: &Heap) -> Option<Self> {
         let bucket = &self.segment.buckets[self.index];
         let mut is_found = false;
         for slot in bucket.candidates(tag) {
             heap.prefetch(bucket.slot(slot));
             is_found = true;
         }
-        if is_found || bucket.passed() == 0 {
+        if is_found || bucket.overflow_count() == 0 {
             return None;
         }
-        let index = self.segment.following(self.index);
+        let index = self.segment.next_bucket(self.index);
         self.segment.buckets[index].prefetch();
         Some(Self { index, ..self })
     }
@@ -201,7 +201,7 @@ pub(super) struct Segment {
     expiring_count: u32,
     stamps_swept_at: u32,
     depth: u8,
-    is_crowded: bool,
+    is_clustered: bool,
 }
 
 impl Segment {
@@ -215,7 +215,7 @@ impl Segment {
             expiring_count: 0,
             stamps_swept_at: 0,
             depth,
-            is_crowded: false,
+            is_clustered: false,
         }
     }
 
@@ -261,10 +261,10 @@ impl Segment {
                     return Some((Cell::new(index, slot), found));
                 }
             }
-            if bucket.passed() == 0 {
+            if bucket.overflow_count() == 0 {
                 return None;
             }
-            index = self.following(index);
+            index = self.next_bucket(index);
         }
         None
     }
@@ -272,7 +272,7 @@ impl Segment {
     /// Starts a prefetch-only lookup by prefetching the home bucket. Returns `None` if the segment
     /// has no buckets.
     #[inline]
-    pub(super) fn begin_probe(&self, position: u64) -> Option<Probe<'_>> {
+    pub(super) fn start_probe(&self, position: u64) -> Option<Probe<'_>> {
         let index = self.home(position);
         self.buckets.get(index)?.prefetch();
         Some(Probe { segment: self, index })
@@ -287,19 +287,19 @@ impl Segment {
                 return None;
             }
             let bucket = &self.buckets[index];
-            left = if bucket.passed() == 0 { 0 } else { left - 1 };
-            index = self.following(index);
+            left = if bucket.overflow_count() == 0 { 0 } else { left - 1 };
+            index = self.next_bucket(index);
             Some(bucket)
         })
     }
 
     #[inline]
-    const fn following(&self, bucket: usize) -> usize {
+    const fn next_bucket(&self, bucket: usize) -> usize {
         if bucket + 1 == self.buckets.len() { 0 } else { bucket + 1 }
     }
 
     /// Returns true if another item fits without growing.
-    pub(super) const fn has_room(&self) -> bool {
+    pub(super) const fn has_space(&self) -> bool {
         (self.item_count as usize) < item_count_max(self.buckets.len())
     }
 
@@ -319,8 +319,8 @@ impl Segment {
                 self.buckets[index].put(slot, tag, item);
                 return distance;
             }
-            self.buckets[index].pass();
-            index = self.following(index);
+            self.buckets[index].increment_overflow();
+            index = self.next_bucket(index);
             distance += 1;
         }
     }
@@ -328,22 +328,22 @@ impl Segment {
     /// Returns true if many items share a few home buckets, which makes lookups slow. This happens
     /// when a segment holds the keys of one hash tag among other items. A split helps, because home
     /// buckets then depend on later bits.
-    pub(super) const fn is_crowded(&self) -> bool {
-        self.is_crowded
+    pub(super) const fn is_clustered(&self) -> bool {
+        self.is_clustered
     }
 
     /// Decides after a rehash whether the segment is clustered, given the sum of all probe
     /// distances.
-    const fn note_distances(&mut self, sum: usize) {
-        let is_large = self.buckets.len() >= CROWDED_BUCKETS_MIN;
-        self.is_crowded = is_large && sum > self.item_count as usize * CROWDED_DISTANCE;
+    const fn update_clustering(&mut self, sum: usize) {
+        let is_large = self.buckets.len() >= CLUSTERED_BUCKETS_MIN;
+        self.is_clustered = is_large && sum > self.item_count as usize * CLUSTERED_DISTANCE;
     }
 
     pub(super) fn remove(&mut self, cell: Cell, items: &Items) -> HeapSlot {
         let mut index = self.home(items.position_of(self.slot(cell)));
         while index != cell.bucket() {
-            self.buckets[index].unpass();
-            index = self.following(index);
+            self.buckets[index].decrement_overflow();
+            index = self.next_bucket(index);
         }
         let (_, slot) = self.buckets[cell.bucket()].take(cell.slot());
         self.item_count -= 1;
@@ -405,7 +405,7 @@ impl Segment {
         drain(&mut self.buckets, &items.heap, |tag, slot| {
             distance_sum += rebuilt.insert(items.position_of(slot), tag, slot, &items.heap);
         });
-        rebuilt.note_distances(distance_sum);
+        rebuilt.update_clustering(distance_sum);
         assert_eq!(rebuilt.item_count, self.item_count);
         assert_eq!(rebuilt.expiring_count, self.expiring_count);
         *self = rebuilt;
@@ -417,30 +417,30 @@ impl Segment {
         visit(&self.buckets, &items.heap, |slot| positions.push(items.position_of(slot)));
         let (path, counts) = heavy_path(&positions, self.depth, depth_max);
         let first = self.depth + 1;
-        let mut given: Vec<_> = (first..)
+        let mut new_segments: Vec<_> = (first..)
             .zip(&counts)
             .map(|(depth, count)| Self::with_array(depth, array_len_for(*count)))
             .collect();
         let kept_count = positions.len() - counts.iter().sum::<usize>();
-        let depth = given.last().expect("a split creates at least one segment").depth;
+        let depth = new_segments.last().expect("a split creates at least one segment").depth;
         let mut kept = Self::with_array(depth, array_len_for(kept_count));
-        let mut distance_sums = vec![0; given.len() + 1];
+        let mut distance_sums = vec![0; new_segments.len() + 1];
         let mut positions = positions.into_iter();
         drain(&mut self.buckets, &items.heap, |tag, slot| {
             let position = positions.next().expect("a position was computed for every item");
             let shared = u64::leading_zeros(position ^ path) as usize;
-            let at = (shared - usize::from(first - 1)).min(given.len());
-            let segment = given.get_mut(at).unwrap_or(&mut kept);
+            let at = (shared - usize::from(first - 1)).min(new_segments.len());
+            let segment = new_segments.get_mut(at).unwrap_or(&mut kept);
             distance_sums[at] += segment.insert(position, tag, slot, &items.heap);
         });
-        for (segment, sum) in given.iter_mut().chain([&mut kept]).zip(distance_sums) {
+        for (segment, sum) in new_segments.iter_mut().chain([&mut kept]).zip(distance_sums) {
             segment.stamps_swept_at = self.stamps_swept_at;
-            segment.note_distances(sum);
+            segment.update_clustering(sum);
         }
-        let given_count = given.iter().map(|segment| segment.item_count).sum::<u32>();
-        assert_eq!(given_count + kept.item_count, self.item_count);
+        let moved_count = new_segments.iter().map(|segment| segment.item_count).sum::<u32>();
+        assert_eq!(moved_count + kept.item_count, self.item_count);
         *self = kept;
-        Split { path, given }
+        Split { path, new_segments }
     }
 
     /// Returns an upper bound on the memory that [`Segment::split`] or [`Segment::grow`] adds, in
@@ -585,7 +585,7 @@ pub(super) struct Split {
     /// The new segments. The prefix of the first is one bit longer than the old prefix, and each
     /// subsequent prefix is one bit longer again. The last bit of each prefix differs from that bit
     /// of `path`.
-    pub(super) given: Vec<Segment>,
+    pub(super) new_segments: Vec<Segment>,
 }
 
 /// Returns a position on the path that the split follows and, for each bit after `depth`, the

@@ -4,10 +4,10 @@ use gridkv_cluster::{Version, WallTime};
 
 use super::bucket::SLOT_COUNT;
 use super::chunks::Elements;
-use super::heap::Remains;
+use super::heap::RetiredHeap;
 use super::segment::{Cell, Segment};
 use super::trie::Trie;
-use super::{Place, Table};
+use super::{SlotRef, Table};
 
 /// Cost of an expired item, in slots. Removing an item takes longer than checking several unexpired
 /// ones.
@@ -63,7 +63,7 @@ impl Table {
         sweep: &mut Sweep,
         allowance: &mut Allowance,
         now: WallTime,
-    ) -> Option<Place> {
+    ) -> Option<SlotRef> {
         while !allowance.is_spent() {
             if sweep.segment >= self.directory.segment_count() {
                 *sweep = Sweep::default();
@@ -81,7 +81,7 @@ impl Table {
                     if let Some(slot) = segment.next_expired(bucket, now, &self.items.heap) {
                         let cell = Cell::new(bucket, slot);
                         allowance.spend(FOUND_COST);
-                        return Some(Place::new(sweep.segment, cell, segment.slot(cell)));
+                        return Some(SlotRef::new(sweep.segment, cell, segment.slot(cell)));
                     }
                     sweep.search = Some(Search { bucket: bucket + 1, bucket_count });
                     allowance.spend(SLOT_COUNT);
@@ -96,7 +96,7 @@ impl Table {
     ///
     /// Only segments that may hold newer items are scanned, and none if the table has no newer
     /// item.
-    pub(crate) fn clear(&mut self, version: Version) -> Demolition {
+    pub(crate) fn clear(&mut self, version: Version) -> Teardown {
         let empty = Self::new(self.items.locator.clone());
         let old = std::mem::replace(self, empty);
         if old.timestamp_max >= version.timestamp {
@@ -107,7 +107,7 @@ impl Table {
                 }
             }
         }
-        Demolition::of(old)
+        Teardown::of(old)
     }
 
     /// Copies the items newer than `version` from a segment of another table.
@@ -139,8 +139,8 @@ impl Sweep {
 }
 
 /// A cleared table whose memory is freed incrementally.
-pub(crate) struct Demolition {
-    heap: Remains,
+pub(crate) struct Teardown {
+    heap: RetiredHeap,
     segments: Elements<Segment>,
     trie: Trie,
     /// Memory used by the remaining items, in bytes.
@@ -149,12 +149,12 @@ pub(crate) struct Demolition {
     array_bytes: u64,
 }
 
-impl Demolition {
+impl Teardown {
     fn of(table: Table) -> Self {
         let Table { items, directory, totals, array_bytes, .. } = table;
         let (trie, segments) = directory.into_parts();
         Self {
-            heap: items.heap.into_remains(),
+            heap: items.heap.retire(),
             segments,
             trie,
             item_bytes: totals.item_bytes,
@@ -167,13 +167,13 @@ impl Demolition {
         self.item_bytes + self.array_bytes + self.trie.bytes()
     }
 
-    /// Returns the resident memory that [`Demolition::bytes`] does not count.
+    /// Returns the resident memory that [`Teardown::bytes`] does not count.
     pub(crate) const fn fragmentation_bytes(&self) -> u64 {
         (self.heap.resident_bytes() as u64).saturating_sub(self.item_bytes)
     }
 
     /// Returns true if there are no items or bucket arrays to free.
-    pub(crate) const fn is_nothing(&self) -> bool {
+    pub(crate) const fn is_empty(&self) -> bool {
         self.item_bytes + self.array_bytes == 0
     }
 
@@ -194,7 +194,7 @@ impl Demolition {
                     self.array_bytes, 0,
                     "the bucket arrays of a cleared table were miscounted"
                 );
-                if self.trie.shed() {
+                if self.trie.free_subtree() {
                     return true;
                 }
             }

@@ -61,7 +61,7 @@ fn fill(table: &mut Table, tokens: impl Iterator<Item = u64>) -> u64 {
 }
 
 /// Generates the tokens of one hash tag: a common 14-bit prefix followed by random bits.
-fn crowded_tokens(seed: u64) -> impl Iterator<Item = u64> {
+fn clustered_tokens(seed: u64) -> impl Iterator<Item = u64> {
     let mut rng = Rng::with_seed(seed);
     std::iter::repeat_with(move || 0x2a51 << 50 | rng.u64(..) >> 14)
 }
@@ -84,7 +84,7 @@ fn filled(count: usize, tokens: impl Iterator<Item = u64>) -> Table {
     table
 }
 
-fn walked(table: &Table, budget: usize) -> Vec<Vec<u8>> {
+fn scan_all(table: &Table, budget: usize) -> Vec<Vec<u8>> {
     let mut keys = Vec::new();
     let mut from = Some(0);
     while let Some(position) = from {
@@ -96,7 +96,7 @@ fn walked(table: &Table, budget: usize) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn segments_split_and_memory_stays_near_the_items() {
+fn segments_split_with_low_index_overhead() {
     let mut table = table(crate::contract::token_of);
     for number in 1..=40_000_u64 {
         let key = number.to_be_bytes();
@@ -112,11 +112,11 @@ fn segments_split_and_memory_stays_near_the_items() {
         .map(|number: u64| (crate::contract::token_of(&number.to_be_bytes()), number))
         .collect();
     let expected: Vec<_> = expected.values().map(|number| number.to_be_bytes().to_vec()).collect();
-    assert_eq!(walked(&table, 333), expected);
+    assert_eq!(scan_all(&table, 333), expected);
 }
 
 #[test]
-fn emptied_table_gives_its_memory_back() {
+fn emptied_table_releases_its_memory() {
     let mut table = table(crate::contract::token_of);
     let empty = table.memory_bytes();
     fill(&mut table, 0..20_000);
@@ -129,11 +129,11 @@ fn emptied_table_gives_its_memory_back() {
     table.assert_invariants();
     assert_eq!(table.array_bytes, 0);
     assert!(table.memory_bytes() - empty < full / 200, "{} of {full}", table.memory_bytes());
-    assert_eq!(walked(&table, 10), Vec::<Vec<u8>>::new());
+    assert_eq!(scan_all(&table, 10), Vec::<Vec<u8>>::new());
 }
 
 #[test]
-fn items_move_together_when_most_are_removed() {
+fn heap_is_compacted_after_mass_removal() {
     const COUNT: u64 = 30_000;
     let mut table = table(crate::contract::token_of);
     fill(&mut table, 0..COUNT);
@@ -148,7 +148,7 @@ fn items_move_together_when_most_are_removed() {
     table.assert_invariants();
     let kept: BTreeSet<_> =
         (0..COUNT).filter(is_kept).map(|it| it.to_be_bytes().to_vec()).collect();
-    assert_eq!(walked(&table, 100).into_iter().collect::<BTreeSet<_>>(), kept);
+    assert_eq!(scan_all(&table, 100).into_iter().collect::<BTreeSet<_>>(), kept);
     let bytes = table.items.heap.page_bytes();
     let bound = table.totals().item_bytes * 9 / 8 + (256 << 10);
     assert!(bytes <= bound, "{bytes} bytes of pages");
@@ -170,7 +170,7 @@ fn totals_follow_values_of_any_length() {
         table.overwrite(place, &record);
         table.assert_invariants();
         let place = table.find(token, key).unwrap();
-        table.bury(place);
+        table.free_value(place);
         table.assert_invariants();
         let place = table.find(token, key).unwrap();
         table.overwrite(place, &record);
@@ -185,17 +185,17 @@ fn neighbouring_tokens_do_not_blow_up_the_directory() {
         let count = fill(&mut table, (0..5_000).map(|number| (1 << 63) + number * step));
         table.assert_invariants();
         assert!(table.directory.bytes() < 64 << 10);
-        assert_eq!(walked(&table, 50).len() as u64, count);
-        assert!(walked(&table, 50).is_sorted());
+        assert_eq!(scan_all(&table, 50).len() as u64, count);
+        assert!(scan_all(&table, 50).is_sorted());
     }
 }
 
 #[test]
-fn keys_of_one_token_all_work() {
+fn keys_with_colliding_tokens_are_found() {
     let mut table = table(same);
     let count = fill(&mut table, 0..1_500);
     table.assert_invariants();
-    assert_eq!(walked(&table, 1).len() as u64, count);
+    assert_eq!(scan_all(&table, 1).len() as u64, count);
     for number in (0..1_500_u64).rev() {
         let key = number.to_be_bytes();
         let place = table.find(same(&key), &key).unwrap();
@@ -207,7 +207,7 @@ fn keys_of_one_token_all_work() {
 }
 
 #[test]
-fn insertion_grows_index_by_no_more_than_announced() {
+fn insertion_respects_the_growth_bound() {
     let mut table = table(crate::contract::token_of);
     for number in 0..30_000_u64 {
         let key = number.to_be_bytes();
@@ -235,14 +235,14 @@ fn prefetch_changes_nothing() {
 }
 
 #[test]
-fn keys_of_one_tag_cost_no_more() {
+fn hash_tagged_keys_need_no_extra_memory() {
     const COUNT: usize = 200_000;
     let uniform = filled(COUNT, uniform_tokens(1));
-    let crowded = filled(COUNT, crowded_tokens(1));
+    let crowded = filled(COUNT, clustered_tokens(1));
     for table in [&uniform, &crowded] {
         table.assert_invariants();
         assert!(table.directory.node_len_max() <= 4_096);
-        let keys = walked(table, 1_000);
+        let keys = scan_all(table, 1_000);
         assert_eq!(keys.len(), COUNT);
         assert!(keys.is_sorted());
     }
@@ -254,9 +254,9 @@ fn keys_of_one_tag_cost_no_more() {
 
 /// Mixing clustered keys with uniformly distributed ones does not increase the memory per key.
 #[test]
-fn crowd_takes_no_room_from_other_keys() {
+fn clustered_keys_do_not_inflate_the_index() {
     let mut tokens: Vec<u64> = uniform_tokens(2).take(30_000).collect();
-    tokens.extend(crowded_tokens(3).take(30_000));
+    tokens.extend(clustered_tokens(3).take(30_000));
     Rng::with_seed(4).shuffle(&mut tokens);
     let table = filled(tokens.len(), tokens.iter().copied());
     table.assert_invariants();
@@ -268,9 +268,9 @@ fn crowd_takes_no_room_from_other_keys() {
 
 /// Inserting a clustered key grows the index by at most `growth_bytes_max`.
 #[test]
-fn crowded_insertion_grows_the_index_as_announced() {
+fn clustered_insertion_respects_the_growth_bound() {
     let mut table = table(leading_bytes);
-    for (number, token) in crowded_tokens(5).take(30_000).enumerate() {
+    for (number, token) in clustered_tokens(5).take(30_000).enumerate() {
         let key = token.to_be_bytes();
         let mutation = mutation(&key);
         let bound = table.memory_bytes() + Table::item_bytes(&mutation);
@@ -302,11 +302,11 @@ fn drawn_shares(tokens: impl Iterator<Item = u64>, count: usize) -> Vec<f64> {
 
 /// All keys are equally likely to be sampled, however they are clustered.
 #[test]
-fn draws_are_uniform_in_crowded_segments() {
+fn sampling_is_uniform_in_clustered_segments() {
     for count in [5, 300, 1_000, 5_000] {
-        let mixed = uniform_tokens(7).take(count / 10).chain(crowded_tokens(8));
+        let mixed = uniform_tokens(7).take(count / 10).chain(clustered_tokens(8));
         let uniform = drawn_shares(uniform_tokens(7), count);
-        let crowded = drawn_shares(crowded_tokens(8), count);
+        let crowded = drawn_shares(clustered_tokens(8), count);
         for shares in [uniform, crowded, drawn_shares(mixed, count)] {
             let is_fair = |share: &f64| (0.25..2.5).contains(share);
             assert!(shares.iter().all(is_fair), "{shares:?} of {count} keys");
@@ -330,7 +330,7 @@ fn distance_mean(table: &Table) -> f64 {
 }
 
 #[test]
-fn large_tags_keep_keys_near_their_homes() {
+fn probe_distance_stays_short_with_large_tags() {
     for (tag_count, tag_len) in [(1, 300), (1, 2_000), (20, 400), (300, 70)] {
         let mut rng = Rng::with_seed(10);
         let mut tokens: Vec<u64> = uniform_tokens(11).take(10_000).collect();
@@ -349,21 +349,21 @@ fn large_tags_keep_keys_near_their_homes() {
 }
 
 #[test]
-fn even_positions_never_crowd_a_segment() {
+fn uniform_positions_never_cluster_a_segment() {
     let mut table = table(leading_bytes);
     for token in uniform_tokens(12).take(100_000) {
         table.insert(Token(token), &mutation(&token.to_be_bytes()), 0);
         let segment = table.directory.segment(table.directory.index_of(token));
-        assert!(!segment.is_crowded(), "{} buckets", segment.bucket_count());
+        assert!(!segment.is_clustered(), "{} buckets", segment.bucket_count());
     }
     assert!(distance_mean(&table) < 0.5);
 }
 
 /// A search from any starting point wraps around and finds the only remaining key of a cluster.
 #[test]
-fn search_wraps_to_a_crowds_last_key() {
-    let mut table = filled(20_000, crowded_tokens(9));
-    let tokens: BTreeSet<u64> = crowded_tokens(9).take(20_000).collect();
+fn search_wraps_around_to_the_remaining_key() {
+    let mut table = filled(20_000, clustered_tokens(9));
+    let tokens: BTreeSet<u64> = clustered_tokens(9).take(20_000).collect();
     let kept = *tokens.iter().nth(777).unwrap();
     for token in tokens.iter().filter(|token| **token != kept) {
         let place = table.find(Token(*token), &token.to_be_bytes()).unwrap();
@@ -381,7 +381,7 @@ proptest! {
 
     /// A table with both clustered and uniformly distributed keys behaves like a set.
     #[test]
-    fn crowded_table_behaves_like_a_set(
+    fn clustered_table_behaves_like_a_set(
         seed: u64,
         steps in proptest::collection::vec((0_u8..4, any::<bool>(), 1_usize..900), 1..12),
     ) {
@@ -415,7 +415,7 @@ proptest! {
             }
             table.assert_invariants();
             let expected: Vec<_> = model.iter().map(|token| token.to_be_bytes().to_vec()).collect();
-            prop_assert_eq!(walked(&table, count), expected);
+            prop_assert_eq!(scan_all(&table, count), expected);
         }
     }
 }

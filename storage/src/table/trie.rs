@@ -214,7 +214,7 @@ impl Trie {
 
     /// Frees one subtree of the root, after which its positions can no longer be looked up. Returns
     /// true once only the root is left.
-    pub(crate) fn shed(&mut self) -> bool {
+    pub(crate) fn free_subtree(&mut self) -> bool {
         if let Some(node) = self.root.children.pop() {
             self.bytes -= node.bytes_below();
         }

@@ -10,7 +10,7 @@ use gridkv_cluster::Token;
 use super::bucket::SLOT_COUNT;
 use super::item::Item;
 use super::segment::Segment;
-use super::{Place, Table};
+use super::{SlotRef, Table};
 
 /// Prefetch distance of a scan, in buckets.
 const PREFETCH_AHEAD: usize = 2;
@@ -27,7 +27,7 @@ impl Table {
         show: &mut dyn FnMut(Token, Item<'_>),
     ) -> Option<u64> {
         let mut position = from;
-        let mut looked_at = 0;
+        let mut examined = 0;
         let mut found = Vec::new();
         loop {
             let segment = self.directory.segment(self.directory.index_of(position));
@@ -35,7 +35,7 @@ impl Table {
             if let Some(ahead) = segment.bucket(home + PREFETCH_AHEAD) {
                 ahead.prefetch_items(&self.items.heap);
             }
-            looked_at += 1 + self.collect(segment, home, position, &mut found);
+            examined += 1 + self.collect(segment, home, position, &mut found);
             found.sort_unstable_by_key(|(token, _)| *token);
             for (token, item) in found.drain(..) {
                 show(token, item);
@@ -44,7 +44,7 @@ impl Table {
             if position == 0 || position > to {
                 return None;
             }
-            if looked_at >= budget {
+            if examined >= budget {
                 return Some(position);
             }
         }
@@ -83,20 +83,20 @@ impl Table {
         choice: usize,
         budget: usize,
         mut accept: impl FnMut(Item<'_>) -> bool,
-    ) -> Option<Place> {
+    ) -> Option<SlotRef> {
         let first = self.segment_at_random(segment_choice);
         let count = self.directory.segment_count();
-        let mut looked_at = 0;
+        let mut examined = 0;
         for index in (first..count).chain(0..first) {
             let segment = self.directory.segment(index);
             for cell in segment.cells_from(choice) {
-                looked_at += 1;
+                examined += 1;
                 let slot = segment.slot(cell);
                 if accept(self.items.heap.item(slot)) {
-                    return Some(Place::new(index, cell, slot));
+                    return Some(SlotRef::new(index, cell, slot));
                 }
             }
-            if looked_at >= budget {
+            if examined >= budget {
                 return None;
             }
         }

@@ -29,7 +29,7 @@ const TAKEN_MAX: Duration = Duration::from_secs(20);
 /// The backups of a run.
 #[derive(Default)]
 pub(super) struct Backups {
-    under_way: Option<Backup>,
+    in_progress: Option<Backup>,
     pub(super) done: Vec<Backup>,
 }
 
@@ -96,7 +96,7 @@ impl World {
             || !has_clocks
             || !are_all_there
             || self.departure.is_some()
-            || self.backups.under_way.is_some()
+            || self.backups.in_progress.is_some()
         {
             return false;
         }
@@ -109,7 +109,7 @@ impl World {
         }
         let flushes = self.running().filter_map(|(_, process)| Some(process.topology()?.cleared()));
         let window = flushes.fold(Window::up_to(cut), Window::after_flush);
-        self.backups.under_way = Some(Backup {
+        self.backups.in_progress = Some(Backup {
             window,
             begun: self.now,
             ended: self.now,
@@ -125,7 +125,7 @@ impl World {
     /// Takes a backup of a healthy cluster.
     pub(super) fn back_up(&mut self) {
         // First wait for any backup that started during the fault phase.
-        let is_idle = |world: &Self| world.backups.under_way.is_none();
+        let is_idle = |world: &Self| world.backups.in_progress.is_none();
         assert!(self.run_until(TAKEN_MAX, is_idle), "a backup is never taken");
         let before = self.backups.done.len();
         if self.begin_backup() {
@@ -134,8 +134,8 @@ impl World {
         }
     }
 
-    pub(super) fn go_on_with_backup(&mut self) {
-        let Some(mut backup) = self.backups.under_way.take() else { return };
+    pub(super) fn advance_backup(&mut self) {
+        let Some(mut backup) = self.backups.in_progress.take() else { return };
         let is_same = self.nodes.iter().map(|it| it.run).eq(backup.runs.iter().copied())
             && self.nodes.iter().all(|it| it.process.is_some())
             && self.departure.is_none();
@@ -156,7 +156,7 @@ impl World {
             self.report.count("backups");
             self.backups.done.push(backup);
         } else {
-            self.backups.under_way = Some(backup);
+            self.backups.in_progress = Some(backup);
             self.after(STEP, Event::Backup);
         }
     }
@@ -193,7 +193,7 @@ impl World {
                 }
                 let count = self.options.layouts[node].shards;
                 // Snapshots of earlier releases record the token key from before the node joined.
-                let has_own_key = self.options.is_upgraded && !self.options.has_afterlife;
+                let has_own_key = self.options.is_upgraded && !self.options.has_epilogue;
                 for (shard, store) in &mut stores {
                     let names = store.record_files().expect("its records are in files");
                     let disk = copy_files(&it.disks[usize::from(*shard)], &names);

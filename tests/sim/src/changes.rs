@@ -16,11 +16,11 @@ use super::process::Process;
 use super::world::World;
 
 /// Interval at which the operator checks the progress of a change.
-const LOOK: Duration = Duration::from_millis(700);
+const CHECK_INTERVAL: Duration = Duration::from_millis(700);
 
 /// The kind of a departure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum How {
+pub(super) enum DepartureKind {
     /// The member leaves gracefully and transfers its data.
     Leaves,
     /// The member leaves, but the operator may cancel the departure.
@@ -34,9 +34,9 @@ pub(super) enum How {
     /// The member is partitioned away together with another one, and is removed.
     IsCutOff,
     /// No member leaves: the replication factor is temporarily raised by one.
-    MoreCopies,
+    MoreReplicas,
     /// The replication factor returns to its original value.
-    FewerCopies,
+    FewerReplicas,
 }
 
 /// A departure in progress.
@@ -46,13 +46,13 @@ pub(super) struct Departure {
     id: MemberId,
     /// The member's node ID.
     own: Option<NodeId>,
-    how: How,
+    how: DepartureKind,
     /// The highest epoch seen on any node. That node may have died before persisting it.
     seen: u64,
     /// A second member whose removal the operator requested by mistake.
     mistaken: Option<Mistaken>,
     /// The other node on the minority side of the partition.
-    beside: Option<usize>,
+    partner: Option<usize>,
     /// A previously removed member and its node ID. Its data counts as lost until this departure
     /// completes.
     lost: Option<(usize, Option<NodeId>)>,
@@ -73,8 +73,8 @@ impl Departure {
     }
 
     /// Returns `true` if the node is healthy but is being removed without transferring its data.
-    pub(super) fn is_given_up_alive(&self, node: usize) -> bool {
-        self.how == How::IsCutOff && self.node == node
+    pub(super) fn is_removed_alive(&self, node: usize) -> bool {
+        self.how == DepartureKind::IsCutOff && self.node == node
     }
 }
 
@@ -102,54 +102,55 @@ impl World {
                 self.report.count("changes: Weight");
                 return true;
             }
-            1 => How::MayStay,
-            2 | 3 if can_die && self.may_lose(node) => How::IsRemoved,
+            1 => DepartureKind::MayStay,
+            2 | 3 if can_die && self.may_lose(node) => DepartureKind::IsRemoved,
             // If losses exceed the guaranteed tolerance, the member has to be removed first.
-            4 if can_die && self.may_lose(node) && self.options.is_within_promise => {
-                How::IsReplaced
+            4 if can_die && self.may_lose(node) && self.options.is_within_tolerance => {
+                DepartureKind::IsReplaced
             }
             7 if self.options.node_count > 4
                 && self.may_lose(node)
-                && self.options.is_within_promise =>
+                && self.options.is_within_tolerance =>
             {
-                How::IsCutOff
+                DepartureKind::IsCutOff
             }
             5 if usize::from(self.options.replica_count) < self.options.node_count => {
-                How::MoreCopies
+                DepartureKind::MoreReplicas
             }
-            _ => How::Leaves,
+            _ => DepartureKind::Leaves,
         };
         self.report.count(&format!("changes: {how:?}"));
         let own = self.nodes[node].process.as_ref().and_then(Process::own);
         let id = self.nodes[node].id(node);
-        let (seen, mistaken, beside, lost) = (0, None, None, None);
-        let mut departure = Departure { node, id, own, how, seen, mistaken, beside, lost };
-        if how == How::IsCutOff {
+        let (seen, mistaken, partner, lost) = (0, None, None, None);
+        let mut departure = Departure { node, id, own, how, seen, mistaken, partner, lost };
+        if how == DepartureKind::IsCutOff {
             let other = (node + self.trouble.rng.usize(1..self.options.node_count))
                 % self.options.node_count;
-            departure.beside = Some(other);
+            departure.partner = Some(other);
             // The other members do not wait for its data.
             self.loss_tracker.lose(self.now, node, own);
             self.cut_off([node, other]);
         }
         self.trace.say(self.now, || format!("{departure:?}"));
         self.departure = Some(departure);
-        if matches!(how, How::IsRemoved | How::IsReplaced) {
+        if matches!(how, DepartureKind::IsRemoved | DepartureKind::IsReplaced) {
             self.stop(node, true);
             self.loss_tracker.lose(self.now, node, own);
-            let replaces = if how == How::IsReplaced { format!("n{node}") } else { String::new() };
+            let replaces =
+                if how == DepartureKind::IsReplaced { format!("n{node}") } else { String::new() };
             self.renew(node, &replaces);
         }
-        self.see_to_departure();
+        self.advance_departure();
         true
     }
 
     /// Performs the next step of the current departure.
-    pub(super) fn see_to_departure(&mut self) {
+    pub(super) fn advance_departure(&mut self) {
         let Some(departure) = self.departure else { return };
         let Departure { node, id, own, how, seen, .. } = departure;
-        if matches!(how, How::MoreCopies | How::FewerCopies) {
-            return self.see_to_copies(how == How::MoreCopies);
+        if matches!(how, DepartureKind::MoreReplicas | DepartureKind::FewerReplicas) {
+            return self.advance_replication_change(how == DepartureKind::MoreReplicas);
         }
         // The operator trusts the other nodes, and the departing process if it reports having left
         // or is still a member.
@@ -169,48 +170,60 @@ impl World {
         });
         if epoch.is_some() && member.is_none() {
             if let Some(Mistaken { node: other, id, own: its }) = departure.mistaken {
-                let (is_alive, how) = (how == How::IsCutOff, How::Stays);
+                let (is_alive, how) = (how == DepartureKind::IsCutOff, DepartureKind::Stays);
                 let lost = Some((node, own));
                 // Votes for the removal expire with the next epoch.
                 let seen = epoch.map_or(seen, |epoch| epoch + 1);
-                let (mistaken, beside) = (None, None);
+                let (mistaken, partner) = (None, None);
                 let departure =
-                    Departure { node: other, id, own: its, how, seen, mistaken, beside, lost };
+                    Departure { node: other, id, own: its, how, seen, mistaken, partner, lost };
                 self.departure = Some(departure);
                 if is_alive {
                     self.stop(node, false);
                     self.renew(node, "");
                 }
-                return self.after(LOOK, Event::Operator);
+                return self.after(CHECK_INTERVAL, Event::Operator);
             }
             self.end_departure(departure);
             // Other members now hold its data.
             self.loss_tracker.heal(self.now, node, own);
-            if matches!(how, How::Leaves | How::MayStay | How::Stays | How::IsCutOff) {
+            if matches!(
+                how,
+                DepartureKind::Leaves
+                    | DepartureKind::MayStay
+                    | DepartureKind::Stays
+                    | DepartureKind::IsCutOff
+            ) {
                 self.leave_place(node, own);
             }
             return;
         }
         // An earlier request may still make the member leave.
         let is_settled = !is_leaving && !self.running().any(|(_, process)| process.has_orders());
-        if how == How::Stays && epoch.is_some_and(|epoch| epoch >= seen) && is_settled {
+        if how == DepartureKind::Stays && epoch.is_some_and(|epoch| epoch >= seen) && is_settled {
             return self.end_departure(departure);
         }
         let seen = epoch.map_or(seen, |epoch| epoch.max(seen));
         self.departure = Some(Departure { seen, ..departure });
-        self.after(LOOK, Event::Operator);
+        self.after(CHECK_INTERVAL, Event::Operator);
         let change = match how {
-            How::MayStay if is_leaving && self.trouble.rng.bool() => {
-                self.departure = Some(Departure { how: How::Stays, seen, ..departure });
+            DepartureKind::MayStay if is_leaving && self.trouble.rng.bool() => {
+                self.departure = Some(Departure { how: DepartureKind::Stays, seen, ..departure });
                 Change::Stay(id.0)
             }
-            How::Stays if is_leaving => Change::Stay(id.0),
+            DepartureKind::Stays if is_leaving => Change::Stay(id.0),
             // Completes any change that was accepted but not reported.
-            How::Stays => Change::Nothing,
-            How::Leaves | How::MayStay if !is_leaving => Change::Leave(id.0, true),
-            How::IsRemoved | How::IsCutOff if !is_given_up => Change::Remove(id.0),
-            How::IsRemoved | How::IsCutOff | How::IsReplaced if is_given_up => {
-                return self.mistake_another(node);
+            DepartureKind::Stays => Change::Nothing,
+            DepartureKind::Leaves | DepartureKind::MayStay if !is_leaving => {
+                Change::Leave(id.0, true)
+            }
+            DepartureKind::IsRemoved | DepartureKind::IsCutOff if !is_given_up => {
+                Change::Remove(id.0)
+            }
+            DepartureKind::IsRemoved | DepartureKind::IsCutOff | DepartureKind::IsReplaced
+                if is_given_up =>
+            {
+                return self.remove_another_by_mistake(node);
             }
             _ => return,
         };
@@ -219,8 +232,8 @@ impl World {
 
     /// Restarts a replacement node as an ordinary joining node. The member is being removed instead
     /// of replaced, and the cluster rejects the replacement of an unknown member (seed 0x7e562).
-    pub(super) fn give_up_replacement(&mut self, id: MemberId) {
-        let is_replaced = |it: &Departure| it.id == id && it.how == How::IsReplaced;
+    pub(super) fn abandon_replacement(&mut self, id: MemberId) {
+        let is_replaced = |it: &Departure| it.id == id && it.how == DepartureKind::IsReplaced;
         let Some(Departure { node, .. }) = self.departure.filter(is_replaced) else { return };
         self.nodes[node].replaces.clear();
         if self.nodes[node].process.as_ref().is_some_and(|it| it.own().is_none()) {
@@ -240,13 +253,13 @@ impl World {
     /// Requests the removal of a healthy member while the member at `node` is being removed. The
     /// victim is the other partitioned node if there is one; otherwise a random node is chosen half
     /// of the time.
-    fn mistake_another(&mut self, node: usize) {
+    fn remove_another_by_mistake(&mut self, node: usize) {
         let Some(departure) = self.departure.filter(|it| it.mistaken.is_none()) else { return };
         let any = self.trouble.rng.usize(..self.options.node_count);
-        let is_rare = departure.beside.is_none() && self.trouble.rng.bool();
-        let other = departure.beside.unwrap_or(any);
+        let is_rare = departure.partner.is_none() && self.trouble.rng.bool();
+        let other = departure.partner.unwrap_or(any);
         let own = self.nodes[other].process.as_ref().and_then(Process::own);
-        if !self.options.is_within_promise || other == node || own.is_none() || is_rare {
+        if !self.options.is_within_tolerance || other == node || own.is_none() || is_rare {
             return;
         }
         // The nodes of the majority under test must remain members (seed 0x861d4).
@@ -272,14 +285,14 @@ impl World {
         }
         let at = asked[self.trouble.rng.usize(..asked.len())];
         let now = self.node_now(at);
-        let accepts_loss = !self.options.is_within_promise;
+        let accepts_loss = !self.options.is_within_tolerance;
         self.nodes[at].process.as_mut().expect("it runs").order(now, change, accepts_loss);
         self.turn(at);
     }
 
     /// Raises the replication factor by one until all slots have the extra replica or the operator
     /// cancels the change, and then restores the original value.
-    fn see_to_copies(&mut self, are_more: bool) {
+    fn advance_replication_change(&mut self, are_more: bool) {
         let usual = self.options.replica_count;
         let topologies = self.running().filter_map(|(_, process)| process.topology());
         let newest = topologies.max_by_key(|it| it.epoch);
@@ -289,12 +302,12 @@ impl World {
             self.departure = None;
             return;
         }
-        self.after(LOOK, Event::Operator);
+        self.after(CHECK_INTERVAL, Event::Operator);
         if are_more && known == usual {
             self.ask_any(Change::Replicas(usual + 1, 0), None);
         } else if !are_more || are_there || self.trouble.rng.u8(..8) == 0 {
             if let Some(departure) = &mut self.departure {
-                departure.how = How::FewerCopies;
+                departure.how = DepartureKind::FewerReplicas;
             }
             self.ask_any(Change::Replicas(usual, usual / 2 + 1), None);
         }

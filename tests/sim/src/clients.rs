@@ -17,7 +17,7 @@ use crate::world::{WALL_START, World};
 /// Maximum number of operations in one run, across all clients.
 const OPERATION_COUNT_MAX: usize = 6_000;
 /// Number of reads issued around the expiry time of a value.
-const ENDING_READ_COUNT: usize = 4;
+const EXPIRY_READ_COUNT: usize = 4;
 
 struct Client {
     node: usize,
@@ -236,12 +236,12 @@ impl World {
             && self.options.faults.power_cut.is_some()
         {
             // Replicas may receive the two writes in either order.
-            self.write_beside(key, level);
+            self.write_concurrently(key, level);
         }
     }
 
     /// Writes a key through a random node, concurrently with the clients.
-    pub(super) fn write_beside(&mut self, key: usize, level: Level) {
+    pub(super) fn write_concurrently(&mut self, key: usize, level: Level) {
         let node = self.clients.rng.usize(..self.options.node_count);
         if self.nodes[node].process.is_some() && !self.nodes[node].is_paused {
             let write = self.inspection(node, key, Kind::Write, level);
@@ -320,27 +320,27 @@ impl World {
 
     /// Schedules several reads around the expiry time of a value that was just written. Node clocks
     /// differ, but once one client has seen the key as expired, no other client may see the value.
-    fn await_ending(&mut self, index: usize) {
+    fn schedule_expiry_reads(&mut self, index: usize) {
         let operation = &self.ledger.operations[index];
         let (key, is_acknowledged) =
             (operation.key, matches!(operation.ending, Ending::Acknowledged(_)));
         let Some(expires_at) = operation.expires_at.filter(|_| is_acknowledged) else { return };
-        if !self.clients.classes.get(key).is_some_and(|it| it.is_agreed()) {
+        if !self.clients.classes.get(key).is_some_and(|it| it.uses_consensus()) {
             return;
         }
         let after_start = Duration::from_millis(expires_at.as_millis().saturating_sub(WALL_START));
         // Clocks differ from true time by up to a third of the maximum drift.
         let spread = self.options.drift_max / 3;
         let first = Instant::ZERO + after_start.saturating_sub(spread);
-        for _ in 0..ENDING_READ_COUNT {
+        for _ in 0..EXPIRY_READ_COUNT {
             let delay = spread * 2 * self.clients.rng.u32(0..=1_000) / 1_000;
-            self.at(first + delay, Event::ReadEnding(key));
+            self.at(first + delay, Event::ReadAtExpiry(key));
         }
     }
 
-    pub(super) fn read_ending(&mut self, key: usize) {
+    pub(super) fn read_at_expiry(&mut self, key: usize) {
         let node = self.clients.rng.usize(..self.options.node_count);
-        self.read_beside(node, key);
+        self.read_concurrently(node, key);
     }
 
     /// Reads a key on every node that considers itself the key's first replica, right after a
@@ -354,13 +354,13 @@ impl World {
             if placement
                 .is_some_and(|placement| placement.replicas(token).first() == it.own.as_ref())
             {
-                self.read_beside(node, key);
+                self.read_concurrently(node, key);
             }
         }
     }
 
     /// Reads a key at `linearizable`, concurrently with the clients.
-    fn read_beside(&mut self, node: usize, key: usize) {
+    fn read_concurrently(&mut self, node: usize, key: usize) {
         let is_there = self.nodes[node].process.is_some() && !self.nodes[node].is_paused;
         if self.clients.is_on && is_there && !self.clients.is_enough(&self.ledger) {
             let read = self.inspection(node, key, Kind::Read, Level::Linearizable);
@@ -373,7 +373,7 @@ impl World {
         if self.repeat(index) {
             return;
         }
-        self.await_ending(index);
+        self.schedule_expiry_reads(index);
         let operation = &self.ledger.operations[index];
         let (client, key, kind) = (operation.client, operation.key, operation.kind);
         let ending = match &operation.ending {

@@ -65,7 +65,7 @@ fn ask(world: &mut World, node: usize, kind: Kind, keys: &[usize]) -> Vec<usize>
 
 /// After a forwarded command times out, later commands use another proposer.
 #[test]
-fn changes_avoid_a_silent_proposer() {
+fn commands_avoid_an_unreachable_proposer() {
     for (from, to) in [(2, 0), (0, 2)] {
         let mut world = formed(3);
         world.network.cut(world.now, from, to);
@@ -94,7 +94,7 @@ fn changes_avoid_a_silent_proposer() {
 fn second_removal_loses_nothing_unless_accepted() {
     for accepts_loss in [false, true] {
         let mut world = formed(5);
-        world.options.is_within_promise = !accepts_loss;
+        world.options.is_within_tolerance = !accepts_loss;
         world.cut_off([3, 4]);
         let keys: Vec<usize> = (0..100).collect();
         let written = ask(&mut world, 3, Kind::Write, &keys);
@@ -107,7 +107,7 @@ fn second_removal_loses_nothing_unless_accepted() {
             world.run_for(Duration::from_secs(10));
         }
         world.network.set_calm(true);
-        world.go_on();
+        world.resume_delivery();
         world.run_for(Duration::from_secs(30));
         let left = ask(&mut world, 0, Kind::Read, &written);
         assert_eq!(left.len() == written.len(), !accepts_loss, "{left:?} of {written:?}");

@@ -14,19 +14,19 @@ use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::state::Survey;
 use gridkv_cluster::topology::collection::Settled;
 use gridkv_cluster::topology::slots::Filled;
-use gridkv_cluster::wire::message::{Ask, DecodeError, Reply};
+use gridkv_cluster::wire::message::{DecodeError, PeerRequest, Reply};
 use gridkv_cluster::{
     Instant, NodeId, Now, ShardRange, Timestamp, Token, TokenKey, Version, WallTime,
 };
 use gridkv_core::clock::ManualClock;
 use gridkv_core::commands::table::command_of;
+use gridkv_core::core_forwarding;
 use gridkv_core::equivalent::{self, Words};
 use gridkv_core::error::Error;
-use gridkv_core::forward;
 use gridkv_core::job::{Access, Job};
 use gridkv_core::machine::{self, CoreOutput};
 use gridkv_core::replication::{Place, Replication, ReplicationOutput, ReplicationSetup};
-use gridkv_core::reply_to::{LinkId, Part, ReplySlot, ReplyTo};
+use gridkv_core::reply_to::{LinkId, ReplyPart, ReplySlot, ReplyTo};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Protocol, Value};
 use gridkv_core::shard::{Expiry, SetOptions, Shard, ShardOptions};
@@ -112,16 +112,16 @@ pub(crate) enum Called {
 #[derive(Debug)]
 pub(crate) enum Effect {
     /// Send a message to a peer's shard. If it cannot be sent, call [`Core::on_lost`].
-    Ask {
+    PeerRequest {
         /// The receiver.
         to: Peer,
         /// The message.
-        ask: Ask,
+        ask: PeerRequest,
         /// The mutation that the message refers to.
         mutation: Archive,
     },
     /// Send a reply to a peer's core.
-    Answer {
+    Response {
         /// The link on which the request arrived.
         link: u32,
         /// The reply.
@@ -183,7 +183,7 @@ pub(crate) struct Peer {
 }
 
 /// A message from one core to another.
-pub(crate) struct Mail(forward::Mail);
+pub(crate) struct Mail(core_forwarding::Mail);
 
 /// Results of completed calls.
 type Ended = Arc<Mutex<VecDeque<(u64, Result<Called, Error>)>>>;
@@ -236,7 +236,7 @@ impl Core {
         self.core.replication.as_ref().expect("a simulated node is in a cluster")
     }
 
-    fn tell<T>(&mut self, event: impl FnOnce(&mut Replication, &mut Shards) -> T) -> T {
+    fn with_replication<T>(&mut self, event: impl FnOnce(&mut Replication, &mut Shards) -> T) -> T {
         self.core.replicate(event).expect("a simulated node is in a cluster")
     }
 
@@ -266,7 +266,7 @@ impl Core {
 
     /// Starts a full anti-entropy round with all peers.
     pub(crate) fn compare_all(&mut self, now: Instant) {
-        self.tell(|it, _| drop(it.repair(now, now.as_nanos())));
+        self.with_replication(|it, _| drop(it.repair(now, now.as_nanos())));
     }
 
     /// Returns the state of this core's replicas.
@@ -283,8 +283,8 @@ impl Core {
 
     /// Returns the number of commands forwarded to other nodes.
     #[must_use]
-    pub(crate) fn handed_count(&self) -> u64 {
-        self.replication().handed_count()
+    pub(crate) fn forwarded_count(&self) -> u64 {
+        self.replication().forwarded_count()
     }
 
     /// Returns the number of per-key promises that this core's replicas hold.
@@ -339,7 +339,7 @@ impl Core {
 
     /// Returns a new version for a write that the node itself originates.
     pub(crate) fn tick(&mut self, now: Now) -> Version {
-        self.tell(|it, _| it.tick(now))
+        self.with_replication(|it, _| it.tick(now))
     }
 
     /// Starts a single-key request from a client of this core. The key may belong to another core.
@@ -351,7 +351,7 @@ impl Core {
     #[must_use]
     pub(crate) fn request(&mut self, tag: u64, words: &[&[u8]], level: Level) -> bool {
         let command = command_of(words[0], || Some(words[1])).expect("it is a command");
-        assert!(command.can_be_handed_over(words.len()), "it is about one key");
+        assert!(command.can_be_forwarded(words.len()), "it is about one key");
         let token = self.core.shards.token_key().token(words[command.key_of_part()]);
         let reply_slot = ReplySlot { connection: 0, sequence: tag };
         let header = RequestHeader {
@@ -362,15 +362,15 @@ impl Core {
             client: 0,
             writer: 0,
         };
-        let has_room = self.core.has_room_for(self.core.shards.core_of(token));
-        if has_room {
+        let has_capacity = self.core.has_capacity_for(self.core.shards.core_of(token));
+        if has_capacity {
             assert!(
                 self.core
                     .run(header, words, ReplyTo::Client(reply_slot), &mut Vec::new())
                     .is_none()
             );
         }
-        has_room
+        has_capacity
     }
 
     pub(crate) fn cluster_state(&self) -> Option<&ClusterState> {
@@ -407,42 +407,42 @@ impl Core {
     /// Panics if the simulator does not support this kind of message.
     pub(crate) fn take(&mut self, now: Now, mail: Mail) {
         match mail.0 {
-            forward::Mail::Requests(mut batch) => {
+            core_forwarding::Mail::RequestBatch(mut batch) => {
                 while batch.count() > 0 {
                     self.core.serve(&mut batch);
                 }
             }
-            forward::Mail::Answers(batch) => {
-                for (reply_slot, part, bytes) in self.core.take_answers(&batch) {
+            core_forwarding::Mail::ReplyBatch(batch) => {
+                for (reply_slot, part, bytes) in self.core.take_replies(&batch) {
                     self.effects.push_back(replied(reply_slot, part, bytes.to_vec()));
                 }
             }
-            forward::Mail::Steps(steps) => self.core.take_steps(steps),
+            core_forwarding::Mail::Steps(steps) => self.core.take_steps(steps),
         }
         self.turn_machine(now);
     }
 
     /// Sets the state of the cluster.
     pub(crate) fn on_state(&mut self, now: Now, state: ClusterState) {
-        self.tell(|it, shards| it.on_state(now, shards, state));
+        self.with_replication(|it, shards| it.on_state(now, shards, state));
         self.drain();
     }
 
     /// Sets the peers that are currently unreachable.
     pub(crate) fn on_links(&mut self, now: Now, failing: BTreeSet<NodeId>) {
-        self.tell(|it, shards| it.on_links(now, shards, failing.clone(), failing));
+        self.with_replication(|it, shards| it.on_links(now, shards, failing.clone(), failing));
         self.drain();
     }
 
     /// Notifies the core that a peer will not reply to its outstanding messages.
     pub(crate) fn on_lost(&mut self, now: Now, node: NodeId) {
-        self.tell(|it, shards| it.on_lost(now, shards, node));
+        self.with_replication(|it, shards| it.on_lost(now, shards, node));
         self.drain();
     }
 
     /// Notifies the core that a command could not be sent.
     pub(crate) fn on_unsent(&mut self, now: Now, id: u64) {
-        self.tell(|it, shards| it.on_unsent(now, shards, id));
+        self.with_replication(|it, shards| it.on_unsent(now, shards, id));
         self.drain();
     }
 
@@ -457,8 +457,9 @@ impl Core {
         (from, link, remote): (NodeId, u32, WallTime),
         body: &[u8],
     ) -> Result<(), DecodeError> {
-        self.tell(|it, _| it.on_heard(now, from, remote));
-        let result = self.tell(|it, shards| it.on_messages(now, shards, from, LinkId(link), body));
+        self.with_replication(|it, _| it.on_heard(now, from, remote));
+        let result = self
+            .with_replication(|it, shards| it.on_messages(now, shards, from, LinkId(link), body));
         self.drain();
         result.map(drop)
     }
@@ -474,7 +475,8 @@ impl Core {
         link: u32,
         body: &[u8],
     ) -> Result<(), &'static str> {
-        let result = self.tell(|it, shards| it.on_commands(now, shards, LinkId(link), body));
+        let result =
+            self.with_replication(|it, shards| it.on_commands(now, shards, LinkId(link), body));
         self.drain();
         result.map(drop)
     }
@@ -490,7 +492,8 @@ impl Core {
         from: NodeId,
         body: &[u8],
     ) -> Result<(), &'static str> {
-        let result = self.tell(|it, shards| it.on_command_replies(now, shards, from, body));
+        let result =
+            self.with_replication(|it, shards| it.on_command_replies(now, shards, from, body));
         self.drain();
         result.map(drop)
     }
@@ -504,7 +507,7 @@ impl Core {
     /// Blocks writes until the next cluster state arrives. Returns whether any records exist, and
     /// the latest timestamp.
     pub(crate) fn survey(&mut self) -> Survey {
-        self.tell(|it, shards| it.survey(shards))
+        self.with_replication(|it, shards| it.survey(shards))
     }
 
     /// Runs one event loop iteration, including the stores' work. Call it after all other events.
@@ -535,7 +538,7 @@ impl Core {
 
     fn turn_machine(&mut self, now: Now) {
         self.shared_reads.step(&mut self.core);
-        while self.tell(|it, shards| it.turn(now, shards)) {
+        while self.with_replication(|it, shards| it.turn(now, shards)) {
             self.drain();
         }
         self.drain();
@@ -545,18 +548,18 @@ impl Core {
         while let Some(output) = self.core.poll_output() {
             let output = match output {
                 CoreOutput::Cluster(output) => output,
-                CoreOutput::Part(reply_slot, part, bytes) => {
+                CoreOutput::ReplyPart(reply_slot, part, bytes) => {
                     self.effects.push_back(replied(reply_slot, part, bytes));
                     continue;
                 }
                 _ => unreachable!("replicated keys change one by one"),
             };
             let effect = match output {
-                ReplicationOutput::Ask { to, ask, mutation } => {
-                    Effect::Ask { to: peer(to), ask, mutation }
+                ReplicationOutput::PeerRequest { to, ask, mutation } => {
+                    Effect::PeerRequest { to: peer(to), ask, mutation }
                 }
-                ReplicationOutput::Answer { link, reply, record } => {
-                    Effect::Answer { link: link.0, reply, record }
+                ReplicationOutput::Response { link, reply, record } => {
+                    Effect::Response { link: link.0, reply, record }
                 }
                 ReplicationOutput::Command { to, id, entry } => {
                     Effect::Command { to: peer(to), id, entry }
@@ -578,13 +581,13 @@ impl Core {
     }
 }
 
-fn replied(reply_slot: ReplySlot, part: Part, bytes: Vec<u8>) -> Effect {
+fn replied(reply_slot: ReplySlot, part: ReplyPart, bytes: Vec<u8>) -> Effect {
     let reply = match part {
         // Strip the array header of the `EXEC` reply.
-        Part::Reply => Ok(bytes.strip_prefix(b"*1\r\n").unwrap_or(&bytes).to_vec()),
-        Part::Count(counted) => Ok(format!(":{}\r\n", u8::from(counted)).into_bytes()),
-        Part::Failed => Err(String::from_utf8_lossy(&bytes).into_owned()),
-        Part::Wait => unreachable!("what waits is not told"),
+        ReplyPart::Reply => Ok(bytes.strip_prefix(b"*1\r\n").unwrap_or(&bytes).to_vec()),
+        ReplyPart::Count(counted) => Ok(format!(":{}\r\n", u8::from(counted)).into_bytes()),
+        ReplyPart::Failed => Err(String::from_utf8_lossy(&bytes).into_owned()),
+        ReplyPart::Wait => unreachable!("what waits is not told"),
     };
     Effect::Replied { tag: reply_slot.sequence, reply }
 }

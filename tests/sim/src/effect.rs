@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use gridkv_cluster::topology::agreement::Failure;
+use gridkv_cluster::topology::consensus::Failure;
 use gridkv_cluster::topology::{Epoch, Topology};
 use gridkv_cluster::{MemberId, Version};
 use gridkv_core::error::Error;
@@ -12,7 +12,7 @@ use crate::process::Port;
 
 /// The connection between a coordinator's core and a replica, at the time of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Way {
+pub(super) struct Route {
     /// The coordinator's node and core.
     pub(super) initiator: Port,
     /// The replica's shard.
@@ -45,12 +45,12 @@ pub(super) enum Effect {
         to: SocketAddr,
         bytes: Vec<u8>,
     },
-    Answer {
+    Response {
         to: usize,
         bytes: Vec<u8>,
     },
     /// A frame to a peer's shard.
-    Ask {
+    PeerRequest {
         core: usize,
         /// The peer. `address` is the address that this node has for it.
         to: MemberId,
@@ -60,7 +60,7 @@ pub(super) enum Effect {
     },
     /// A frame back to a coordinator's core.
     Reply {
-        way: Way,
+        way: Route,
         frame: Frame,
     },
     /// A client's operation completed.
@@ -80,7 +80,7 @@ pub(super) enum Effect {
         result: Result<Epoch, Failure>,
     },
     /// Consensus state to persist to its file.
-    Keep(Vec<u8>),
+    Persist(Vec<u8>),
     /// The store with this ID has lost data.
     DataLossSuspected(u64),
     /// The cluster rejected the node because its release is too old.
@@ -91,7 +91,7 @@ impl Effect {
     /// Returns `true` if the effect makes a commitment to a client or another node that must hold
     /// from now on.
     pub(super) fn is_answer(&self) -> bool {
-        matches!(self, Self::Answer { .. } | Self::Reply { .. } | Self::Ended { .. })
+        matches!(self, Self::Response { .. } | Self::Reply { .. } | Self::Ended { .. })
     }
 }
 

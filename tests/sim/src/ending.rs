@@ -30,7 +30,7 @@ impl World {
             self.after(delay, Event::Start(node));
         }
         if self.options.is_troubled_early {
-            self.begin_trouble();
+            self.start_faults();
         }
         if !self.options.is_hasty {
             let is_slow = self.options.is_upgraded;
@@ -41,7 +41,7 @@ impl World {
         }
         self.begin_clients();
         if !self.options.is_troubled_early {
-            self.begin_trouble();
+            self.start_faults();
         }
         self.run_for(self.options.trouble);
         if self.options.tries_majority {
@@ -51,14 +51,14 @@ impl World {
         self.run_for(Duration::from_secs(3));
         self.clients.is_on = false;
         self.heal();
-        self.live_on();
+        self.run_epilogue();
         self.back_up();
         self.rot();
         self.compare();
         properties::replicas_are_equal_unread(self);
         self.inspect();
         properties::check(self);
-        properties::what_is_dead_is_forgotten(self);
+        properties::tombstones_are_collected(self);
         self.account();
     }
 
@@ -75,15 +75,17 @@ impl World {
     /// Waits until the cluster is healthy.
     pub(super) fn heal(&mut self) {
         let started = self.now;
-        let is_soon_well = self.run_until(HEALING_MAX / 4, |it| properties::is_well(it).is_ok());
+        let is_soon_well =
+            self.run_until(HEALING_MAX / 4, |it| properties::check_health(it).is_ok());
         if !is_soon_well {
-            self.remove_strangers();
+            self.remove_orphaned_members();
         }
-        let is_well = self.run_until(HEALING_MAX, |world| properties::is_well(world).is_ok());
+        let check_health =
+            self.run_until(HEALING_MAX, |world| properties::check_health(world).is_ok());
         let took = self.now.saturating_since(started).as_millis();
         self.report.raise("most ms until all is well", u64::try_from(took).unwrap_or(u64::MAX));
-        if !is_well {
-            let reason = properties::is_well(self).expect_err("it is not");
+        if !check_health {
+            let reason = properties::check_health(self).expect_err("it is not");
             panic!("unhealthy {HEALING_MAX:?} after the last fault: {reason}");
         }
     }
@@ -91,25 +93,26 @@ impl World {
     /// Removes members whose machines have been reused by other nodes, as an operator would. A
     /// removed member may have been readmitted just before its machine was reused (seeds 0x44d1a0,
     /// 0x45024c).
-    fn remove_strangers(&mut self) {
+    fn remove_orphaned_members(&mut self) {
         let own: Vec<_> = (0..self.nodes.len()).map(|node| self.nodes[node].id(node)).collect();
         let members = self.running().filter(|(_, process)| process.own().is_some());
         let topologies = members.filter_map(|(node, it)| Some((node, it.topology()?)));
         let Some((at, newest)) = topologies.max_by_key(|(_, it)| it.epoch) else { return };
-        let strangers = newest.members.iter().map(|member| member.id());
-        let strangers: Vec<_> = strangers.filter(|id| !own.contains(id)).collect();
+        let orphans = newest.members.iter().map(|member| member.id());
+        let orphans: Vec<_> = orphans.filter(|id| !own.contains(id)).collect();
         // A delayed request from an earlier process can mark a member as recovering although it
         // lost nothing (seed 0x4c12c). The other members cannot detect this and reject the removal.
         // All acknowledged writes must still survive the forced removal.
         let is_doubted = |node: &u16| self.loss_tracker.open().all(|(_, lost)| lost.0 != *node);
-        let accepts_loss = !self.options.is_within_promise || newest.behind.iter().any(is_doubted);
-        for id in strangers {
+        let accepts_loss =
+            !self.options.is_within_tolerance || newest.behind.iter().any(is_doubted);
+        for id in orphans {
             self.trace.say(self.now, || format!("operator removes {id:?}, whose machine is gone"));
             let now = self.node_now(at);
             let process = self.nodes[at].process.as_mut().expect("it runs");
             process.order(now, Change::Remove(id.0), accepts_loss);
             self.turn(at);
-            self.give_up_replacement(id);
+            self.abandon_replacement(id);
         }
     }
 
@@ -173,7 +176,8 @@ impl World {
                 let replica_count = usize::from(self.options.replica_count);
                 let level = if serving == replica_count && round == 0 {
                     Level::All
-                } else if serving * 2 > replica_count && self.clients.classes[key].is_agreed() {
+                } else if serving * 2 > replica_count && self.clients.classes[key].uses_consensus()
+                {
                     Level::Linearizable
                 } else if serving * 2 > replica_count {
                     Level::Quorum
@@ -281,8 +285,8 @@ impl World {
         for most in &most {
             self.watch.note_held(most);
         }
-        let handed: u64 = self.running().map(|(_, it)| it.handed_count()).sum();
-        self.report.add("commands forwarded", handed);
+        let forwarded: u64 = self.running().map(|(_, it)| it.forwarded_count()).sum();
+        self.report.add("commands forwarded", forwarded);
         let disks: Vec<_> =
             self.nodes.iter().flat_map(|it| &it.disks).map(|it| it.counts()).collect();
         for counts in disks {

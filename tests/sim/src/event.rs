@@ -10,7 +10,7 @@ use super::trouble::{Fault, Heal};
 pub(super) enum Control {
     Exchange(Vec<u8>),
     Request(Vec<u8>),
-    Answer(Vec<u8>),
+    Response(Vec<u8>),
 }
 
 #[derive(Debug)]
@@ -48,7 +48,7 @@ pub(super) enum Event {
         generation: u64,
     },
     /// A node has finished persisting its membership state.
-    Kept {
+    Persisted {
         node: usize,
         run: u64,
         bytes: Vec<u8>,
@@ -57,7 +57,7 @@ pub(super) enum Event {
     /// A client writes through a node that has not yet learned of a completed flush.
     WriteLate(usize),
     /// A key is read through a random node at about its expiry time.
-    ReadEnding(usize),
+    ReadAtExpiry(usize),
     /// A key is read on the nodes that may hold a lease for it.
     ReadAtHolders(usize),
     /// The cluster-wide backup takes its next step.
@@ -78,14 +78,14 @@ impl Event {
     /// Returns the node that the event is addressed to.
     pub(super) fn node(&self) -> Option<usize> {
         match *self {
-            Self::Wake { node } | Self::Kept { node, .. } => Some(node),
+            Self::Wake { node } | Self::Persisted { node, .. } => Some(node),
             Self::Datagram { to, .. } | Self::Control { to, .. } => Some(to),
             Self::Lane { initiator, acceptor, lane, .. } => {
                 Some(if lane == 0 { acceptor.0 } else { initiator.0 })
             }
             Self::Lost { initiator, .. } | Self::Connect { initiator, .. } => Some(initiator.0),
             Self::WriteLate(node) => Some(node),
-            Self::Client(_) | Self::Start(_) | Self::Resume(_) | Self::ReadEnding(_) => None,
+            Self::Client(_) | Self::Start(_) | Self::Resume(_) | Self::ReadAtExpiry(_) => None,
             Self::ReadAtHolders(_) => None,
             Self::Fault(_) | Self::Heal(_) | Self::Operator | Self::Backup | Self::Walk => None,
         }

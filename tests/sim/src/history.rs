@@ -29,7 +29,7 @@ pub(super) enum Class {
 
 impl Class {
     /// Returns `true` if all writes to the key go through consensus.
-    pub(super) const fn is_agreed(self) -> bool {
+    pub(super) const fn uses_consensus(self) -> bool {
         matches!(self, Self::Register | Self::Counter)
     }
 }
@@ -224,7 +224,7 @@ impl Operation {
     }
 
     /// Returns `true` if the operation read a value that its reply does not contain.
-    pub(super) fn hides_what_it_saw(&self) -> bool {
+    pub(super) fn has_partial_observation(&self) -> bool {
         self.before.as_ref().is_some_and(|before| before.exactly().is_none())
     }
 

@@ -12,7 +12,7 @@
 //! | [`options`] | the options of a run, derived from its seed |
 //! | [`shrink`] | reduces a failing run to the smallest one that fails in the same way |
 //! | `world`, `event` | the simulated world and its events |
-//! | `life` | starting and stopping nodes |
+//! | `lifecycle` | starting and stopping nodes |
 //! | `process`, `effect` | a node's process (membership and cores), and the effects it requests |
 //! | `driver` | delivers events to one core, as the engine's event loop does |
 //! | `walks` | a client that scans all keys in the cluster |
@@ -31,12 +31,11 @@
 //! | `linear` | the linearizability checker |
 //! | `edn` | exports histories for external checkers |
 //! | `ending` | the phases of a run |
-//! | `afterlife` | the final phase, long after the last fault |
+//! | `epilogue` | the final phase, long after the last fault |
 //! | `trace`, [`report`] | the event log and the event counters of a run |
 
 #![forbid(unsafe_code)]
 
-mod afterlife;
 mod backup;
 mod changes;
 mod clients;
@@ -46,9 +45,10 @@ mod driver;
 mod edn;
 mod effect;
 mod ending;
+mod epilogue;
 mod event;
 mod history;
-mod life;
+mod lifecycle;
 mod linear;
 mod loss_tracker;
 mod mail;
@@ -239,7 +239,7 @@ const REQUIRED_PROBES: &[&str] = &[
 /// # Panics
 ///
 /// Panics if any event occurred too rarely.
-pub fn assert_busy(report: &Report, seed_count: u64) {
+pub fn assert_coverage(report: &Report, seed_count: u64) {
     let at_least = |what: &str, amount: u64| {
         let sum = report.sum(what);
         assert!(

@@ -25,7 +25,7 @@ use super::world::WALL_START;
 
 /// Maximum number of states per search. A limit 15 times higher would decide one more history in
 /// 200, but would reduce the number of seeds run by a quarter.
-const PLACE_COUNT_MAX: usize = 20_000;
+const STATE_COUNT_MAX: usize = 20_000;
 
 /// The result of checking a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub(super) enum Verdict {
 /// of any clock, or `None` if the error is unbounded.
 pub(super) fn check(operations: &[&Operation], drift_max: Option<Duration>) -> Verdict {
     let verdict = Search::new(relevant(operations, false), drift_max).run();
-    let hides_some = |it: &&Operation| it.expires_at.is_some() || it.hides_what_it_saw();
+    let hides_some = |it: &&Operation| it.expires_at.is_some() || it.has_partial_observation();
     if matches!(verdict, Verdict::Not(_)) && operations.iter().any(hides_some) {
         // A value that was never observed may be part of a value of which only the length is known,
         // or may have expired. Retry with those operations included.
@@ -116,18 +116,18 @@ struct Search<'a> {
     left: usize,
     /// Hashes of the visited states, each covering the value and the operations linearized from
     /// `first` on.
-    places: HashSet<u128>,
+    visited: HashSet<u128>,
 }
 
 impl<'a> Search<'a> {
     fn new(calls: Vec<Call<'a>>, drift_max: Option<Duration>) -> Self {
         let left = calls.iter().filter(|call| call.completed.is_some()).count();
         let done = vec![0; calls.len().div_ceil(64)];
-        let (state, places) = (Held::default(), HashSet::new());
-        Self { calls, done, state, drift_max, first: 0, left, places }
+        let (state, visited) = (Held::default(), HashSet::new());
+        Self { calls, done, state, drift_max, first: 0, left, visited }
     }
 
-    fn place(&self) -> u128 {
+    fn state_hash(&self) -> u128 {
         let mut bytes = Vec::with_capacity(64);
         bytes.extend_from_slice(&self.first.to_le_bytes());
         bytes.push(u8::from(self.state.value.is_some()));
@@ -158,8 +158,8 @@ impl<'a> Search<'a> {
                 let before = self.state.clone();
                 let first = self.first;
                 self.take(index);
-                if self.places.insert(self.place()) {
-                    if self.places.len() > PLACE_COUNT_MAX {
+                if self.visited.insert(self.state_hash()) {
+                    if self.visited.len() > STATE_COUNT_MAX {
                         return Verdict::Undecided;
                     }
                     path.push((index, before, first));

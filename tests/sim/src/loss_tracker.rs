@@ -96,7 +96,7 @@ impl World {
     }
 
     /// Returns `true` if the node loses data when its process stops.
-    pub(super) fn is_forgetful(&self, node: usize) -> bool {
+    pub(super) fn is_volatile(&self, node: usize) -> bool {
         self.nodes[node].disks.is_empty() || self.options.durability != Durability::Commit
     }
 
@@ -105,22 +105,23 @@ impl World {
         let it = &self.nodes[node];
         let own = it.process.as_ref().and_then(|process| process.own()).or(it.own);
         let is_other = |(at, lost): &(usize, NodeId)| *at != node && Some(*lost) != own;
-        let others = self.loss_tracker.open().filter(is_other).count() + self.doomed_beside(node);
+        let others =
+            self.loss_tracker.open().filter(is_other).count() + self.other_doomed_count(node);
         let is_alone = own.is_some_and(|own| self.is_only_copy(own));
-        !is_alone && (!self.options.is_within_promise || others < self.present_spare_count())
+        !is_alone && (!self.options.is_within_tolerance || others < self.present_spare_count())
     }
 
     /// Returns the number of other nodes whose WAL has failed or may fail now, and that will lose
     /// data in the resulting restart. Returns 0 if `node` is itself such a node, so that these
     /// nodes do not wait for each other (seed 0x2626e6b).
-    fn doomed_beside(&self, node: usize) -> usize {
+    fn other_doomed_count(&self, node: usize) -> usize {
         let is_sound = |disk: &SimulatedDisk| {
             let faults = disk.faults();
             faults.sync_failure + faults.write_failure == 0.0
         };
         let is_doomed = |at: usize| {
             let it = &self.nodes[at];
-            self.is_forgetful(at) && (it.is_doomed || !it.disks.iter().all(is_sound))
+            self.is_volatile(at) && (it.is_doomed || !it.disks.iter().all(is_sound))
         };
         let others = (0..self.nodes.len()).filter(|at| *at != node && is_doomed(*at));
         if is_doomed(node) { 0 } else { others.count() }
@@ -139,12 +140,12 @@ impl World {
 
     /// Returns `true` if a fault may stop the node's process now.
     pub(super) fn may_stop(&self, node: usize) -> bool {
-        !self.is_forgetful(node) || self.may_lose(node)
+        !self.is_volatile(node) || self.may_lose(node)
     }
 
     /// Marks the node's loss as healed if the node has recovered its data.
-    pub(super) fn look_at_loss(&mut self, node: usize) {
-        if self.departure.is_some_and(|it| it.is_given_up_alive(node)) {
+    pub(super) fn check_recovery(&mut self, node: usize) {
+        if self.departure.is_some_and(|it| it.is_removed_alive(node)) {
             return;
         }
         let it = &self.nodes[node];

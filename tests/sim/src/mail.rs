@@ -8,8 +8,8 @@ use gridkv_cluster::Instant;
 use gridkv_cluster::replication::Level;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::state::Survey;
-use gridkv_cluster::topology::agreement::Via;
 use gridkv_cluster::topology::collection::Settled;
+use gridkv_cluster::topology::consensus::ReplyTo;
 use gridkv_cluster::topology::slots::Filled;
 
 use crate::driver::{Call, Mail};
@@ -30,9 +30,9 @@ pub(super) enum Item {
     /// Stop accepting writes and report whether the core has data. Carries the survey's ID.
     Survey(usize),
     /// All cores have replied to a survey. Sent to the core that runs the membership protocol.
-    Surveyed(Via, Survey),
+    Surveyed(ReplyTo, Survey),
     /// An update from a core. Sent to the core that runs the membership protocol.
-    MemberNews(MemberNews),
+    MemberUpdate(MemberUpdate),
     /// A call from another thread.
     Call {
         tag: u64,
@@ -43,7 +43,7 @@ pub(super) enum Item {
 }
 
 /// An update from a core for the membership state machine.
-pub(super) enum MemberNews {
+pub(super) enum MemberUpdate {
     /// The core has caught up with its peers.
     CaughtUp { core: usize },
     /// The core has backfilled slots.

@@ -32,8 +32,8 @@ impl World {
         let count = self.options.node_count;
         let chosen: Vec<usize> = (0..count).filter(|node| !others.contains(node)).collect();
         self.majority.clone_from(&chosen);
-        chosen.iter().for_each(|node| self.mend(*node));
-        self.go_on();
+        chosen.iter().for_each(|node| self.repair(*node));
+        self.resume_delivery();
         // Nodes that started while partitioned look for their peers only periodically. Real nodes
         // also discover peers through their connections.
         let sees_all = |world: &Self, node: usize| {
@@ -56,7 +56,7 @@ impl World {
         assert!(self.run_until(MAJORITY_MAX, do_serve), "a majority does not serve: {chosen:?}");
         let keys = self.options.key_count.min(KEY_COUNT_MAX);
         for key in 0..keys {
-            let agreed = self.clients.classes[key].is_agreed();
+            let agreed = self.clients.classes[key].uses_consensus();
             let level = if agreed { Level::Linearizable } else { Level::Quorum };
             self.attempt((&chosen, TRY_COUNT), key, Kind::Read, level);
         }
@@ -77,7 +77,7 @@ impl World {
         let options = &self.options;
         let is_wild = options.faults.wild_jump.is_some();
         let spare = self.spare_count();
-        if !options.is_within_promise || is_wild || spare == 0 {
+        if !options.is_within_tolerance || is_wild || spare == 0 {
             return None;
         }
         let topologies = self.running().filter_map(|(_, process)| process.topology());

@@ -20,7 +20,7 @@ impl World {
     /// Schedules a power failure after the node's next reply. The node is receiving a write that is
     /// superseded by another write, which may not be durable yet.
     pub(super) fn aim_power_cut(&mut self, node: usize) {
-        let is_writing = self.nodes[node].disks.iter().any(|disk| disk.under_way_count() > 0);
+        let is_writing = self.nodes[node].disks.iter().any(|disk| disk.in_flight_count() > 0);
         let what = "aimed power cuts";
         if is_writing
             && self.options.faults.power_cut.is_some()
@@ -34,7 +34,7 @@ impl World {
     /// Triggers a scheduled power failure if the node has replied while a disk write is in flight.
     /// Half of the time, all machines lose power.
     pub(super) fn fail_after_answer(&mut self, node: usize) {
-        let is_writing = self.nodes[node].disks.iter().any(|disk| disk.under_way_count() > 0);
+        let is_writing = self.nodes[node].disks.iter().any(|disk| disk.in_flight_count() > 0);
         let is_meant = self.trouble.fails_after_answer == Some(node);
         if !is_meant || !is_writing || self.trouble.rests(self.now) {
             return;
@@ -45,7 +45,7 @@ impl World {
         }
         self.deliver_answers(node);
         let are_all =
-            self.trouble.rng.bool() && !(0..self.nodes.len()).any(|it| self.is_forgetful(it));
+            self.trouble.rng.bool() && !(0..self.nodes.len()).any(|it| self.is_volatile(it));
         let running: Vec<usize> = self.running().map(|(it, _)| it).collect();
         for it in running.into_iter().filter(|it| are_all || *it == node) {
             self.stop(it, true);
@@ -81,7 +81,7 @@ impl World {
         self.after(time, Event::Heal(Heal::Missed { node, peer, cuts }));
         // Use an otherwise unused key. The node acknowledges the write, which then waits for the
         // peer.
-        self.write_beside(self.options.key_count + 6, Level::All);
+        self.write_concurrently(self.options.key_count + 6, Level::All);
     }
 
     /// Destroys the node's store after the peer has missed the latest writes, and heals the peer's

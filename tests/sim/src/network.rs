@@ -113,7 +113,7 @@ impl Network {
     }
 
     /// Removes one fault added by `cut`.
-    pub(super) fn mend(&mut self, from: usize, to: usize) {
+    pub(super) fn repair(&mut self, from: usize, to: usize) {
         self.cuts[from][to] = self.cuts[from][to].saturating_sub(1);
     }
 
@@ -123,7 +123,7 @@ impl Network {
 
     /// Returns `true` if connections between the two nodes have timed out waiting for
     /// acknowledgements.
-    pub(super) fn is_given_up(&self, now: Instant, from: usize, to: usize) -> bool {
+    pub(super) fn has_timed_out(&self, now: Instant, from: usize, to: usize) -> bool {
         self.is_cut(to, from) && now.saturating_since(self.cut_at[to][from]) > USER_TIMEOUT
     }
 

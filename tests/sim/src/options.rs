@@ -123,11 +123,11 @@ pub struct Options {
     /// If set, clients start before all nodes have joined.
     pub is_hasty: bool,
     /// If set, simultaneous data losses never exceed what a quorum tolerates.
-    pub is_within_promise: bool,
+    pub is_within_tolerance: bool,
     /// If set, a majority is tested on its own before all nodes are repaired.
     pub tries_majority: bool,
     /// If set, the run continues long after the last fault.
-    pub has_afterlife: bool,
+    pub has_epilogue: bool,
     /// If set, the workload targets rare interleavings.
     pub is_aimed: bool,
     /// If set, nodes start with the previous protocol version and are upgraded at later restarts.
@@ -220,9 +220,9 @@ impl Options {
             }),
             is_troubled_early: rng.u8(..5) == 0,
             is_hasty: rng.u8(..8) == 0,
-            is_within_promise: stream(seed, "atlas").u8(..5) > 0,
+            is_within_tolerance: stream(seed, "atlas").u8(..5) > 0,
             tries_majority: stream(seed, "majority").u8(..3) == 0,
-            has_afterlife: false,
+            has_epilogue: false,
             is_aimed: false,
             is_upgraded: stream(seed, "upgrades").u8(..4) == 0,
             has_moves: false,
@@ -264,7 +264,7 @@ impl Options {
         self.draw_changes();
         self.draw_moments();
         self.draw_roll_backs();
-        self.draw_afterlife();
+        self.draw_epilogue();
         self.draw_moves();
         self.draw_leases();
         // The previous protocol version migrates slots without regard to zones.
@@ -283,7 +283,7 @@ impl Options {
     /// Disables disk faults where the restart after a WAL failure could lose the only replica of
     /// the last sync interval.
     fn spare_logs(&mut self) {
-        let may_lose = self.replica_count > 2 || !self.is_within_promise;
+        let may_lose = self.replica_count > 2 || !self.is_within_tolerance;
         if !may_lose && self.durability != Durability::Commit {
             self.faults.disk = None;
         }
@@ -350,18 +350,18 @@ impl Options {
         };
         self.keep_fails_percent = 0;
         self.network.damage_per_100k = 0;
-        self.is_within_promise = true;
+        self.is_within_tolerance = true;
     }
 
     /// Enables the epilogue in some of the runs with durable commits. These runs use frequent
     /// anti-entropy so that tombstones get collected.
-    fn draw_afterlife(&mut self) {
+    fn draw_epilogue(&mut self) {
         let has_logs = self.backend == Backend::File && self.durability == Durability::Commit;
         let is_drawn = stream(self.seed, "afterlife").u8(..6) == 0;
         if !is_drawn || !has_logs || self.node_count < 3 || self.faults.wild_jump.is_some() {
             return;
         }
-        self.has_afterlife = true;
+        self.has_epilogue = true;
         self.repair_interval = Duration::from_secs(2);
         self.key_count = self.key_count.min(30);
     }

@@ -20,7 +20,7 @@ use gridkv_cluster::identity::Sender;
 use gridkv_cluster::member::{self, Member, MemberOutput};
 use gridkv_cluster::replication::{Config, Level, Missed, ReplicaState};
 use gridkv_cluster::state::{ClusterState, Survey};
-use gridkv_cluster::topology::agreement::{Request, Tag, Via};
+use gridkv_cluster::topology::consensus::{ReplyTo, Request, Tag};
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::{Change, Refusal, Topology};
 use gridkv_cluster::wire::message;
@@ -32,9 +32,9 @@ use gridkv_storage::{Durability, Storage};
 use rkyv::util::AlignedVec;
 
 use crate::driver::{Call, Core, Effect as CoreEffect, Peer, Setup, core_of_shard};
-use crate::effect::{Effect, End, Frame, Way};
-use crate::mail::{Inboxes, Item, MemberNews, Options as MailOptions};
-use crate::rest::Rest;
+use crate::effect::{Effect, End, Frame, Route};
+use crate::mail::{Inboxes, Item, MemberUpdate, Options as MailOptions};
+use crate::rest::IdleState;
 
 /// Maximum number of operations in flight on a core.
 pub(super) const OP_COUNT_MAX: usize = 4_096;
@@ -56,7 +56,7 @@ pub(super) struct Start {
     pub(super) sync_log_bytes: usize,
     pub(super) mail: MailOptions,
     pub(super) seed: u64,
-    pub(super) is_newcomer: bool,
+    pub(super) is_joining: bool,
 }
 
 /// Numbers of items that a process holds, either currently or at their peak.
@@ -77,7 +77,7 @@ enum Unsent {
 
 /// A survey of all cores. The same request may start another survey while this one is in progress.
 struct Surveyed {
-    via: Via,
+    via: ReplyTo,
     left: usize,
     survey: Survey,
 }
@@ -86,7 +86,7 @@ pub(super) struct Process {
     pub(super) member: Member,
     cores: Vec<Core>,
     /// The idle state of each core.
-    rests: Vec<Rest>,
+    rests: Vec<IdleState>,
     shard_count: u16,
     inboxes: Inboxes,
     /// For each core, the peer shards whose connection is known to be broken.
@@ -94,10 +94,10 @@ pub(super) struct Process {
     unsent: VecDeque<(usize, Unsent)>,
     /// Outgoing request frames, keyed by core, peer address, shard and peer.
     asks: BTreeMap<(usize, SocketAddr, usize, MemberId), Frame>,
-    replies: BTreeMap<Way, Frame>,
+    replies: BTreeMap<Route, Frame>,
     /// The connections on which requests have arrived, indexed by link ID.
-    ways: Vec<Way>,
-    vias: BTreeMap<Via, usize>,
+    ways: Vec<Route>,
+    vias: BTreeMap<ReplyTo, usize>,
     via_count: u64,
     surveys: Vec<Surveyed>,
     flushes: BTreeMap<Tag, Version>,
@@ -105,12 +105,12 @@ pub(super) struct Process {
     orders: BTreeSet<Tag>,
     order_count: u64,
     effects: Vec<Effect>,
-    for_member: VecDeque<MemberNews>,
+    for_member: VecDeque<MemberUpdate>,
     pub(super) most: Held,
     /// Set once the node has left the cluster. A real server would exit at this point.
     pub(super) has_left: bool,
     /// Set if the stores were opened with their own token key, not yet the cluster's.
-    is_newcomer: bool,
+    is_joining: bool,
 }
 
 impl Process {
@@ -137,7 +137,7 @@ impl Process {
         let rest = |core| {
             let shards = crate::driver::shards_of(core, shard_count, core_count);
             let disks = shards.iter().filter_map(|it| start.disks.get(usize::from(*it)).cloned());
-            Rest { is_touched: true, due_at: None, disks: disks.collect() }
+            IdleState { is_touched: true, due_at: None, disks: disks.collect() }
         };
         Self {
             member,
@@ -160,7 +160,7 @@ impl Process {
             for_member: VecDeque::new(),
             most: Held::default(),
             has_left: false,
-            is_newcomer: start.is_newcomer,
+            is_joining: start.is_joining,
         }
     }
 
@@ -279,8 +279,8 @@ impl Process {
     }
 
     /// Returns the number of commands forwarded to other nodes.
-    pub(super) fn handed_count(&self) -> u64 {
-        self.cores.iter().map(Core::handed_count).sum()
+    pub(super) fn forwarded_count(&self) -> u64 {
+        self.cores.iter().map(Core::forwarded_count).sum()
     }
 
     pub(super) fn held_now(&self) -> Held {
@@ -344,13 +344,15 @@ impl Process {
     fn drain_member(&mut self, now: Now) {
         while let Some(output) = self.member.poll_output() {
             let effect = match output {
-                MemberOutput::Keep(bytes) => Effect::Keep(bytes),
+                MemberOutput::Persist(bytes) => Effect::Persist(bytes),
                 MemberOutput::Datagram { to, bytes } => Effect::Datagram { to, bytes },
                 MemberOutput::Exchange { to, bytes } => Effect::Exchange { to, bytes },
-                MemberOutput::Ask(to, request) => Effect::Request { to, bytes: request.encode() },
-                MemberOutput::Answer(via, answer) => {
+                MemberOutput::PeerRequest(to, request) => {
+                    Effect::Request { to, bytes: request.encode() }
+                }
+                MemberOutput::Response(via, answer) => {
                     let to = self.vias.remove(&via).expect("a request has one answer");
-                    Effect::Answer { to, bytes: answer.encode() }
+                    Effect::Response { to, bytes: answer.encode() }
                 }
                 MemberOutput::Survey(via) => {
                     let number = self.surveys.len();
@@ -392,7 +394,7 @@ impl Process {
 
     pub(super) fn on_request(&mut self, now: Now, from: usize, request: Request) {
         self.via_count += 1;
-        let via = Via(self.via_count);
+        let via = ReplyTo(self.via_count);
         self.vias.insert(via, from);
         // Simulated nodes have no signing keys with which a joining node could prove its identity.
         self.on_member(now, member::Input::Request(via, Sender::Unproven, request));
@@ -402,7 +404,7 @@ impl Process {
     pub(super) fn on_asked(
         &mut self,
         now: Now,
-        way: Way,
+        way: Route,
         remote: (MemberId, WallTime),
         frame: &Frame,
     ) {
@@ -490,10 +492,10 @@ impl Process {
                 self.drain_core(core);
             }
         }
-        self.tell_failing(now, core);
+        self.report_failing_links(now, core);
     }
 
-    fn tell_failing(&mut self, now: Now, core: usize) {
+    fn report_failing_links(&mut self, now: Now, core: usize) {
         let failing = self.broken[core].iter().filter_map(|(peer, _)| self.number_of(core, *peer));
         let failing = failing.collect();
         self.core_mut(core).on_links(now, failing);
@@ -524,16 +526,21 @@ impl Process {
                 }
                 self.drain_core(core);
             }
-            while let Some(told) = self.for_member.pop_front() {
-                self.inboxes.post(now.at, (0, 0), Item::MemberNews(told));
+            while let Some(update) = self.for_member.pop_front() {
+                self.inboxes.post(now.at, (0, 0), Item::MemberUpdate(update));
             }
             if !has_done {
                 break;
             }
         }
         let asks = std::mem::take(&mut self.asks).into_iter();
-        let ask =
-            |((core, address, shard, to), frame)| Effect::Ask { core, to, address, shard, frame };
+        let ask = |((core, address, shard, to), frame)| Effect::PeerRequest {
+            core,
+            to,
+            address,
+            shard,
+            frame,
+        };
         self.effects.extend(asks.map(ask));
         let replies = std::mem::take(&mut self.replies).into_iter();
         self.effects.extend(replies.map(|(way, frame)| Effect::Reply { way, frame }));
@@ -545,14 +552,14 @@ impl Process {
         match item {
             Item::Mail(mail) => self.core_mut(core).take(now, mail),
             Item::State(state) => {
-                if self.is_newcomer && self.cores[core].state().is_none() {
+                if self.is_joining && self.cores[core].state().is_none() {
                     for (_, store) in self.cores[core].stores_mut() {
                         assert!(store.rekey(state.placement.token_key()), "a newcomer has keys");
                     }
                 }
                 self.core_mut(core).on_state(now, *state);
                 self.drain_core(core);
-                return self.tell_failing(now, core);
+                return self.report_failing_links(now, core);
             }
             Item::Call { tag, key, call, level } => {
                 self.core_mut(core).call(tag, &key, call, level);
@@ -568,12 +575,12 @@ impl Process {
                     self.inboxes.post(now.at, (core, 0), surveyed);
                 }
             }
-            Item::MemberNews(told) => {
+            Item::MemberUpdate(update) => {
                 let core_count = self.cores.len();
-                let input = match told {
-                    MemberNews::Filled(filled) => member::Input::Filled(filled),
-                    MemberNews::CaughtUp { core } => member::Input::CaughtUp { core, core_count },
-                    MemberNews::Settled { core, settled } => {
+                let input = match update {
+                    MemberUpdate::Filled(filled) => member::Input::Filled(filled),
+                    MemberUpdate::CaughtUp { core } => member::Input::CaughtUp { core, core_count },
+                    MemberUpdate::Settled { core, settled } => {
                         member::Input::Settled { core, core_count, settled }
                     }
                 };
@@ -611,7 +618,7 @@ impl Process {
     fn drain_core(&mut self, core: usize) {
         while let Some(effect) = self.cores[core].poll_effect() {
             match effect {
-                CoreEffect::Ask { to: Peer { node, address, shard }, ask, mutation } => {
+                CoreEffect::PeerRequest { to: Peer { node, address, shard }, ask, mutation } => {
                     let shard = usize::from(shard);
                     let peer = self.identity_of(core, node);
                     if self.broken[core].contains(&(peer, shard)) {
@@ -622,7 +629,7 @@ impl Process {
                         continue;
                     }
                     let frame = self.asks.entry((core, address, shard, peer)).or_default();
-                    message::push_ask(ask, &mutation, &mut frame.messages);
+                    message::push_request(ask, &mutation, &mut frame.messages);
                 }
                 CoreEffect::Command { to: Peer { node, address, shard }, id, entry } => {
                     let shard = usize::from(shard);
@@ -634,20 +641,22 @@ impl Process {
                     let frame = self.asks.entry((core, address, shard, peer)).or_default();
                     frame.commands.extend_from_slice(&entry);
                 }
-                CoreEffect::Answer { link, reply, record } => {
+                CoreEffect::Response { link, reply, record } => {
                     let record = record.as_deref().unwrap_or_default();
                     message::push_reply(reply, record, &mut self.reply_frame(link).messages);
                 }
                 CoreEffect::CommandReply { link, entry } => {
                     self.reply_frame(link).commands.extend_from_slice(&entry);
                 }
-                CoreEffect::CaughtUp => self.for_member.push_back(MemberNews::CaughtUp { core }),
-                CoreEffect::Filled(filled) => self.for_member.push_back(MemberNews::Filled(filled)),
+                CoreEffect::CaughtUp => self.for_member.push_back(MemberUpdate::CaughtUp { core }),
+                CoreEffect::Filled(filled) => {
+                    self.for_member.push_back(MemberUpdate::Filled(filled))
+                }
                 CoreEffect::DataLossSuspected(store) => {
                     self.effects.push(Effect::DataLossSuspected(store));
                 }
                 CoreEffect::Settled(settled) => {
-                    self.for_member.push_back(MemberNews::Settled { core, settled });
+                    self.for_member.push_back(MemberUpdate::Settled { core, settled });
                 }
                 CoreEffect::Replied { tag, reply } => self.end(core, tag, End::Replied(reply)),
                 CoreEffect::Called { tag, result } => self.end(core, tag, End::Called(result)),

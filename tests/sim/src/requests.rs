@@ -21,7 +21,7 @@ impl World {
     /// jumps or excessive data loss use no IDs.
     fn is_once(&self, index: usize, operation: &Operation) -> bool {
         let options = &self.options;
-        let keeps_answers = options.is_within_promise
+        let keeps_answers = options.is_within_tolerance
             && !options.is_upgraded
             && options.faults.flush.is_none()
             && options.faults.wild_jump.is_none();

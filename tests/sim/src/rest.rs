@@ -4,7 +4,7 @@ use gridkv_cluster::Instant;
 use gridkv_storage::disk::SimulatedDisk;
 
 /// The conditions under which an idle core has work again.
-pub(super) struct Rest {
+pub(super) struct IdleState {
     /// Set if the core has been modified since its last event loop iteration.
     pub(super) is_touched: bool,
     /// The core's next deadline, if nothing changes before then.
@@ -13,7 +13,7 @@ pub(super) struct Rest {
     pub(super) disks: Vec<SimulatedDisk>,
 }
 
-impl Rest {
+impl IdleState {
     /// Returns `true` if the core has work.
     pub(super) fn is_over(&self, now: Instant) -> bool {
         let is_due = self.due_at.is_some_and(|at| at <= now);

@@ -19,9 +19,9 @@ use super::trouble::Heal;
 use super::world::World;
 
 /// Time allowed for the node and its peers to detect the rollback.
-const PATIENCE: Duration = Duration::from_secs(3);
+const DETECTION_TIME: Duration = Duration::from_secs(3);
 /// Interval between checks of whether the node can be rolled back.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A copy of a node's disks.
 #[derive(Debug)]
@@ -79,9 +79,9 @@ impl World {
             || self.loss_tracker.open().count() > 0
             || !self.is_remembered(&copy)
         {
-            return self.after(LOOK_EVERY, Event::Heal(Heal::RollBack(copy)));
+            return self.after(CHECK_INTERVAL, Event::Heal(Heal::RollBack(copy)));
         }
-        self.trouble.rest_until(self.now + PATIENCE);
+        self.trouble.rest_until(self.now + DETECTION_TIME);
         self.set_back(copy);
     }
 
@@ -97,7 +97,7 @@ impl World {
         };
         it.disks = copy.images.iter().enumerate().map(disk).collect();
         it.kept = copy.kept;
-        it.is_set_back = true;
+        it.is_rolled_back = true;
         self.loss_tracker.lose(self.now, node, it.own);
         self.start_later(node, 60);
     }
@@ -125,7 +125,7 @@ impl World {
             // Another core has already reported the loss.
             return;
         }
-        assert!(std::mem::take(&mut it.is_set_back), "node {node} doubts a store that has all");
+        assert!(std::mem::take(&mut it.is_rolled_back), "node {node} doubts a store that has all");
         it.store += 1 << 20;
         let (store, now) = (it.store, self.node_now(node));
         self.report.count("stores that were found to be set back");

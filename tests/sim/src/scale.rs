@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use gridkv_cluster::NodeId;
 use gridkv_cluster::topology::slots::Filled;
-use gridkv_cluster::topology::{Change, Member, Topology, agreement};
+use gridkv_cluster::topology::{Change, Member, Topology, consensus};
 
 use super::event::Event;
 use super::network::member_of;
@@ -64,7 +64,7 @@ pub fn measure(seed: u64, count: usize) -> [Cost; 4] {
     };
     let mut world = World::new(options, None);
     let topology = settled(&world, count);
-    let kept = agreement::kept_of(&topology);
+    let kept = consensus::durable_state_of(&topology);
     world.nodes[..count].iter_mut().for_each(|node| node.kept = Some(kept.clone()));
     world.assume_agreed(topology);
     let starts = step(&mut world, count, |world| {
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_changes_of_members_take_epochs() {
+    fn only_membership_changes_advance_the_epoch() {
         let [_, rests, joins, leaves] = measure(1, 4);
         assert!(rests.message_count > 0 && rests.epoch_count == 0, "{rests:?}");
         assert!(joins.epoch_count > 1 && leaves.epoch_count > 1, "{joins:?} {leaves:?}");

@@ -11,7 +11,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use crate::report::Report;
-use crate::{Done, Failure, assert_busy, parse_seed, run, say, standalone};
+use crate::{Done, Failure, assert_coverage, parse_seed, run, say, standalone};
 
 /// Seeds that found bugs, with a description of each bug. A seed produces different events whenever
 /// the simulator changes, so each bug also has a unit test next to the affected state machine.
@@ -75,7 +75,7 @@ fn commit() -> u64 {
 }
 
 #[test]
-fn promises_hold_under_all_faults() {
+fn guarantees_hold_under_all_faults() {
     if let Some(seed) = is_replay() {
         let done = run(seed).unwrap_or_else(|failure| panic!("{}", failure.reason));
         say(&format!("{}", done.report));
@@ -91,11 +91,11 @@ fn promises_hold_under_all_faults() {
     report.merge(&its_report);
     count += its_count;
     say(&format!("{count} seeds, {its_count} of them from {first:#x} on\n{report}"));
-    assert_busy(&report, count);
+    assert_coverage(&report, count);
 }
 
 #[test]
-fn same_seed_does_the_same() {
+fn same_seed_produces_the_same_run() {
     if is_replay().is_some() {
         return;
     }
@@ -107,12 +107,12 @@ fn same_seed_does_the_same() {
 }
 
 #[test]
-fn standalone_node_keeps_its_promises() {
+fn standalone_node_upholds_its_guarantees() {
     if is_replay().is_some() {
         return;
     }
     let (report, count) = run_all(standalone::run, (0..200).chain((commit() << 4..).take(50)));
-    standalone::assert_busy(&report, count);
+    standalone::assert_coverage(&report, count);
     for seed in 0..5 {
         assert_eq!(standalone::run(seed).unwrap(), standalone::run(seed).unwrap(), "seed {seed}");
     }

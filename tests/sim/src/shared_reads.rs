@@ -56,8 +56,11 @@ impl SharedReads {
             return core.publish(Key { bytes: key, token }, Level::One);
         };
         if let Some(replication) = &core.replication {
-            let is_own =
-                replication.coordinator().view().and_then(|view| view.own_copy(token)).is_some();
+            let is_own = replication
+                .coordinator()
+                .view()
+                .and_then(|view| view.local_replica(token))
+                .is_some();
             let counts =
                 matches!(replication.replica_state(), ReplicaState::Serving | ReplicaState::Frozen);
             assert!(is_own && counts, "a thread reads a copy that does not count");

@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn command_line_says_the_same() {
+    fn reduction_formats_as_command_line() {
         let without = Reduction::without("flush,weak").unwrap();
         let reduction = Reduction { without, trouble_ms: Some(70), ..Reduction::default() };
         assert_eq!(reduction.to_string(), " --without flush,weak --trouble-ms 70");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use gridkv_cluster::{TokenKey, WallTime};
-use gridkv_storage::disk::{SharedRoom, SimulatedDisk};
+use gridkv_storage::disk::{SharedSpace, SimulatedDisk};
 use gridkv_storage::file::{FileStorage, OpenFailure, Setup, ShardCopy};
 use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Storage, Tombstones};
 
@@ -55,7 +55,7 @@ pub(super) fn setup(cache_bytes_max: u64, durability: Durability) -> Setup {
         segment_bytes: SEGMENT_BYTES,
         scrub_interval: SCRUB_INTERVAL,
         directory: "simulated".to_owned(),
-        room: SharedRoom::default(),
+        space: SharedSpace::default(),
     }
 }
 

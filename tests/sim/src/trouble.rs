@@ -96,7 +96,7 @@ impl Fault {
 pub(super) enum Heal {
     Cuts(Vec<(usize, usize)>),
     /// Data on a connection went unacknowledged for so long that the kernel drops the connection.
-    Unheard((Port, Port), u64),
+    UserTimeout((Port, Port), u64),
     /// Both ends of a connection detect that one direction was dead.
     HalfOpen((Port, Port), u64),
     Stall(usize),
@@ -176,7 +176,7 @@ impl Trouble {
 
 impl World {
     /// Starts fault injection.
-    pub(super) fn begin_trouble(&mut self) {
+    pub(super) fn start_faults(&mut self) {
         self.trouble.is_on = true;
         self.network.set_calm(false);
         for fault in Fault::ALL {
@@ -219,7 +219,7 @@ impl World {
             Fault::Crash if is_up && self.may_stop(node) => self.crash(node, false),
             Fault::Erase if is_up && self.may_lose(node) => self.crash(node, true),
             Fault::Bounce if is_up => {
-                let node = self.whom_to_bounce(node);
+                let node = self.choose_node_to_bounce(node);
                 if self.nodes[node].is_doomed || !self.may_stop(node) {
                     return false;
                 }
@@ -294,7 +294,7 @@ impl World {
     /// Kills all nodes and schedules their restart. Returns `false`, and does nothing, if any node
     /// would lose data.
     fn stop_all(&mut self) -> bool {
-        let may_stop = (0..self.nodes.len()).all(|node| !self.is_forgetful(node));
+        let may_stop = (0..self.nodes.len()).all(|node| !self.is_volatile(node));
         let running: Vec<usize> = self.running().map(|(node, _)| node).collect();
         for node in running.iter().filter(|_| may_stop) {
             let with_machine = self.trouble.rng.bool() || self.nodes[*node].is_doomed;
@@ -380,9 +380,9 @@ impl World {
 
     pub(super) fn repair_cuts(&mut self, cuts: &[(usize, usize)]) {
         for (from, to) in cuts {
-            self.network.mend(*from, *to);
+            self.network.repair(*from, *to);
         }
-        self.go_on();
+        self.resume_delivery();
     }
 
     fn reset(&mut self, node: usize) {
@@ -412,17 +412,18 @@ impl World {
 
     /// Chooses the node to restart. Half of the time, prefers a node that is catching up on missed
     /// writes.
-    fn whom_to_bounce(&mut self, node: usize) -> usize {
+    fn choose_node_to_bounce(&mut self, node: usize) -> usize {
         if self.trouble.rng.bool() {
             return node;
         }
-        let fed = |(_, process): (usize, &super::process::Process)| {
+        let lagging = |(_, process): (usize, &super::process::Process)| {
             process.lags().map(|(peer, _)| peer).collect::<Vec<_>>()
         };
-        let fed: Vec<_> = self.running().flat_map(fed).collect();
-        let is_fed =
-            |process: &super::process::Process| process.own().is_some_and(|own| fed.contains(&own));
-        let found = self.running().find(|(_, process)| is_fed(process)).map(|(node, _)| node);
+        let lagging: Vec<_> = self.running().flat_map(lagging).collect();
+        let is_lagging = |process: &super::process::Process| {
+            process.own().is_some_and(|own| lagging.contains(&own))
+        };
+        let found = self.running().find(|(_, process)| is_lagging(process)).map(|(node, _)| node);
         if found.is_some() {
             self.report.count("restarts during catch-up");
         }
@@ -452,7 +453,7 @@ impl World {
         let drift_max = self.options.drift_max.as_millis();
         let is_wrong = |it: &usize| u128::from(self.nodes[*it].clock_ms.unsigned_abs()) > drift_max;
         let others = (0..self.nodes.len()).filter(|it| *it != node).filter(is_wrong).count();
-        if self.options.is_within_promise && others >= self.spare_count().max(1) {
+        if self.options.is_within_tolerance && others >= self.spare_count().max(1) {
             return false;
         }
         let ms = self.trouble.rng.i64(-3_600_000..3_600_000);
@@ -490,11 +491,11 @@ impl World {
         self.after(time, Event::Heal(Heal::Doomed(node, run)));
     }
 
-    pub(super) fn on_mend(&mut self, mend: Heal) {
-        match mend {
+    pub(super) fn on_heal(&mut self, repair: Heal) {
+        match repair {
             // All partitions were already healed when fault injection stopped.
             Heal::Cuts(_) | Heal::Missed { .. } if !self.trouble.is_on => {}
-            Heal::Unheard(ends, generation) => self.give_up_link(ends, generation),
+            Heal::UserTimeout(ends, generation) => self.time_out_link(ends, generation),
             Heal::Cuts(cuts) => self.repair_cuts(&cuts),
             Heal::Missed { node, peer, cuts } => self.lose_latest((node, peer), &cuts),
             Heal::HalfOpen(ends, generation) => {
@@ -512,7 +513,7 @@ impl World {
             Heal::Clock(..) => {}
             Heal::RollBack(copy) => self.roll_back(copy),
             Heal::Disk(node) => {
-                self.nodes[node].mend_disks();
+                self.nodes[node].clear_disk_faults();
             }
             Heal::Doomed(node, run) => {
                 // Avoid a deadlock: the restart waits for a departure, which in turn waits for this
@@ -520,12 +521,12 @@ impl World {
                 let is_overdue = self.now > self.nodes[node].doomed_at + DOOMED_MAX;
                 let is_forced =
                     self.nodes[node].run == run && is_overdue && self.departure.is_some();
-                self.options.is_within_promise &= !is_forced || self.may_stop(node);
+                self.options.is_within_tolerance &= !is_forced || self.may_stop(node);
                 if self.nodes[node].run == run && !is_forced && !self.may_stop(node) {
                     let time = Duration::from_millis(500);
                     self.after(time, Event::Heal(Heal::Doomed(node, run)));
                 } else if self.nodes[node].run == run && self.nodes[node].process.is_some() {
-                    self.nodes[node].mend_disks();
+                    self.nodes[node].clear_disk_faults();
                     self.stop(node, true);
                     self.start_later(node, 500);
                 }
@@ -537,23 +538,23 @@ impl World {
     pub(super) fn calm(&mut self) {
         self.trouble.end();
         self.network.set_calm(true);
-        self.go_on();
-        (0..self.options.node_count).for_each(|node| self.mend(node));
+        self.resume_delivery();
+        (0..self.options.node_count).for_each(|node| self.repair(node));
         self.trace.say(self.now, || "calm".to_owned());
     }
 
     /// Corrects a node's clock, clears its disk faults, and ensures that it is running or about to
     /// start.
-    pub(super) fn mend(&mut self, node: usize) {
+    pub(super) fn repair(&mut self, node: usize) {
         let third = i64::try_from(self.options.drift_max.as_millis() / 3).expect("it is short");
         let it = &mut self.nodes[node];
         it.clock_ppm = 0;
         it.clock_ms = it.clock_ms.clamp(-third, third);
-        it.mend_disks();
+        it.clear_disk_faults();
         if it.process.is_none() {
             let time = self.trouble.up_to(500);
             self.after(time, Event::Start(node));
         }
-        self.happen(Event::Resume(node));
+        self.dispatch(Event::Resume(node));
     }
 }

@@ -18,7 +18,7 @@ impl World {
     pub(super) fn wait_for_disks(&mut self, node: usize) -> bool {
         let it = &mut self.nodes[node];
         let is_due = it.due_at.is_some_and(|at| at <= self.now);
-        let is_busy = it.disks.iter().any(|disk| disk.under_way_count() > 0);
+        let is_busy = it.disks.iter().any(|disk| disk.in_flight_count() > 0);
         let is_running = it.process.is_some();
         if !is_running || is_due || !is_busy || it.disks.iter().any(SimulatedDisk::is_ending) {
             return false;
@@ -49,7 +49,7 @@ impl World {
             it.served_at = self.now;
         }
         let is_failed = process.has_failed();
-        let is_busy = it.disks.iter().any(|disk| disk.under_way_count() > 0);
+        let is_busy = it.disks.iter().any(|disk| disk.in_flight_count() > 0);
         let step = is_busy.then(|| self.now + self.options.disk_step);
         let due = process.due_at().map(|at| it.true_time(at));
         it.due_at = due;
@@ -63,7 +63,7 @@ impl World {
             it.wake_at = Some(at);
             self.at(at, Event::Wake { node });
         }
-        self.look_at_loss(node);
+        self.check_recovery(node);
         if is_failed && !self.nodes[node].is_doomed {
             self.doom(node);
         }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use gridkv_cluster::replication::{Quorums, ReplicaState};
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::wire::call::{Call, CallAnswer};
+use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::{Instant, NodeId, Token};
 use gridkv_core::walk::replicated::{Candidate, ReplicatedStep};
 use gridkv_storage::backend::Step;
@@ -30,21 +30,21 @@ pub(super) struct Walks {
     rng: Rng,
     pub(super) done: Vec<Walk>,
     /// The scan in progress, and the token at which its next step starts.
-    under_way: Option<(Walk, Token)>,
+    in_progress: Option<(Walk, Token)>,
     /// The step in progress, and the node that coordinates it.
     step: Option<(usize, ReplicatedStep)>,
 }
 
 impl Walks {
     pub(super) fn new(seed: u64) -> Self {
-        Self { rng: stream(seed, "walks"), done: Vec::new(), under_way: None, step: None }
+        Self { rng: stream(seed, "walks"), done: Vec::new(), in_progress: None, step: None }
     }
 }
 
 impl World {
     /// Starts a step, makes one of its calls, or completes it. A failed step is retried, as a real
     /// client would.
-    pub(super) fn go_on_with_walk(&mut self) {
+    pub(super) fn advance_scan(&mut self) {
         if !self.clients.is_on {
             return;
         }
@@ -53,7 +53,7 @@ impl World {
         let pause = Duration::from_millis(self.walks.rng.u64(1..millis_max));
         self.after(pause, Event::Walk);
         let new = || (Walk { begun: self.now, ended: self.now, shown: Vec::new() }, Token::MIN);
-        let (mut walk, mut from) = self.walks.under_way.take().unwrap_or_else(new);
+        let (mut walk, mut from) = self.walks.in_progress.take().unwrap_or_else(new);
         if let Some((node, mut step)) = self.walks.step.take().or_else(|| self.begin_step(from)) {
             if let Some((member, call)) = step.poll_call() {
                 if let Some(answer) = self.answer_walk(node, member, &call) {
@@ -70,7 +70,7 @@ impl World {
                 from = next;
             }
         }
-        self.walks.under_way = Some((walk, from));
+        self.walks.in_progress = Some((walk, from));
     }
 
     /// Returns a node's view of the cluster state, or `None` if the node is stopped or paused.
@@ -86,7 +86,7 @@ impl World {
         Some((node, ReplicatedStep::by_token(state, quorums, from, budget, |_| true)))
     }
 
-    fn answer_walk(&mut self, asker: usize, member: NodeId, call: &Call) -> Option<CallAnswer> {
+    fn answer_walk(&mut self, asker: usize, member: NodeId, call: &Call) -> Option<CallReply> {
         let &Call::Walk { from, to, budget } = call else { unreachable!("walks go by token") };
         let (node, _) = self.running().find(|(_, process)| process.own() == Some(member))?;
         if self.nodes[node].is_paused || self.network.is_cut(asker, node) {
@@ -95,7 +95,7 @@ impl World {
         let wall = self.node_now(node).wall;
         let process = self.nodes[node].process.as_mut()?;
         if process.replica_state() != ReplicaState::Serving {
-            return Some(CallAnswer::NotServing);
+            return Some(CallReply::NotServing);
         }
         let (from, mut keys) = (Token(from), Vec::new());
         let after_shard = process.shard_range(from).last().next();
@@ -104,7 +104,7 @@ impl World {
             Step::Done(next) => {
                 keys.retain(|key| crate::token_of(key).0 <= to);
                 let next = next.or(after_shard).map(|it| it.0).filter(|next| *next <= to);
-                Some(CallAnswer::Keys(keys, next))
+                Some(CallReply::Keys(keys, next))
             }
             Step::Loading(ticket) => {
                 store.release(ticket);

@@ -16,7 +16,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use gridkv_cluster::identity::Sender;
 use gridkv_cluster::member;
-use gridkv_cluster::topology::agreement::{Answer, Request};
+use gridkv_cluster::topology::consensus::{Request, Response};
 use gridkv_cluster::wire::message::{self, Message};
 use gridkv_cluster::wire::{VERSION, VERSION_MIN};
 use gridkv_cluster::{Instant, MemberId, Mutation, NodeId, Now};
@@ -26,15 +26,15 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::backup::Backups;
 use super::changes::Departure;
 use super::clients::Clients;
-use super::effect::{Effect, Frame, Way};
+use super::effect::{Effect, Frame, Route};
 use super::event::{Control, Event, Scheduled};
 use super::history::Ledger;
-use super::life::new_disks;
+use super::lifecycle::new_disks;
 use super::loss_tracker::LossTracker;
 use super::network::{Network, Sent, USER_TIMEOUT, first_address};
 use super::options::{Backend, Options};
 use super::process::{Port, Process};
-use super::properties::quorums_count_present_answers;
+use super::properties::quorums_count_only_valid_replies;
 use super::properties::watch::Watch;
 use super::report::Report;
 use super::stream::stream;
@@ -89,7 +89,7 @@ pub(super) struct Node {
     pub(super) is_doomed: bool,
     pub(super) doomed_at: Instant,
     /// Set if its disks were rolled back and it has not detected that yet.
-    pub(super) is_set_back: bool,
+    pub(super) is_rolled_back: bool,
     /// Set if data on its disks is corrupted. Any record may be missing until anti-entropy
     /// completes.
     pub(super) is_rotten: bool,
@@ -106,7 +106,7 @@ impl Node {
     }
 
     /// Clears the injected faults of its disks.
-    pub(super) fn mend_disks(&self) {
+    pub(super) fn clear_disk_faults(&self) {
         self.disks.iter().for_each(|disk| disk.set_faults(DiskFaults::NONE));
     }
 }
@@ -193,7 +193,7 @@ impl World {
         while self.queue.peek().is_some_and(|it| it.0.at <= end) {
             let Reverse(Scheduled { at, event, .. }) = self.queue.pop().expect("it was seen");
             self.now = at;
-            self.happen(event);
+            self.dispatch(event);
         }
         self.now = end;
     }
@@ -210,7 +210,7 @@ impl World {
         true
     }
 
-    pub(super) fn happen(&mut self, event: Event) {
+    pub(super) fn dispatch(&mut self, event: Event) {
         if let Some(node) = event.node()
             && self.nodes[node].is_paused
         {
@@ -241,18 +241,18 @@ impl World {
             Event::Connect { initiator, acceptor, generation } => {
                 self.on_connect((initiator, acceptor), generation);
             }
-            Event::Kept { node, run, bytes } => self.on_kept(node, run, bytes),
+            Event::Persisted { node, run, bytes } => self.on_kept(node, run, bytes),
             Event::Client(client) => self.on_client(client),
             Event::WriteLate(node) => self.write_late(node),
-            Event::ReadEnding(key) => self.read_ending(key),
+            Event::ReadAtExpiry(key) => self.read_at_expiry(key),
             Event::ReadAtHolders(key) => self.read_at_holders(key),
-            Event::Backup => self.go_on_with_backup(),
-            Event::Walk => self.go_on_with_walk(),
+            Event::Backup => self.advance_backup(),
+            Event::Walk => self.advance_scan(),
             Event::Start(node) => self.start(node),
             Event::Resume(node) => self.resume(node),
             Event::Fault(fault) => self.on_fault(fault),
-            Event::Heal(mend) => self.on_mend(mend),
-            Event::Operator => self.see_to_departure(),
+            Event::Heal(repair) => self.on_heal(repair),
+            Event::Operator => self.advance_departure(),
         }
     }
 
@@ -269,8 +269,8 @@ impl World {
     fn on_control(&mut self, from: usize, to: usize, control: &Control) {
         let now = self.node_now(to);
         let is_deaf = self.network.deaf[from] + self.network.deaf[to] > 0;
-        let is_given_up = self.network.is_given_up(self.now, from, to);
-        if self.network.is_cut(from, to) || is_given_up || is_deaf {
+        let has_timed_out = self.network.has_timed_out(self.now, from, to);
+        if self.network.is_cut(from, to) || has_timed_out || is_deaf {
             return;
         }
         let (sender, source) =
@@ -291,11 +291,11 @@ impl World {
                 }
                 process.on_request(now, from, request);
             }
-            Control::Answer(bytes) => {
+            Control::Response(bytes) => {
                 self.trace.note(self.now, [4, to as u64, xxh3_64(bytes)]);
-                let answer = Answer::decode(bytes).expect("it was encoded here");
+                let answer = Response::decode(bytes).expect("it was encoded here");
                 self.trace.say(self.now, || format!("n{to} <- n{from} {answer:?}"));
-                process.on_member(now, member::Input::Answer(source, sender, answer));
+                process.on_member(now, member::Input::Response(source, sender, answer));
             }
         }
         self.turn(to);
@@ -314,7 +314,7 @@ impl World {
                 // Frames blocked by a partition are retransmitted if it heals soon enough.
                 frames.is_scheduled = false;
                 if is_cut && !frames.frames.is_empty() {
-                    self.after(USER_TIMEOUT, Event::Heal(Heal::Unheard(ends, generation)));
+                    self.after(USER_TIMEOUT, Event::Heal(Heal::UserTimeout(ends, generation)));
                 }
                 return;
             }
@@ -333,7 +333,7 @@ impl World {
     }
 
     /// Breaks a connection whose data has been blocked by a partition for too long.
-    pub(super) fn give_up_link(&mut self, ends: (Port, Port), generation: u64) {
+    pub(super) fn time_out_link(&mut self, ends: (Port, Port), generation: u64) {
         let ways = [(ends.0.0, ends.1.0), (ends.1.0, ends.0.0)];
         let link = &self.network.links[&ends];
         let waits = |lane: usize| {
@@ -360,7 +360,9 @@ impl World {
         if self.trace.is_on() {
             for message in message::read(&frame.messages).flatten() {
                 let text = match message {
-                    Message::Ask(ask, mutation) => format!("{ask:?} {}", brief(Some(&mutation))),
+                    Message::PeerRequest(ask, mutation) => {
+                        format!("{ask:?} {}", brief(Some(&mutation)))
+                    }
                     Message::Reply(reply, record) => {
                         format!("{reply:?} {}", brief(record.as_ref()))
                     }
@@ -373,7 +375,7 @@ impl World {
         let remote = (self.nodes[from].id(from), *wall);
         let process = self.nodes[to].process.as_mut().expect("it was looked at");
         if lane == 0 {
-            let way = Way { initiator: ends.0, shard: ends.1.1, generation };
+            let way = Route { initiator: ends.0, shard: ends.1.1, generation };
             process.on_asked(now, way, remote, frame);
         } else {
             process.on_replied(now, ends.0.1, remote, frame);
@@ -437,7 +439,7 @@ impl World {
     }
 
     /// Schedules delivery of the frames that were blocked by partitions that have healed.
-    pub(super) fn go_on(&mut self) {
+    pub(super) fn resume_delivery(&mut self) {
         let mut events = Vec::new();
         for (&(initiator, acceptor), link) in &mut self.network.links {
             for (lane, it) in link.lanes.iter_mut().enumerate() {
@@ -458,7 +460,7 @@ impl World {
     fn keep(&mut self, node: usize, bytes: Vec<u8>) {
         let run = self.nodes[node].run;
         let time = self.draw_keep_time();
-        self.after(time, Event::Kept { node, run, bytes });
+        self.after(time, Event::Persisted { node, run, bytes });
     }
 
     fn on_kept(&mut self, node: usize, run: u64, bytes: Vec<u8>) {
@@ -477,7 +479,7 @@ impl World {
         }
         it.kept = Some(bytes);
         let process = it.process.as_mut().expect("it was looked at");
-        process.on_member(now, member::Input::Kept);
+        process.on_member(now, member::Input::Persisted);
         self.turn(node);
     }
 
@@ -499,8 +501,8 @@ impl World {
                 let Some(to) = self.node_at(to) else { return };
                 self.send_control(node, to, Control::Request(bytes));
             }
-            Effect::Answer { to, bytes } => self.send_control(node, to, Control::Answer(bytes)),
-            Effect::Ask { core, to, address, shard, frame } => {
+            Effect::Response { to, bytes } => self.send_control(node, to, Control::Response(bytes)),
+            Effect::PeerRequest { core, to, address, shard, frame } => {
                 let to = node_of(to);
                 let ends = ((node, core), (to, shard));
                 if !self.network.links.entry(ends).or_default().is_up {
@@ -522,14 +524,14 @@ impl World {
             Effect::Ended { tag, end, epoch } => {
                 self.trace.say(self.now, || format!("n{node} ends {tag} {end:?}"));
                 if let Some(index) = self.ledger.end(tag, self.now, end) {
-                    quorums_count_present_answers(self, index, epoch);
+                    quorums_count_only_valid_replies(self, index, epoch);
                     self.on_ended(index);
                 }
             }
             Effect::Installed(topology) => self.on_installed(node, &topology),
             Effect::Flushing(asked) => self.on_flushing(node, asked),
             Effect::Flushed { asked, result } => self.on_flushed(node, asked, result),
-            Effect::Keep(bytes) => self.keep(node, bytes),
+            Effect::Persist(bytes) => self.keep(node, bytes),
             Effect::DataLossSuspected(store) => self.on_data_loss_suspected(node, store),
             // The operator upgrades the node.
             Effect::Outdated => {
@@ -551,7 +553,7 @@ impl World {
 
     fn send_control(&mut self, from: usize, to: usize, control: Control) {
         self.report.count("control messages");
-        let (Control::Exchange(bytes) | Control::Request(bytes) | Control::Answer(bytes)) =
+        let (Control::Exchange(bytes) | Control::Request(bytes) | Control::Response(bytes)) =
             &control;
         self.report.add("bytes sent", bytes.len() as u64);
         let at = self.network.control(self.now, from, to);
@@ -568,7 +570,7 @@ impl World {
         self.nodes[node].wake_at = None;
         self.turn(node);
         for event in backlog {
-            self.happen(event);
+            self.dispatch(event);
         }
     }
 
@@ -626,7 +628,7 @@ fn new_node(options: &Options, node: usize, clocks: &mut Rng) -> Node {
         is_starting: false,
         is_doomed: false,
         doomed_at: Instant::ZERO,
-        is_set_back: false,
+        is_rolled_back: false,
         is_rotten: false,
     }
 }

@@ -15,10 +15,10 @@ fn main() -> ExitCode {
     let matches = command().get_matches();
     let is_ours = !matches.contains_id("data");
     let options = options(&matches);
-    tell(&format!("seed {}, data in {}", options.seed, options.data.display()));
-    match run(&options, &mut tell) {
+    print_line(&format!("seed {}, data in {}", options.seed, options.data.display()));
+    match run(&options, &mut print_line) {
         Ok(summary) => {
-            tell(&text(&summary));
+            print_line(&text(&summary));
             if is_ours {
                 // A leftover directory is harmless.
                 let _ = std::fs::remove_dir_all(&options.data);
@@ -83,7 +83,7 @@ fn text(summary: &Summary) -> String {
     )
 }
 
-fn tell(line: &str) {
+fn print_line(line: &str) {
     // There is nowhere to report a failure to write to standard output.
     let _ = writeln!(std::io::stdout(), "{line}");
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::{Arg, Command, value_parser};
 use gridkv_tests::network::costs::{Options, run};
-use gridkv_tests::process::{interruption, say, tell};
+use gridkv_tests::process::{interruption, print_line, say};
 
 fn main() -> ExitCode {
     let matches = command().get_matches();
@@ -19,8 +19,8 @@ fn main() -> ExitCode {
         transport: text("transport"),
         only: text("only"),
     };
-    tell(&format!("{}: {options:?}\n", gridkv_tests::program::path().display()));
-    match run(&options, &interruption(), tell) {
+    print_line(&format!("{}: {options:?}\n", gridkv_tests::program::path().display()));
+    match run(&options, &interruption(), print_line) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             say(&format!("FAILED: {failure}"));

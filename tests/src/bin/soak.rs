@@ -8,7 +8,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
-use gridkv_tests::process::{interruption, say, tell};
+use gridkv_tests::process::{interruption, print_line, say};
 use gridkv_tests::soak::{Options, fault_names, run};
 
 fn main() -> ExitCode {
@@ -18,9 +18,9 @@ fn main() -> ExitCode {
     let options = options(&matches, given.unwrap_or_else(|| own.clone()));
     let (seed, out) = (options.seed, options.out.display());
     let program = gridkv_tests::program::path().display();
-    tell(&format!("{program}, seed {seed}; logs and samples in {out}"));
+    print_line(&format!("{program}, seed {seed}; logs and samples in {out}"));
     let made = std::fs::create_dir_all(&options.out).map_err(|error| format!("{out}: {error}"));
-    if let Err(failure) = made.and_then(|()| run(&options, interruption(), tell)) {
+    if let Err(failure) = made.and_then(|()| run(&options, interruption(), print_line)) {
         say(&format!("FAILED: {failure}\nseed {seed}; logs and samples in {out}"));
         return ExitCode::FAILURE;
     }

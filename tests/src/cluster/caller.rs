@@ -12,7 +12,7 @@ use crate::client::{Client, encode, ok, value};
 
 /// Time after which a client abandons a connection that has not replied. This is longer than a node
 /// needs to report that its peers are unreachable.
-pub const PATIENCE: Duration = Duration::from_secs(4);
+pub const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Error codes which guarantee that nothing was written.
 const REFUSALS: [&str; 4] = ["NOQUORUM", "LOADING", "DISKFULL", "TRYAGAIN"];
@@ -29,7 +29,7 @@ pub const NO_REPLY: &str = "no reply";
 
 /// The outcome of a request.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Told {
+pub enum CallOutcome {
     /// A reply other than an error.
     Value(Value),
     /// The request had no effect, for the given reason.
@@ -63,27 +63,27 @@ impl Caller {
     }
 
     /// Closes the connection. The next request goes to the next node.
-    pub fn move_on(&mut self) {
+    pub fn fail_over(&mut self) {
         self.move_count += 1;
         self.connection = None;
     }
 
     /// Sends one request.
-    pub fn ask<T: AsRef<[u8]>>(&mut self, words: &[T]) -> Told {
+    pub fn ask<T: AsRef<[u8]>>(&mut self, words: &[T]) -> CallOutcome {
         self.ask_all(&encode(words), 1)
     }
 
     /// Sends `count` pipelined requests, such as a `MULTI`/`EXEC` transaction. Returns the last
     /// reply or the first error.
-    pub fn ask_all(&mut self, requests: &[u8], count: usize) -> Told {
-        let told = match self.connection() {
-            None => Told::Refused(NO_CONNECTION.to_owned()),
+    pub fn ask_all(&mut self, requests: &[u8], count: usize) -> CallOutcome {
+        let outcome = match self.connection() {
+            None => CallOutcome::Refused(NO_CONNECTION.to_owned()),
             Some(connection) => exchange(connection, requests, count),
         };
-        if !matches!(told, Told::Value(_)) {
-            self.move_on();
+        if !matches!(outcome, CallOutcome::Value(_)) {
+            self.fail_over();
         }
-        told
+        outcome
     }
 
     fn connection(&mut self) -> Option<&mut Client> {
@@ -91,7 +91,7 @@ impl Caller {
             let mut connection = connect(&self.endpoints[self.move_count % self.endpoints.len()])?;
             if let Some(level) = self.level {
                 let request = encode(&["GRIDKV", "CONSISTENCY", level]);
-                if exchange(&mut connection, &request, 1) != Told::Value(ok()) {
+                if exchange(&mut connection, &request, 1) != CallOutcome::Value(ok()) {
                     return None;
                 }
             }
@@ -101,36 +101,36 @@ impl Caller {
     }
 }
 
-/// Opens a connection whose reads time out after [`PATIENCE`]. Returns `None` if the node is down.
+/// Opens a connection whose reads time out after [`REPLY_TIMEOUT`]. Returns `None` if the node is down.
 #[must_use]
 pub fn connect(endpoint: &Endpoint) -> Option<Client> {
     let connection = Client::try_connect(endpoint.address()?).ok()?;
-    connection.stream().set_read_timeout(Some(PATIENCE)).ok()?;
+    connection.stream().set_read_timeout(Some(REPLY_TIMEOUT)).ok()?;
     Some(connection)
 }
 
-fn exchange(connection: &mut Client, requests: &[u8], count: usize) -> Told {
+fn exchange(connection: &mut Client, requests: &[u8], count: usize) -> CallOutcome {
     if connection.stream().write_all(requests).is_err() {
-        return Told::Unknown(NO_REPLY.to_owned());
+        return CallOutcome::Unknown(NO_REPLY.to_owned());
     }
     let mut last = Value::Null;
     for _ in 0..count {
         last = match connection.try_reply_bytes().map(|bytes| value(&bytes)) {
             Ok(Value::Error(text)) => return failure(&String::from_utf8_lossy(&text)),
             Ok(reply) => reply,
-            Err(_) => return Told::Unknown(NO_REPLY.to_owned()),
+            Err(_) => return CallOutcome::Unknown(NO_REPLY.to_owned()),
         };
     }
-    Told::Value(last)
+    CallOutcome::Value(last)
 }
 
-fn failure(text: &str) -> Told {
+fn failure(text: &str) -> CallOutcome {
     let text = text.trim_start_matches("EXECABORT Transaction discarded because of: ");
     if REFUSALS.iter().any(|code| text.starts_with(code))
         || TOO_SLOW.iter().any(|end| text.contains(end))
     {
-        Told::Refused(text.to_owned())
+        CallOutcome::Refused(text.to_owned())
     } else {
-        Told::Unknown(text.to_owned())
+        CallOutcome::Unknown(text.to_owned())
     }
 }

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use gridkv_core::resp::Value;
 
-use super::book::{Book, Fate};
-use super::caller::{Caller, Told};
+use super::caller::{CallOutcome, Caller};
+use super::key_model::{KeyModel, WriteOutcome};
 use super::member::Endpoint;
 use crate::client::{Client, ok};
 
@@ -32,9 +32,9 @@ pub struct Options {
 
 /// The progress that a client publishes while it runs.
 #[derive(Debug, Default)]
-struct Pulse {
+struct Progress {
     /// Number of consecutive successful requests.
-    row: AtomicU64,
+    streak: AtomicU64,
     done: AtomicU64,
     /// The text of the latest error.
     refusal: Mutex<String>,
@@ -44,7 +44,7 @@ struct Pulse {
 #[derive(Debug)]
 pub struct Account {
     /// The model of its keys.
-    pub book: Book,
+    pub key_model: KeyModel,
     /// Its counter.
     pub counter: Counter,
     /// Outages, each from the first failed request to the next successful reply.
@@ -62,7 +62,7 @@ pub struct Counter {
 
 impl Counter {
     /// Records an increment with an unknown outcome.
-    pub fn doubt(&mut self) {
+    pub fn record_unknown(&mut self) {
         self.unknown += 1;
     }
 
@@ -89,7 +89,7 @@ impl Counter {
 /// A running load. Dropping it stops the clients.
 #[derive(Debug)]
 pub struct Load {
-    pulses: Vec<Arc<Pulse>>,
+    progresses: Vec<Arc<Progress>>,
     is_over: Arc<AtomicBool>,
     threads: Vec<JoinHandle<Result<Account, String>>>,
 }
@@ -98,9 +98,10 @@ impl Load {
     /// Starts clients that have written nothing yet.
     #[must_use]
     pub fn start(options: &Options) -> Self {
-        let book = |client| Book::new(u16::try_from(client).expect("few"), options.key_count);
+        let key_model =
+            |client| KeyModel::new(u16::try_from(client).expect("few"), options.key_count);
         let account = |client| Account {
-            book: book(client),
+            key_model: key_model(client),
             counter: Counter::default(),
             outages: Vec::new(),
         };
@@ -112,18 +113,18 @@ impl Load {
     pub fn go_on(accounts: Vec<Account>, options: &Options) -> Self {
         let mut rng = Rng::with_seed(options.seed);
         let is_over = Arc::new(AtomicBool::new(false));
-        let (mut pulses, mut threads) = (Vec::new(), Vec::new());
+        let (mut progresses, mut threads) = (Vec::new(), Vec::new());
         for (account, endpoints) in accounts.into_iter().zip(&options.endpoints) {
-            let pulse = Arc::new(Pulse::default());
+            let progress = Arc::new(Progress::default());
             let mut client = LoadClient {
                 account,
                 caller: Caller::new(endpoints.clone(), None),
                 rng: rng.fork(),
-                pulse: Arc::clone(&pulse),
+                progress: Arc::clone(&progress),
                 failing_since: None,
             };
             let is_over = Arc::clone(&is_over);
-            pulses.push(pulse);
+            progresses.push(progress);
             threads.push(std::thread::spawn(move || {
                 while !is_over.load(Ordering::Acquire) {
                     client.step()?;
@@ -132,7 +133,7 @@ impl Load {
                 Ok(client.account)
             }));
         }
-        Self { pulses, is_over, threads }
+        Self { progresses, is_over, threads }
     }
 
     /// Waits until every client has made `count` consecutive successful requests, counting from
@@ -141,12 +142,16 @@ impl Load {
     /// # Panics
     ///
     /// Panics on a timeout, or if a client detects a wrong reply.
-    pub fn wait_for_row(&self, what: &str, count: u64) {
-        for pulse in &self.pulses {
-            pulse.row.store(0, Ordering::Release);
+    pub fn wait_for_streak(&self, what: &str, count: u64) {
+        for progress in &self.progresses {
+            progress.streak.store(0, Ordering::Release);
         }
         let deadline = Instant::now() + crate::DEADLINE;
-        while !self.pulses.iter().all(|pulse| pulse.row.load(Ordering::Acquire) >= count) {
+        while !self
+            .progresses
+            .iter()
+            .all(|progress| progress.streak.load(Ordering::Acquire) >= count)
+        {
             assert!(!self.has_failed(), "a client received a wrong reply");
             assert!(
                 Instant::now() < deadline,
@@ -166,14 +171,14 @@ impl Load {
     /// Returns the number of writes acknowledged so far.
     #[must_use]
     pub fn done_count(&self) -> u64 {
-        self.pulses.iter().map(|pulse| pulse.done.load(Ordering::Acquire)).sum()
+        self.progresses.iter().map(|progress| progress.done.load(Ordering::Acquire)).sum()
     }
 
     fn refusals(&self) -> String {
-        let text = |pulse: &Arc<Pulse>| {
-            pulse.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        let text = |progress: &Arc<Progress>| {
+            progress.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone()
         };
-        self.pulses.iter().map(text).collect::<Vec<_>>().join("; ")
+        self.progresses.iter().map(text).collect::<Vec<_>>().join("; ")
     }
 
     /// Stops the load and returns the state of each client.
@@ -204,13 +209,13 @@ struct LoadClient {
     account: Account,
     caller: Caller,
     rng: Rng,
-    pulse: Arc<Pulse>,
+    progress: Arc<Progress>,
     failing_since: Option<Instant>,
 }
 
 impl LoadClient {
     fn step(&mut self) -> Result<(), String> {
-        let key = self.rng.usize(..self.account.book.key_count());
+        let key = self.rng.usize(..self.account.key_model.key_count());
         match self.rng.u8(..100) {
             0..25 => self.read(key),
             25..40 => self.count(),
@@ -219,68 +224,72 @@ impl LoadClient {
     }
 
     fn write(&mut self, key: usize, is_deletion: bool) -> Result<(), String> {
-        let name = self.account.book.key_name(key);
-        let (write, bytes) = self.account.book.begin(is_deletion, self.rng.usize(..200));
-        let told = match &bytes {
+        let name = self.account.key_model.key_name(key);
+        let (write, bytes) = self.account.key_model.begin(is_deletion, self.rng.usize(..200));
+        let outcome = match &bytes {
             Some(bytes) => self.ask(&[b"SET", name.as_bytes(), bytes]),
             None => self.ask(&[b"DEL", name.as_bytes()]),
         };
-        let fate = match told {
-            Told::Value(reply) if reply == ok() || matches!(reply, Value::Integer(0 | 1)) => {
-                self.pulse.done.fetch_add(1, Ordering::Release);
-                Fate::Done
+        let write_outcome = match outcome {
+            CallOutcome::Value(reply)
+                if reply == ok() || matches!(reply, Value::Integer(0 | 1)) =>
+            {
+                self.progress.done.fetch_add(1, Ordering::Release);
+                WriteOutcome::Done
             }
-            Told::Value(other) => return Err(format!("{name}: answered with {other:?}")),
-            Told::Refused(_) => Fate::Refused,
-            Told::Unknown(_) => Fate::Unknown,
+            CallOutcome::Value(other) => return Err(format!("{name}: answered with {other:?}")),
+            CallOutcome::Refused(_) => WriteOutcome::Refused,
+            CallOutcome::Unknown(_) => WriteOutcome::Unknown,
         };
-        self.account.book.end(key, write, fate);
+        self.account.key_model.end(key, write, write_outcome);
         Ok(())
     }
 
     fn read(&mut self, key: usize) -> Result<(), String> {
-        let name = self.account.book.key_name(key);
+        let name = self.account.key_model.key_name(key);
         match self.ask(&[b"GET", name.as_bytes()]) {
-            Told::Value(Value::Null) => self.account.book.check(key, None, false),
-            Told::Value(Value::Bulk(bytes)) => self.account.book.check(key, Some(&bytes), false),
-            Told::Value(other) => Err(format!("{name}: GET is answered with {other:?}")),
-            Told::Refused(_) | Told::Unknown(_) => Ok(()),
+            CallOutcome::Value(Value::Null) => self.account.key_model.check(key, None, false),
+            CallOutcome::Value(Value::Bulk(bytes)) => {
+                self.account.key_model.check(key, Some(&bytes), false)
+            }
+            CallOutcome::Value(other) => Err(format!("{name}: GET is answered with {other:?}")),
+            CallOutcome::Refused(_) | CallOutcome::Unknown(_) => Ok(()),
         }
     }
 
     fn count(&mut self) -> Result<(), String> {
         let name = self.account.counter_name();
         match self.ask(&[b"INCR", name.as_bytes()]) {
-            Told::Value(Value::Integer(number)) => {
-                self.pulse.done.fetch_add(1, Ordering::Release);
+            CallOutcome::Value(Value::Integer(number)) => {
+                self.progress.done.fetch_add(1, Ordering::Release);
                 let seen = self.account.counter.see(number, true);
                 seen.map_err(|wrong| format!("{name}: {wrong}"))
             }
-            Told::Value(other) => Err(format!("{name}: INCR is answered with {other:?}")),
-            Told::Unknown(_) => {
-                self.account.counter.doubt();
+            CallOutcome::Value(other) => Err(format!("{name}: INCR is answered with {other:?}")),
+            CallOutcome::Unknown(_) => {
+                self.account.counter.record_unknown();
                 Ok(())
             }
-            Told::Refused(_) => Ok(()),
+            CallOutcome::Refused(_) => Ok(()),
         }
     }
 
-    fn ask(&mut self, words: &[&[u8]]) -> Told {
+    fn ask(&mut self, words: &[&[u8]]) -> CallOutcome {
         let asked_at = Instant::now();
-        let told = self.caller.ask(words);
-        if let Told::Refused(why) | Told::Unknown(why) = &told {
-            self.pulse.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone_from(why);
-            self.pulse.row.store(0, Ordering::Release);
+        let outcome = self.caller.ask(words);
+        if let CallOutcome::Refused(why) | CallOutcome::Unknown(why) = &outcome {
+            self.progress.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone_from(why);
+            self.progress.streak.store(0, Ordering::Release);
             self.failing_since.get_or_insert(asked_at);
             std::thread::sleep(PAUSE);
         } else {
             self.note_success();
         }
-        told
+        outcome
     }
 
     fn note_success(&mut self) {
-        self.pulse.row.fetch_add(1, Ordering::AcqRel);
+        self.progress.streak.fetch_add(1, Ordering::AcqRel);
         if let Some(since) = self.failing_since.take() {
             self.account.outages.push((since, Instant::now()));
         }
@@ -291,13 +300,13 @@ impl Account {
     /// Returns the number of applied writes.
     #[must_use]
     pub fn done_count(&self) -> u64 {
-        self.book.done_count + self.counter.done
+        self.key_model.done_count + self.counter.done
     }
 
     /// Returns the key name of the counter.
     #[must_use]
     pub fn counter_name(&self) -> String {
-        format!("{}:count", self.book.key_name(0))
+        format!("{}:count", self.key_model.key_name(0))
     }
 
     /// Reads all of the client's keys and checks their values.
@@ -306,12 +315,12 @@ impl Account {
     ///
     /// Returns a description of the first key with an impossible value.
     pub fn verify(&mut self, connection: &mut Client, settles: bool) -> Result<(), String> {
-        let reads =
-            (0..self.book.key_count()).map(|key| format!("GET {}", self.book.key_name(key)));
+        let reads = (0..self.key_model.key_count())
+            .map(|key| format!("GET {}", self.key_model.key_name(key)));
         for (key, reply) in connection.ask_all(reads).into_iter().enumerate() {
             match reply {
-                Value::Null => self.book.check(key, None, settles)?,
-                Value::Bulk(bytes) => self.book.check(key, Some(&bytes), settles)?,
+                Value::Null => self.key_model.check(key, None, settles)?,
+                Value::Bulk(bytes) => self.key_model.check(key, Some(&bytes), settles)?,
                 other => return Err(format!("GET is answered with {other:?}")),
             }
         }

@@ -4,14 +4,14 @@
 //! |---|---|
 //! | start, kill and pause nodes | [`Cluster`], [`Member`] |
 //! | write and read during faults | [`load`] |
-//! | check the value of a key | [`book`] |
+//! | check the value of a key | [`key_model`] |
 //! | send requests to any reachable node | [`caller`] |
 //!
 //! Each node has its own loopback IP address and not just its own port, as if the nodes ran on
 //! separate machines.
 
-pub mod book;
 pub mod caller;
+pub mod key_model;
 pub mod load;
 pub mod member;
 
@@ -112,12 +112,12 @@ impl Cluster {
         for member in &mut self.members {
             member.wait_until_ready();
         }
-        self.wait_until_whole();
+        self.wait_until_healthy();
     }
 
     /// Waits until every node is serving, sees all members alive in the same topology, and has no
     /// slots migrating.
-    pub fn wait_until_whole(&mut self) {
+    pub fn wait_until_healthy(&mut self) {
         let count = self.members.len();
         for index in 0..count {
             self.members[index].wait_for_status("a whole cluster", |status| {

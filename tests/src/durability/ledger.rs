@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use gridkv_core::resp::Value;
 
-use super::deed::{Deed, Keys, key_name};
 use super::mark::Mark;
+use super::write_op::{Keys, WriteOp, key_name};
 use crate::client::{encode, ok};
 
 /// Maximum difference between the node's clock and the test's, including rounding.
@@ -52,7 +52,7 @@ enum Found {
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     key: usize,
-    deed: Deed,
+    write_op: WriteOp,
     sequence: u64,
     at: Duration,
 }
@@ -116,23 +116,23 @@ impl Ledger {
     }
 
     /// Records a write and returns the request to send.
-    pub fn send(&mut self, key: usize, deed: Deed, now: Duration) -> Vec<u8> {
-        match deed {
-            Deed::Increment => assert!(self.keys.is_number(key)),
-            Deed::Set { .. } => assert!(!self.keys.is_number(key)),
-            Deed::Delete => {}
+    pub fn send(&mut self, key: usize, write_op: WriteOp, now: Duration) -> Vec<u8> {
+        match write_op {
+            WriteOp::Increment => assert!(self.keys.is_number(key)),
+            WriteOp::Set { .. } => assert!(!self.keys.is_number(key)),
+            WriteOp::Delete => {}
         }
         self.sequence += 1;
         let sequence = self.sequence;
-        self.unanswered.push_back(Sent { key, deed, sequence, at: now });
+        self.unanswered.push_back(Sent { key, write_op, sequence, at: now });
         let name = key_name(self.client, key);
-        match deed {
-            Deed::Delete => encode(&[b"DEL", name.as_slice()]),
-            Deed::Increment => encode(&[b"INCR", name.as_slice()]),
-            Deed::Set { filler_len, life } => {
+        match write_op {
+            WriteOp::Delete => encode(&[b"DEL", name.as_slice()]),
+            WriteOp::Increment => encode(&[b"INCR", name.as_slice()]),
+            WriteOp::Set { filler_len, ttl } => {
                 let value = Mark { client: self.client, sequence, filler_len }.value();
-                let Some(life) = life else { return encode(&[b"SET", name.as_slice(), &value]) };
-                let millis = life.as_millis().to_string();
+                let Some(ttl) = ttl else { return encode(&[b"SET", name.as_slice(), &value]) };
+                let millis = ttl.as_millis().to_string();
                 encode(&[b"SET", name.as_slice(), &value, b"PX", millis.as_bytes()])
             }
         }
@@ -152,9 +152,9 @@ impl Ledger {
         let before = self.settled[sent.key];
         let done = Span { from: sent.at, to: now };
         let after = self.state_after(before, &sent, done);
-        let is_right = match (sent.deed, after) {
-            (Deed::Increment, State::Number(number)) => *reply == Value::Integer(number),
-            (Deed::Delete, _) => {
+        let is_right = match (sent.write_op, after) {
+            (WriteOp::Increment, State::Number(number)) => *reply == Value::Integer(number),
+            (WriteOp::Delete, _) => {
                 *reply == Value::Integer(1) && before.may_be_there(done)
                     || *reply == Value::Integer(0) && before.may_be_gone(done)
             }
@@ -167,7 +167,7 @@ impl Ledger {
         Err(format!(
             "{}: {:?} was answered with {reply:?}, although it held {before}",
             self.name(sent.key),
-            sent.deed
+            sent.write_op
         ))
     }
 
@@ -230,16 +230,16 @@ impl Ledger {
     }
 
     fn state_after(&self, before: State, sent: &Sent, done: Span) -> State {
-        match (sent.deed, before) {
+        match (sent.write_op, before) {
             // Deleting an expired value may be a no-op that leaves it to be collected later.
-            (Deed::Delete, State::Expired) => State::Expired,
-            (Deed::Delete, State::Text(..)) if before.may_be_gone(done) => State::Expired,
-            (Deed::Delete, _) => State::Absent,
-            (Deed::Increment, State::Number(number)) => State::Number(number + 1),
-            (Deed::Increment, _) => State::Number(1),
-            (Deed::Set { filler_len, life }, _) => {
+            (WriteOp::Delete, State::Expired) => State::Expired,
+            (WriteOp::Delete, State::Text(..)) if before.may_be_gone(done) => State::Expired,
+            (WriteOp::Delete, _) => State::Absent,
+            (WriteOp::Increment, State::Number(number)) => State::Number(number + 1),
+            (WriteOp::Increment, _) => State::Number(1),
+            (WriteOp::Set { filler_len, ttl }, _) => {
                 let mark = Mark { client: self.client, sequence: sent.sequence, filler_len };
-                let dies = life.map(|life| Span { from: done.from + life, to: done.to + life });
+                let dies = ttl.map(|ttl| Span { from: done.from + ttl, to: done.to + ttl });
                 State::Text(mark, dies)
             }
         }

@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn value_tells_its_write() {
+    fn value_identifies_its_write() {
         for filler_len in [0, 1, 4_096, 100_000] {
             let mark = Mark { client: 3, sequence: 812, filler_len };
             assert_eq!(Mark::read(&mark.value()), Ok(mark));
@@ -83,21 +83,21 @@ mod tests {
     }
 
     #[test]
-    fn value_that_is_not_whole_is_told() {
+    fn damaged_value_is_reported() {
         let mark = Mark { client: 3, sequence: 812, filler_len: 4_000 };
         let whole = mark.value();
         let mut torn = whole.clone();
         torn[2_000..].fill(0);
-        let told = Mark::read(&torn).unwrap_err();
+        let message = Mark::read(&torn).unwrap_err();
         assert!(
-            told.starts_with("write 812 of client 3 (4000 bytes), wrong from byte 20"),
-            "{told}"
+            message.starts_with("write 812 of client 3 (4000 bytes), wrong from byte 20"),
+            "{message}"
         );
         let longer = [whole.as_slice(), b"x"].concat();
         assert!(Mark::read(&longer).unwrap_err().starts_with("4012 of the 4011 bytes"));
         for value in [&whole[..2_000], &whole[..4], b"", b"x", b"1:2:99999999999:", b"70000:1:0:"] {
-            let told = Mark::read(value).unwrap_err();
-            assert!(told.contains("that no client wrote"), "{told}");
+            let message = Mark::read(value).unwrap_err();
+            assert!(message.contains("that no client wrote"), "{message}");
         }
     }
 }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`mark`] | values that identify their write and reveal whether they are intact |
 //! | [`ledger`] | the possible values of each key of one client: the newest acknowledged write or a later one |
-//! | [`deed`] | random writes |
+//! | [`write_op`] | random writes |
 //! | [`writer`] | a client that writes until it is disconnected |
 //! | [`rounds`] | repeated cycles of load, kill, restart and verification on one directory |
 //!
@@ -18,8 +18,8 @@
 //! `kill -9` leaves the kernel and its page cache intact, so these tests do not show that a write
 //! was synced before it was acknowledged. The simulated disk in `storage` covers that.
 
-pub mod deed;
 pub mod ledger;
 pub mod mark;
 pub mod rounds;
+pub mod write_op;
 pub mod writer;

@@ -10,8 +10,8 @@ use fastrand::Rng;
 use gridkv_core::resp::Value;
 use rustix::process::Signal;
 
-use super::deed::{Keys, key_name};
 use super::ledger::{Ledger, Span, Verified};
+use super::write_op::{Keys, key_name};
 use super::writer::{Load, Written, write_until_cut};
 use crate::DEADLINE;
 use crate::client::{self, Client, encode};

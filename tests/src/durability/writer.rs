@@ -8,9 +8,9 @@ use std::time::Instant;
 use fastrand::Rng;
 use gridkv_core::resp::Value;
 
-use super::deed::{draw, key_name};
 use super::ledger::Ledger;
 use super::mark::Mark;
+use super::write_op::{draw, key_name};
 use crate::client::{Client, encode};
 
 /// Maximum number of requests in a pipeline.
@@ -48,10 +48,10 @@ pub struct Written {
 }
 
 /// An outstanding request.
-enum Asked {
+enum Outstanding {
     Write,
     /// A read of another client's key.
-    Look {
+    Read {
         client: u16,
         key: usize,
     },
@@ -88,17 +88,19 @@ pub fn write_until_cut(load: &Load, ledger: &mut Ledger, mut rng: Rng) -> Result
                 );
             }
             match asked {
-                Asked::Write => {
+                Outstanding::Write => {
                     ledger.answer(&reply, load.began.elapsed())?;
                     written.acknowledged_count += 1;
                 }
-                Asked::Look { client, key } => written.seen.extend(look(client, key, &reply)?),
+                Outstanding::Read { client, key } => {
+                    written.seen.extend(look(client, key, &reply)?)
+                }
             }
         }
     }
 }
 
-fn pipeline(load: &Load, ledger: &mut Ledger, rng: &mut Rng) -> (Vec<u8>, Vec<Asked>) {
+fn pipeline(load: &Load, ledger: &mut Ledger, rng: &mut Rng) -> (Vec<u8>, Vec<Outstanding>) {
     let mut requests = Vec::new();
     let mut asked = Vec::new();
     for _ in 0..rng.usize(1..=PIPELINE_LEN_MAX) {
@@ -106,11 +108,11 @@ fn pipeline(load: &Load, ledger: &mut Ledger, rng: &mut Rng) -> (Vec<u8>, Vec<As
         if client != ledger.client() && rng.u8(..10) == 0 {
             let key = rng.usize(..ledger.keys().text_count);
             requests.extend(encode(&[b"GET", key_name(client, key).as_slice()]));
-            asked.push(Asked::Look { client, key });
+            asked.push(Outstanding::Read { client, key });
         } else {
-            let (key, deed) = draw(rng, ledger.keys());
-            requests.extend(ledger.send(key, deed, load.began.elapsed()));
-            asked.push(Asked::Write);
+            let (key, write_op) = draw(rng, ledger.keys());
+            requests.extend(ledger.send(key, write_op, load.began.elapsed()));
+            asked.push(Outstanding::Write);
         }
     }
     (requests, asked)

@@ -14,8 +14,8 @@ use gridkv_core::resp::Value;
 
 use super::{Conditions, Network};
 use crate::client::{ok, text};
-use crate::cluster::book::{Book, Fate};
-use crate::cluster::caller::{Caller, Told};
+use crate::cluster::caller::{CallOutcome, Caller};
+use crate::cluster::key_model::{KeyModel, WriteOutcome};
 use crate::cluster::load::Counter;
 use crate::cluster::{Cluster, Endpoint, Spec};
 
@@ -28,7 +28,7 @@ const PACE: Duration = Duration::from_millis(50);
 const COUNTER_COUNT: usize = 16;
 const VALUE_LEN: usize = 1_000;
 /// Time for which reads may still fail after the network has healed.
-const PATIENCE: Duration = Duration::from_secs(120);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
 const A: usize = 0;
 const C: usize = 2;
@@ -84,7 +84,11 @@ fn cut_if(is_cut: bool) -> Conditions {
 ///
 /// Returns an error if the network cannot be created, a reply is wrong, an acknowledged write is
 /// lost, or `interrupted` is set.
-pub fn run(options: &Options, interrupted: &AtomicBool, tell: fn(&str)) -> Result<(), String> {
+pub fn run(
+    options: &Options,
+    interrupted: &AtomicBool,
+    print_line: fn(&str),
+) -> Result<(), String> {
     let mut rng = Rng::with_seed(options.seed);
     let mut network = Network::build(3, rng.u64(..))?;
     // Use the server's default timeout, which the table assumes.
@@ -96,15 +100,20 @@ pub fn run(options: &Options, interrupted: &AtomicBool, tell: fn(&str)) -> Resul
     let first = cluster.members[A].address.to_string();
     cluster.members[1..].iter_mut().for_each(|member| member.set("--join", &first));
     cluster.start_all();
-    tell(&format!("| network | | `{}` |\n|---|---|---:|---:|---:|---:|", LEVELS.join("` | `")));
+    print_line(&format!(
+        "| network | | `{}` |\n|---|---|---:|---:|---:|---:|",
+        LEVELS.join("` | `")
+    ));
     let (mut numbers, mut done_count, mut fewest) = (0.., 0, usize::MAX);
     for (name, asked, conditions) in CASES.iter().filter(|it| it.0.contains(&options.only)) {
-        cluster.wait_until_whole();
+        cluster.wait_until_healthy();
         cluster.wait_until_ready();
         let endpoint = cluster.members[*asked].endpoint();
         let levels = LEVELS.iter().flat_map(|level| [level; CLIENTS_PER_LEVEL]);
-        let asker = |(level, number)| Asker::new(&endpoint, level, number, options, rng.fork());
-        let mut askers: Vec<Asker> = levels.copied().zip(&mut numbers).map(asker).collect();
+        let asker =
+            |(level, number)| MeasuringClient::new(&endpoint, level, number, options, rng.fork());
+        let mut askers: Vec<MeasuringClient> =
+            levels.copied().zip(&mut numbers).map(asker).collect();
         network.set_all(conditions);
         let ends_at = Instant::now() + options.duration;
         let is_over = || Instant::now() > ends_at || interrupted.load(Ordering::Relaxed);
@@ -115,20 +124,20 @@ pub fn run(options: &Options, interrupted: &AtomicBool, tell: fn(&str)) -> Resul
         network.heal();
         let other = cluster.members[1].endpoint();
         each(&mut askers, |asker| asker.verify(&other)).map_err(|it| format!("{name}: {it}"))?;
-        done_count += askers.iter().map(Asker::written_count).sum::<usize>();
+        done_count += askers.iter().map(MeasuringClient::written_count).sum::<usize>();
         for (index, command) in COMMANDS.iter().enumerate() {
             let cells = askers.chunks(CLIENTS_PER_LEVEL).map(|it| Cell::of(it, index));
             let cells: Vec<Cell> = cells.collect();
             fewest = cells.iter().map(Cell::count).fold(fewest, usize::min);
             let cells: Vec<String> = cells.iter().map(Cell::text).collect();
             let name = if index == 0 { name } else { "" };
-            tell(&format!("| {name} | `{command}` | {} |", cells.join(" | ")));
+            print_line(&format!("| {name} | `{command}` | {} |", cells.join(" | ")));
         }
     }
     if fewest == usize::MAX {
         return Err(format!("no network has `{}` in its name", options.only));
     }
-    tell(&format!(
+    print_line(&format!(
         "\nMilliseconds, p50 / p99 of the requests that succeeded; at least {fewest} requests in each cell.\n\
          {} packets were lost. {done_count} writes were acknowledged, and all of them are there.",
         network.lost_count()
@@ -138,8 +147,8 @@ pub fn run(options: &Options, interrupted: &AtomicBool, tell: fn(&str)) -> Resul
 
 /// Runs `work` for all clients concurrently.
 fn each(
-    askers: &mut [Asker],
-    work: impl Fn(&mut Asker) -> Result<(), String> + Sync,
+    askers: &mut [MeasuringClient],
+    work: impl Fn(&mut MeasuringClient) -> Result<(), String> + Sync,
 ) -> Result<(), String> {
     std::thread::scope(|scope| {
         let threads: Vec<_> = askers.iter_mut().map(|it| scope.spawn(|| work(it))).collect();
@@ -156,7 +165,7 @@ struct Cell {
 }
 
 impl Cell {
-    fn of(askers: &[Asker], command: usize) -> Self {
+    fn of(askers: &[MeasuringClient], command: usize) -> Self {
         let cells = || askers.iter().map(|asker| &asker.cells[command]);
         let mut times: Vec<_> = cells().flat_map(|cell| &cell.times).copied().collect();
         times.sort_unstable();
@@ -183,25 +192,25 @@ impl Cell {
 }
 
 /// A client, with its writes and measurements.
-struct Asker {
+struct MeasuringClient {
     caller: Caller,
     level: &'static str,
     rng: Rng,
-    book: Book,
+    key_model: KeyModel,
     /// Number of keys that it has tried to write.
     key_count: usize,
     counters: [Counter; COUNTER_COUNT],
     cells: [Cell; 3],
 }
 
-impl Asker {
+impl MeasuringClient {
     fn new(to: &Endpoint, level: &'static str, number: u16, options: &Options, rng: Rng) -> Self {
         let key_count_max = options.duration.div_duration_f64(PACE) as usize + 1;
         Self {
             caller: Caller::new(vec![to.clone()], Some(level)),
             level,
             rng,
-            book: Book::new(number, key_count_max),
+            key_model: KeyModel::new(number, key_count_max),
             key_count: 0,
             counters: Default::default(),
             cells: Default::default(),
@@ -213,7 +222,7 @@ impl Asker {
     }
 
     fn counter_name(&self, index: usize) -> String {
-        format!("{}:count", self.book.key_name(index))
+        format!("{}:count", self.key_model.key_name(index))
     }
 
     fn work(&mut self, is_over: &(impl Fn() -> bool + Sync)) -> Result<(), String> {
@@ -229,45 +238,47 @@ impl Asker {
         Ok(())
     }
 
-    fn timed(&mut self, words: &[&[u8]]) -> Told {
+    fn timed(&mut self, words: &[&[u8]]) -> CallOutcome {
         let command = COMMANDS.iter().position(|it| it.as_bytes() == words[0]);
         let cell = &mut self.cells[command.expect("the table has the command")];
         let asked_at = Instant::now();
-        let told = self.caller.ask(words);
-        match told {
-            Told::Value(_) => cell.times.push(asked_at.elapsed()),
-            Told::Refused(_) | Told::Unknown(_) => cell.failed_count += 1,
+        let outcome = self.caller.ask(words);
+        match outcome {
+            CallOutcome::Value(_) => cell.times.push(asked_at.elapsed()),
+            CallOutcome::Refused(_) | CallOutcome::Unknown(_) => cell.failed_count += 1,
         }
-        told
+        outcome
     }
 
     fn set(&mut self) -> Result<(), String> {
-        let (key, (write, value)) = (self.key_count, self.book.begin(false, VALUE_LEN));
-        let (name, value) = (self.book.key_name(key), value.expect("it is no deletion"));
-        let fate = match self.timed(&[b"SET", name.as_bytes(), &value]) {
-            Told::Value(reply) if reply == ok() => Fate::Done,
-            Told::Value(other) => return Err(format!("{name}: SET is answered with {other:?}")),
-            Told::Refused(_) => Fate::Refused,
-            Told::Unknown(_) => Fate::Unknown,
+        let (key, (write, value)) = (self.key_count, self.key_model.begin(false, VALUE_LEN));
+        let (name, value) = (self.key_model.key_name(key), value.expect("it is no deletion"));
+        let write_outcome = match self.timed(&[b"SET", name.as_bytes(), &value]) {
+            CallOutcome::Value(reply) if reply == ok() => WriteOutcome::Done,
+            CallOutcome::Value(other) => {
+                return Err(format!("{name}: SET is answered with {other:?}"));
+            }
+            CallOutcome::Refused(_) => WriteOutcome::Refused,
+            CallOutcome::Unknown(_) => WriteOutcome::Unknown,
         };
-        self.book.end(key, write, fate);
+        self.key_model.end(key, write, write_outcome);
         self.key_count += 1;
         Ok(())
     }
 
     fn get(&mut self) -> Result<(), String> {
         let key = self.rng.usize(..self.key_count);
-        match self.timed(&[b"GET", self.book.key_name(key).as_bytes()]) {
+        match self.timed(&[b"GET", self.key_model.key_name(key).as_bytes()]) {
             // Every level except `one` is guaranteed to see the write.
-            Told::Value(reply) if self.level != "one" => self.check(key, &reply),
+            CallOutcome::Value(reply) if self.level != "one" => self.check(key, &reply),
             _ => Ok(()),
         }
     }
 
     fn check(&mut self, key: usize, reply: &Value) -> Result<(), String> {
         match reply {
-            Value::Null => self.book.check(key, None, false),
-            Value::Bulk(bytes) => self.book.check(key, Some(bytes), false),
+            Value::Null => self.key_model.check(key, None, false),
+            Value::Bulk(bytes) => self.key_model.check(key, Some(bytes), false),
             other => Err(format!("GET is answered with {other:?}")),
         }
     }
@@ -275,10 +286,12 @@ impl Asker {
     fn increment(&mut self) -> Result<(), String> {
         let index = self.rng.usize(..COUNTER_COUNT);
         match self.timed(&[b"INCR", self.counter_name(index).as_bytes()]) {
-            Told::Value(Value::Integer(number)) => return self.counters[index].see(number, true),
-            Told::Value(other) => return Err(format!("INCR is answered with {other:?}")),
-            Told::Unknown(_) => self.counters[index].doubt(),
-            Told::Refused(_) => {}
+            CallOutcome::Value(Value::Integer(number)) => {
+                return self.counters[index].see(number, true);
+            }
+            CallOutcome::Value(other) => return Err(format!("INCR is answered with {other:?}")),
+            CallOutcome::Unknown(_) => self.counters[index].record_unknown(),
+            CallOutcome::Refused(_) => {}
         }
         Ok(())
     }
@@ -288,7 +301,7 @@ impl Asker {
     fn verify(&mut self, endpoint: &Endpoint) -> Result<(), String> {
         let mut caller = Caller::new(vec![endpoint.clone()], Some("all"));
         for key in 0..self.key_count {
-            let reply = read(&mut caller, &self.book.key_name(key))?;
+            let reply = read(&mut caller, &self.key_model.key_name(key))?;
             self.check(key, &reply)?;
         }
         for index in 0..COUNTER_COUNT {
@@ -305,8 +318,8 @@ fn read(caller: &mut Caller, name: &str) -> Result<Value, String> {
     let began_at = Instant::now();
     loop {
         match caller.ask(&["GET", name]) {
-            Told::Value(reply) => return Ok(reply),
-            _ if began_at.elapsed() < PATIENCE => std::thread::sleep(PACE),
+            CallOutcome::Value(reply) => return Ok(reply),
+            _ if began_at.elapsed() < RECOVERY_TIMEOUT => std::thread::sleep(PACE),
             failure => return Err(format!("{name} cannot be read: {failure:?}")),
         }
     }

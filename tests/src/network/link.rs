@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn link_loses_its_share_by_its_seed() {
+    fn packet_loss_is_determined_by_the_seed() {
         let lossy = Conditions { loss: 0.05, ..Conditions::default() };
         assert!((9_400..9_600).contains(&arrivals(lossy, 1).len()));
         assert_eq!(arrivals(lossy, 1), arrivals(lossy, 1));

@@ -31,7 +31,7 @@ use crate::process::tool;
 /// The nodes' namespaces and the links between them. Dropping the value removes all of them.
 #[derive(Debug)]
 pub struct Network {
-    spaces: Spaces,
+    namespaces: Namespaces,
     relay: Arc<Relay>,
     /// The third octet of the client addresses.
     subnet: u8,
@@ -41,7 +41,7 @@ pub struct Network {
 
 /// The names of the namespaces, which are also the names of their TUN devices.
 #[derive(Debug)]
-struct Spaces(Vec<String>);
+struct Namespaces(Vec<String>);
 
 impl Network {
     /// Creates the namespaces. The seed and a packet's sequence number on its link determine what
@@ -51,11 +51,12 @@ impl Network {
     ///
     /// Returns the reason if this machine or user cannot create the network.
     pub fn build(place_count: u8, seed: u64) -> Result<Self, String> {
-        let (subnet, mut spaces, mut devices) = (free_subnet()?, Spaces(Vec::new()), Vec::new());
+        let (subnet, mut namespaces, mut devices) =
+            (free_subnet()?, Namespaces(Vec::new()), Vec::new());
         for place in 0..place_count {
             let name = format!("gkv{}p{place}", std::process::id());
             ip(&format!("netns add {name}"))?;
-            spaces.0.push(name.clone());
+            namespaces.0.push(name.clone());
             let device = Iface::without_packet_info(&name, Mode::Tun);
             devices.push(device.map_err(|error| format!("/dev/net/tun: {error}"))?);
             ip(&format!("link set {name} netns {name}"))?;
@@ -67,7 +68,7 @@ impl Network {
                 ip(&format!("-n {name} link set {device} up"))?;
             }
         }
-        Ok(Self { spaces, relay: Relay::start(devices, seed), subnet, address_count: 0 })
+        Ok(Self { namespaces, relay: Relay::start(devices, seed), subnet, address_count: 0 })
     }
 
     /// Configures a node to run in a place from its next start on. Its wrapper command, if any,
@@ -77,7 +78,7 @@ impl Network {
     ///
     /// Returns an error if `ip` fails.
     pub fn place(&mut self, member: &mut Member, place: usize) -> Result<(), String> {
-        let words = ["ip", "netns", "exec", &self.spaces.0[place]];
+        let words = ["ip", "netns", "exec", &self.namespaces.0[place]];
         member.wrapper.splice(..0, words.map(str::to_owned));
         let last = u8::try_from(4 * place + 2).expect("there are few places");
         member.host = Ipv4Addr::new(10, 213, self.subnet, last).into();
@@ -94,7 +95,7 @@ impl Network {
     /// Returns an error if `ip` fails.
     pub fn new_address(&mut self, place: usize) -> Result<SocketAddr, String> {
         self.address_count = self.address_count % 60_000 + 1;
-        let ([high, low], name) = (self.address_count.to_be_bytes(), &self.spaces.0[place]);
+        let ([high, low], name) = (self.address_count.to_be_bytes(), &self.namespaces.0[place]);
         let address = Ipv4Addr::new(10, 214, high, low);
         ip(&format!("-n {name} addr flush dev {name}"))?;
         ip(&format!("-n {name} addr add {address}/16 dev {name}"))?;
@@ -110,7 +111,7 @@ impl Network {
 
     /// Sets the conditions of all links, as a function of the sender's and receiver's places.
     pub fn set_all(&self, conditions: impl Fn(usize, usize) -> Conditions) {
-        let places = 0..self.spaces.0.len();
+        let places = 0..self.namespaces.0.len();
         for from in places.clone() {
             places.clone().for_each(|to| self.set(from, to, conditions(from, to)));
         }
@@ -128,7 +129,7 @@ impl Network {
     }
 }
 
-impl Drop for Spaces {
+impl Drop for Namespaces {
     fn drop(&mut self) {
         for name in &self.0 {
             // Lingering sockets keep a namespace and its devices alive, so delete the devices

@@ -10,11 +10,11 @@ use hdrhistogram::Histogram;
 
 use super::model::SharedCounter;
 use crate::client::encode;
-use crate::cluster::caller::{Caller, NO_CONNECTION, NO_REPLY, Told};
+use crate::cluster::caller::{CallOutcome, Caller, NO_CONNECTION, NO_REPLY};
 
 /// Time after which an expected event is considered never to happen. Even a slow machine needs far
 /// less.
-const PATIENCE: Duration = Duration::from_secs(180);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(180);
 
 #[derive(Debug)]
 pub(super) struct Board {
@@ -85,28 +85,30 @@ impl Board {
         caller: &mut Caller,
         family: &'static str,
         commands: &[Vec<T>],
-    ) -> Result<Told, String> {
+    ) -> Result<CallOutcome, String> {
         let bytes: Vec<u8> = commands.iter().flat_map(|words| encode(words)).collect();
         let asked_at = Instant::now();
-        let told = caller.ask_all(&bytes, commands.len());
-        let code = match &told {
-            Told::Value(_) => {
+        let outcome = caller.ask_all(&bytes, commands.len());
+        let code = match &outcome {
+            CallOutcome::Value(_) => {
                 let micros = u64::try_from(asked_at.elapsed().as_micros()).unwrap_or(u64::MAX);
                 self.notes().latencies.record(micros).expect("the histogram grows");
                 self.count(family);
-                return Ok(told);
+                return Ok(outcome);
             }
             // Nothing was sent. Clients also try the unused node position, so this says nothing
             // about the nodes.
-            Told::Refused(why) if why == NO_CONNECTION => return Ok(told),
-            Told::Unknown(why) if why == NO_REPLY => why,
-            Told::Unknown(why) if !why.starts_with("UNKNOWN") => {
+            CallOutcome::Refused(why) if why == NO_CONNECTION => return Ok(outcome),
+            CallOutcome::Unknown(why) if why == NO_REPLY => why,
+            CallOutcome::Unknown(why) if !why.starts_with("UNKNOWN") => {
                 return Err(format!("a {family} request failed with `{why}`"));
             }
-            Told::Refused(why) | Told::Unknown(why) => why.split(' ').next().unwrap_or(why),
+            CallOutcome::Refused(why) | CallOutcome::Unknown(why) => {
+                why.split(' ').next().unwrap_or(why)
+            }
         };
         *self.notes().failed.entry(code.to_owned()).or_default() += 1;
-        Ok(told)
+        Ok(outcome)
     }
 
     /// Records that a writer received a successful reply.
@@ -135,7 +137,7 @@ impl Board {
         Ok(())
     }
 
-    /// Retries an attempt until it succeeds. Fails with the last error after [`PATIENCE`].
+    /// Retries an attempt until it succeeds. Fails with the last error after [`LIVENESS_TIMEOUT`].
     pub(super) fn until<T>(
         &self,
         what: &str,
@@ -145,9 +147,13 @@ impl Board {
         loop {
             match attempt() {
                 Ok(found) => return Ok(found),
-                Err(_) if began_at.elapsed() < PATIENCE => self.pass(Duration::from_millis(200))?,
+                Err(_) if began_at.elapsed() < LIVENESS_TIMEOUT => {
+                    self.pass(Duration::from_millis(200))?
+                }
                 Err(why) => {
-                    return Err(format!("timed out after {PATIENCE:?} waiting for {what}: {why}"));
+                    return Err(format!(
+                        "timed out after {LIVENESS_TIMEOUT:?} waiting for {what}: {why}"
+                    ));
                 }
             }
         }

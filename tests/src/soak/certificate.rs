@@ -8,7 +8,7 @@ use std::sync::Arc;
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-use crate::cluster::caller::PATIENCE;
+use crate::cluster::caller::REPLY_TIMEOUT;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
@@ -31,8 +31,8 @@ pub(super) fn is_shown(address: SocketAddr, certificate: &CertificateDer<'static
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
             .with_no_client_auth();
-    let socket = TcpStream::connect_timeout(&address, PATIENCE)?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    let socket = TcpStream::connect_timeout(&address, REPLY_TIMEOUT)?;
+    socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
     let connection = ClientConnection::new(Arc::new(config), HOST.try_into()?)?;
     let (mut stream, mut reply) = (StreamOwned::new(connection, socket), [0; 7]);
     stream.write_all(b"PING\r\n")?;

@@ -40,8 +40,8 @@ impl Disk {
         let file = file.map_err(|error| format!("the filler: {error}"))?;
         for len in [256 << 20, 4 << 20, 64 << 10] {
             let end = || file.metadata().map_or(0, |it| it.len());
-            let room = || statvfs(&self.0).map_or(0, |it| it.f_bavail * it.f_frsize);
-            while room() >= spared_bytes + len
+            let free_bytes = || statvfs(&self.0).map_or(0, |it| it.f_bavail * it.f_frsize);
+            while free_bytes() >= spared_bytes + len
                 && fallocate(&file, FallocateFlags::empty(), end(), len).is_ok()
             {}
         }

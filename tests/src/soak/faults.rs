@@ -11,7 +11,7 @@ use super::board::Board;
 use super::certificate;
 use super::stage::{ELDER, Stage};
 use crate::client::ok;
-use crate::cluster::caller::{Caller, Told};
+use crate::cluster::caller::{CallOutcome, Caller};
 use crate::cluster::{alive_count, free_address};
 use crate::network::Conditions;
 use crate::program;
@@ -224,7 +224,7 @@ impl Injection<'_> {
                 let mut caller = Caller::new(vec![self.stage.member(place).endpoint()], None);
                 self.board.until("a new secret", || {
                     match caller.ask(&["CONFIG", "SET", "cluster-secret", &secrets]) {
-                        Told::Value(reply) if reply == ok() => Ok(()),
+                        CallOutcome::Value(reply) if reply == ok() => Ok(()),
                         other => Err(format!("{other:?}")),
                     }
                 })?;
@@ -242,7 +242,7 @@ impl Injection<'_> {
 
     /// Waits until slots have been rebalanced across `member_count` members. There is no overall
     /// time limit as long as migration makes progress.
-    fn follow_move(&mut self, member_count: usize) -> Result<(), String> {
+    fn await_rebalancing(&mut self, member_count: usize) -> Result<(), String> {
         let (elder, mut left) = (self.stage.member(ELDER), u64::MAX);
         while left > 0 {
             left = self.board.until("slots to move", || {
@@ -259,14 +259,14 @@ impl Injection<'_> {
         let old = self.choose(|it| it != ELDER);
         self.board.notes().moves += 1;
         let new = self.stage.add(self.board)?;
-        self.follow_move(4)?;
+        self.await_rebalancing(4)?;
         self.stage.recover(self.board)?;
         let admin = self.stage.member(old).program().admin.to_string();
         self.board.until("the order to leave", || {
             let ended = program::run(program::command(&["leave", "--no-wait", "--admin", &admin]));
             ended.status.success().then_some(()).ok_or(ended.err)
         })?;
-        self.follow_move(3)?;
+        self.await_rebalancing(3)?;
         self.stage.end(self.board, old, None)?;
         self.stage.recover(self.board)?;
         self.board.notes().moves += 1;

@@ -17,8 +17,8 @@ use std::time::Duration;
 /// Minimum run length for leak detection. Each window must be long enough for garbage to be
 /// collected within it.
 pub(super) const DURATION_MIN: Duration = Duration::from_secs(15 * 60);
-const STRETCH_COUNT: usize = 10;
-const STRETCH_SAMPLES_MIN: usize = 3;
+const WINDOW_COUNT: usize = 10;
+const WINDOW_SAMPLES_MIN: usize = 3;
 /// Growth by this fraction of a metric is tolerated, in addition to [`Rule::noise`].
 const TOLERATED_SHARE: f64 = 0.03;
 
@@ -64,19 +64,19 @@ pub(super) enum Verdict {
 pub(super) fn fit(points: &[Point], rule: Rule) -> Option<Fit> {
     let (first, last) = (points.first()?.seconds, points.last()?.seconds);
     let judged = &points[points.partition_point(|it| it.seconds < first + (last - first) / 3.0)..];
-    if last < DURATION_MIN.as_secs_f64() || judged.len() < STRETCH_COUNT * STRETCH_SAMPLES_MIN {
+    if last < DURATION_MIN.as_secs_f64() || judged.len() < WINDOW_COUNT * WINDOW_SAMPLES_MIN {
         return None;
     }
     let rest = |it: &Point| it.value - rule.per_data_byte * (it.data_bytes - judged[0].data_bytes);
     let floor = |index: usize| {
-        let [from, to] = [index, index + 1].map(|it| it * judged.len() / STRETCH_COUNT);
+        let [from, to] = [index, index + 1].map(|it| it * judged.len() / WINDOW_COUNT);
         let lowest = judged[from..to].iter().map(rest).fold(f64::INFINITY, f64::min);
         (judged[from].seconds, lowest)
     };
-    let floors: Vec<(f64, f64)> = (0..STRETCH_COUNT).map(floor).collect();
+    let floors: Vec<(f64, f64)> = (0..WINDOW_COUNT).map(floor).collect();
     let span = last - judged[0].seconds;
     let tolerance = rule.noise + TOLERATED_SHARE * floors[0].1.abs();
-    let (early, late) = floors.split_at(STRETCH_COUNT / 2);
+    let (early, late) = floors.split_at(WINDOW_COUNT / 2);
     let growth = slope(&floors) * span;
     let goes_on = [early, late].iter().all(|half| slope(half) * span > tolerance / 2.0);
     let verdict = match (growth > tolerance, goes_on) {
@@ -121,14 +121,14 @@ mod tests {
     }
 
     #[test]
-    fn leak_below_the_saw_tooth_is_convicted() {
+    fn leak_below_the_sawtooth_is_detected() {
         let found = fit(&samples(|hours| (8.0 * MB * hours, 0.0)), RULE).unwrap();
         assert_eq!(found.verdict, Verdict::Leak);
         assert!((7.0 * MB..9.0 * MB).contains(&found.per_hour), "{found:?}");
     }
 
     #[test]
-    fn warming_up_and_one_step_are_no_leaks() {
+    fn warmup_and_single_step_are_not_leaks() {
         assert!(!is_leak(|_| (0.0, 0.0)));
         assert!(!is_leak(|hours| (100.0 * MB * hours.min(0.9), 0.0)));
         for at in [0.9, 1.3, 1.7] {
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn growth_in_one_half_is_called_unclear() {
+    fn growth_in_one_half_is_unclear() {
         let found = fit(&samples(|hours| (50.0 * MB * hours.min(1.3), 0.0)), RULE).unwrap();
         assert_eq!(found.verdict, Verdict::Unclear);
     }
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn short_or_sparse_runs_are_not_judged() {
+    fn short_or_sparse_runs_are_not_evaluated() {
         let all = samples(|hours| (1_000.0 * MB * hours, 0.0));
         assert_eq!(fit(&all[..80], RULE), None);
         assert_eq!(fit(&all.into_iter().step_by(20).collect::<Vec<_>>(), RULE), None);

@@ -19,7 +19,7 @@ use gridkv_core::resp::Value;
 use super::board::Board;
 use crate::client::{Client, encode, ok, sentence, value};
 use crate::cluster::Endpoint;
-use crate::cluster::caller::{Caller, Told, connect};
+use crate::cluster::caller::{CallOutcome, Caller, connect};
 
 /// Large enough that a key is only rewritten after any clock difference has elapsed.
 const KEY_COUNT: u64 = 200;
@@ -30,13 +30,13 @@ pub(super) struct Listener {
     rng: Rng,
     endpoints: Vec<Endpoint>,
     caller: Caller,
-    ear: Option<Ear>,
+    subscription: Option<Subscription>,
     serial: u64,
 }
 
 /// The listening connection.
 #[derive(Debug)]
-struct Ear {
+struct Subscription {
     listener: u16,
     connection: Client,
     debts: BTreeMap<(Owed, String), Debt>,
@@ -60,59 +60,65 @@ struct Debt {
 impl Listener {
     pub(super) fn new(number: u16, endpoints: Vec<Endpoint>, rng: Rng) -> Self {
         let caller = Caller::new(endpoints.clone(), None);
-        Self { number, rng, endpoints, caller, ear: None, serial: 0 }
+        Self { number, rng, endpoints, caller, subscription: None, serial: 0 }
     }
 
     /// Reads a key and then modifies it.
     pub(super) fn step(&mut self, board: &Board) -> Result<(), String> {
-        let Some(mut ear) = self.ear.take().or_else(|| self.open(board)) else { return Ok(()) };
+        let Some(mut subscription) = self.subscription.take().or_else(|| self.open(board)) else {
+            return Ok(());
+        };
         self.serial += 1;
         let name = format!("told:{}:{}", self.number, self.serial % KEY_COUNT);
-        let found = ear.ask(board, &["GET", &name]);
-        ear.check(board)?;
-        if found.is_none() || ear.debts.is_empty() && self.rng.u16(..500) == 0 {
-            self.caller.move_on();
+        let found = subscription.ask(board, &["GET", &name]);
+        subscription.check(board)?;
+        if found.is_none() || subscription.debts.is_empty() && self.rng.u16(..500) == 0 {
+            self.caller.fail_over();
             return Ok(());
         }
         // A second write would settle the debt of the first one.
-        let is_owed = ear.debts.keys().any(|(_, key)| *key == name);
+        let is_owed = subscription.debts.keys().any(|(_, key)| *key == name);
         if !is_owed && !matches!(found, Some(Value::Error(_))) {
             let (moves, serial) = (board.notes().moves, self.serial.to_string());
             let words =
                 if self.rng.bool() { vec!["INCR", &name] } else { vec!["SET", &name, &serial] };
-            if let Told::Value(_) = board.ask(&mut self.caller, "near caches", &[words])? {
+            if let CallOutcome::Value(_) = board.ask(&mut self.caller, "near caches", &[words])? {
                 let debt = Debt { since: Instant::now(), moves };
-                ear.debts
+                subscription
+                    .debts
                     .extend([Owed::Invalidation, Owed::Event].map(|it| ((it, name.clone()), debt)));
             }
         }
-        self.ear = Some(ear);
+        self.subscription = Some(subscription);
         Ok(())
     }
 
     /// Waits until all debts are settled and a published message is received.
     pub(super) fn settle(&mut self, board: &Board) -> Result<(), String> {
         let verdict = board.until("what a listener is owed", || {
-            let mut ear = self.ear.take().or_else(|| self.open(board)).ok_or("no connection")?;
+            let mut subscription =
+                self.subscription.take().or_else(|| self.open(board)).ok_or("no connection")?;
             self.serial += 1;
             let sender = (self.number.into(), self.caller.connection_number() as u64);
             let message = format!("{} {} {}", sender.0, sender.1, self.serial);
             self.caller.ask(&["PUBLISH", "news", &message]);
-            ear.ask(board, &["PING"]).ok_or("the connection has ended")?;
-            let verdict = ear.check(board);
-            let owed = format!("{:?}, or a message", ear.debts.keys().next());
-            if verdict.is_err() || ear.debts.is_empty() && ear.latest.contains_key(&sender) {
+            subscription.ask(board, &["PING"]).ok_or("the connection has ended")?;
+            let verdict = subscription.check(board);
+            let owed = format!("{:?}, or a message", subscription.debts.keys().next());
+            if verdict.is_err()
+                || subscription.debts.is_empty() && subscription.latest.contains_key(&sender)
+            {
                 return Ok(verdict);
             }
-            self.ear = Some(ear);
+            self.subscription = Some(subscription);
             Err(owed)
         });
         verdict?
     }
 
-    fn open(&mut self, board: &Board) -> Option<Ear> {
+    fn open(&mut self, board: &Board) -> Option<Subscription> {
         let connection = connect(&self.endpoints[self.rng.usize(..self.endpoints.len())])?;
-        let mut ear = Ear {
+        let mut subscription = Subscription {
             listener: self.number,
             connection,
             debts: BTreeMap::new(),
@@ -122,18 +128,18 @@ impl Listener {
         // Subscribe to a channel that is never used again, which nodes must eventually forget.
         let own = format!("once:{}:{}", self.number, self.serial);
         let changes = format!("__keyspace@0__:told:{}:*", self.number);
-        ear.ask(board, &["HELLO", "3"])?;
-        ear.ask(board, &["CLIENT", "TRACKING", "ON"]).filter(|reply| *reply == ok())?;
-        ear.send(&["SUBSCRIBE", "news", &own])?;
-        ear.send(&["PSUBSCRIBE", &changes])?;
+        subscription.ask(board, &["HELLO", "3"])?;
+        subscription.ask(board, &["CLIENT", "TRACKING", "ON"]).filter(|reply| *reply == ok())?;
+        subscription.send(&["SUBSCRIBE", "news", &own])?;
+        subscription.send(&["PSUBSCRIBE", &changes])?;
         // Subscriptions are confirmed by push messages, so the first reply belongs to `PING` unless
         // a subscription was rejected.
-        ear.ask(board, &["PING"]).filter(|reply| !matches!(reply, Value::Error(_)))?;
-        Some(ear)
+        subscription.ask(board, &["PING"]).filter(|reply| !matches!(reply, Value::Error(_)))?;
+        Some(subscription)
     }
 }
 
-impl Ear {
+impl Subscription {
     fn send(&self, words: &[&str]) -> Option<()> {
         self.connection.stream().write_all(&encode(words)).ok()
     }
@@ -144,7 +150,7 @@ impl Ear {
         self.send(words)?;
         loop {
             match value(&self.connection.try_reply_bytes().ok()?) {
-                push @ Value::Push(_) => self.hear(board, &sentence(&push)),
+                push @ Value::Push(_) => self.on_push(board, &sentence(&push)),
                 // This is not a reply: the node is explaining why it closes the connection.
                 Value::Error(text) if String::from_utf8_lossy(&text).contains("were missed") => {
                     return None;
@@ -154,7 +160,7 @@ impl Ear {
         }
     }
 
-    fn hear(&mut self, board: &Board, push: &str) {
+    fn on_push(&mut self, board: &Board, push: &str) {
         match push.split(' ').collect::<Vec<_>>()[..] {
             ["invalidate", "-"] => self.debts.retain(|(owed, _), _| *owed != Owed::Invalidation),
             ["invalidate", ref names @ ..] => {

@@ -9,7 +9,7 @@
 //!
 //! | file | content |
 //! |---|---|
-//! | `writer`, `listener` | the clients, which check each reply against `model` and [`book`](crate::cluster::book) |
+//! | `writer`, `listener` | the clients, which check each reply against `model` and [`key_model`](crate::cluster::key_model) |
 //! | `faults` | the faults, injected into the `stage` through its `disk`, `clock`, `certificate` and [`network`](crate::network) |
 //! | `samples`, `growth` | the sampled metrics, and leak detection |
 //! | `board` | state shared between threads |
@@ -45,7 +45,7 @@ use self::faults::{FAULTS, Fault, Injection};
 use self::listener::Listener;
 use self::samples::Samples;
 use self::stage::Stage;
-use self::writer::{Reader, Writer, walk};
+use self::writer::{Reader, Writer, scan_all};
 use crate::client::text;
 use crate::cluster::Endpoint;
 use crate::cluster::caller::Caller;
@@ -87,7 +87,11 @@ pub fn fault_names() -> Vec<&'static str> {
 /// # Errors
 ///
 /// Returns the first failure, or an error if `interrupted` is set.
-pub fn run(options: &Options, interrupted: Arc<AtomicBool>, tell: fn(&str)) -> Result<(), String> {
+pub fn run(
+    options: &Options,
+    interrupted: Arc<AtomicBool>,
+    print_line: fn(&str),
+) -> Result<(), String> {
     let (board, mut rng) = (Board::new(interrupted), Rng::with_seed(options.seed));
     let samples = Samples::new(&options.out.join("samples.tsv")).map_err(|it| it.to_string())?;
     let mut stage = Stage::build(options)?;
@@ -96,7 +100,7 @@ pub fn run(options: &Options, interrupted: Arc<AtomicBool>, tell: fn(&str)) -> R
         FAULTS.into_iter().filter(|it| options.faults.iter().any(|name| name == it.1))
     {
         if let Some(why) = fault.obstacle(&stage) {
-            tell(&format!("SKIPPED {name}: {why}"));
+            print_line(&format!("SKIPPED {name}: {why}"));
             skipped.push(name);
         } else {
             possible.push((fault, name));
@@ -118,7 +122,7 @@ pub fn run(options: &Options, interrupted: Arc<AtomicBool>, tell: fn(&str)) -> R
     let mut soak = Soak {
         options,
         board: &board,
-        tell,
+        print_line,
         stage,
         rng,
         samples,
@@ -139,7 +143,7 @@ pub fn run(options: &Options, interrupted: Arc<AtomicBool>, tell: fn(&str)) -> R
 struct Soak<'a> {
     options: &'a Options,
     board: &'a Board,
-    tell: fn(&str),
+    print_line: fn(&str),
     stage: Stage,
     rng: Rng,
     samples: Samples,
@@ -155,7 +159,7 @@ struct Soak<'a> {
 impl Soak<'_> {
     fn say(&self, line: &str) {
         let seconds = self.began_at.elapsed().as_secs();
-        (self.tell)(&format!(
+        (self.print_line)(&format!(
             "{}:{:02}:{:02} {line}",
             seconds / 3_600,
             seconds / 60 % 60,
@@ -203,7 +207,7 @@ impl Soak<'_> {
             loop {
                 let left = due_at.min(ends_at).saturating_duration_since(Instant::now());
                 self.board.pass(left.min(SAMPLE_INTERVAL))?;
-                self.stage.look_after()?;
+                self.stage.check_nodes()?;
                 self.samples.take(self.began_at.elapsed(), &mut self.stage, self.board)?;
                 if left <= SAMPLE_INTERVAL {
                     break;
@@ -238,15 +242,15 @@ impl Soak<'_> {
         self.say(&format!("{name} ..."));
         let mut injection = Injection { stage: &mut self.stage, board, rng: &mut self.rng, lasts };
         let made = injection.make(fault).map_err(failed)?;
-        let mended_at = Instant::now();
+        let healed_at = Instant::now();
         self.stage.recover(board).map_err(failed)?;
-        let whole_at = Instant::now();
+        let healthy_at = Instant::now();
         board.until("all writers to be served", || {
-            let count = board.notes().served_at.values().filter(|at| **at > whole_at).count();
+            let count = board.notes().served_at.values().filter(|at| **at > healthy_at).count();
             (count == usize::from(WRITER_COUNT)).then_some(()).ok_or_else(|| format!("{count} are"))
         })?;
         board.notes().round += 1;
-        let (outage, took) = (board.notes().outage, whole_at - mended_at);
+        let (outage, took) = (board.notes().outage, healthy_at - healed_at);
         self.outages.entry(name).or_default().push(outage);
         self.say(&format!("{name} {made}; healthy after {took:.1?}; longest wait {outage:.1?}"));
         Ok(())
@@ -275,7 +279,7 @@ impl Soak<'_> {
     /// Kills and restarts all nodes. Earlier checks may have read from memory, so this reveals what
     /// is on disk.
     fn kill_all(&mut self) -> Result<(), String> {
-        self.stage.look_after()?;
+        self.stage.check_nodes()?;
         let running = self.stage.running();
         running.iter().for_each(|it| self.stage.member(*it).pause());
         running.iter().try_for_each(|it| self.stage.end(self.board, *it, Some(Signal::KILL)))?;
@@ -286,18 +290,21 @@ impl Soak<'_> {
     }
 
     fn report(&mut self, skipped: &[&str]) -> Result<(), String> {
-        let (tell, notes) = (self.tell, self.board.notes());
-        tell(&format!("\nsucceeded or arrived: {:?}\nfailed: {:?}\n", notes.done, notes.failed));
+        let (print_line, notes) = (self.print_line, self.board.notes());
+        print_line(&format!(
+            "\nsucceeded or arrived: {:?}\nfailed: {:?}\n",
+            notes.done, notes.failed
+        ));
         for (name, outages) in &mut self.outages {
             outages.sort_unstable();
             let (count, median, most) =
                 (outages.len(), outages[outages.len() / 2], outages[outages.len() - 1]);
-            tell(&format!(
+            print_line(&format!(
                 "{name:<16}{count:>4} times; longest wait {median:.1?} at the median, {most:.1?} at most"
             ));
         }
-        tell("");
-        let growth = self.samples.judge(tell)?;
+        print_line("");
+        let growth = self.samples.judge(print_line)?;
         let names = self.possible.iter().map(|(_, name)| *name);
         let unmet: Vec<&str> = names.filter(|it| !self.outages.contains_key(it)).collect();
         let mut verdict = format!("\nPASSED: {} faults, no wrong reply, {growth}", notes.round);
@@ -306,7 +313,7 @@ impl Soak<'_> {
                 verdict += &format!("; {why}: {}", names.join(", "));
             }
         }
-        tell(&verdict);
+        print_line(&verdict);
         Ok(())
     }
 }
@@ -322,7 +329,7 @@ fn check_rest(board: &Board, node: &Endpoint, writers: &[Writer]) -> Result<(), 
     let mut caller = Caller::new(vec![node.clone()], None);
     // Retry until the short-lived keys have expired.
     board.until("a walk with the right keys", || {
-        let mut shown = walk("*", |words| Ok(caller.ask(words)))?.ok_or("SCAN fails")?;
+        let mut shown = scan_all("*", |words| Ok(caller.ask(words)))?.ok_or("SCAN fails")?;
         writers.iter().try_for_each(|writer| writer.check_shown(&mut shown))?;
         let stray = shown.iter().find(|it| !it.starts_with("told:") && !it.starts_with("shared:"));
         stray.map_or(Ok(()), |name| Err(format!("SCAN shows {name}")))

@@ -54,7 +54,7 @@ pub(super) enum Step {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Request {
     Single(Step),
-    Block(Vec<Step>),
+    Transaction(Vec<Step>),
     Script(Vec<Step>),
 }
 
@@ -87,7 +87,7 @@ impl Request {
     pub(super) fn commands(&self, key: &str) -> Vec<Vec<String>> {
         match self {
             Self::Single(step) => vec![step.words(key)],
-            Self::Block(steps) => {
+            Self::Transaction(steps) => {
                 let queued = steps.iter().map(|step| step.words(key));
                 let (begin, end) = (vec!["MULTI".to_owned()], vec!["EXEC".to_owned()]);
                 [begin].into_iter().chain(queued).chain([end]).collect()
@@ -122,7 +122,7 @@ impl Content {
         let mut next = self.clone();
         let reply = match request {
             Request::Single(step) => next.apply(step),
-            Request::Block(steps) | Request::Script(steps) => {
+            Request::Transaction(steps) | Request::Script(steps) => {
                 Value::Array(steps.iter().map(|step| next.apply(step)).collect())
             }
         };
@@ -209,7 +209,7 @@ impl Default for Key {
 
 impl Key {
     /// Records a request with an unknown outcome.
-    pub(super) fn doubt(&mut self, request: &Request) {
+    pub(super) fn record_unknown(&mut self, request: &Request) {
         let changed = |old: &Content| Some(old.after(request).0).filter(|new| new != old);
         let more: Vec<Content> = self.0.iter().filter_map(changed).collect();
         self.0.extend(more);
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_write_is_convicted() {
+    fn lost_write_is_detected() {
         let mut key = Key::default();
         key.answered(&add(1), &Value::Integer(1)).unwrap();
         key.answered(&add(2), &Value::Integer(3)).unwrap();
@@ -321,7 +321,7 @@ mod tests {
     #[test]
     fn unknown_write_may_surface_late_but_once() {
         let mut key = Key::default();
-        key.doubt(&add(5));
+        key.record_unknown(&add(5));
         key.answered(&GET, &Value::Null).unwrap();
         key.answered(&GET, &bulk("10")).unwrap_err();
         key.answered(&GET, &bulk("5")).unwrap();
@@ -332,7 +332,7 @@ mod tests {
     #[test]
     fn only_a_change_settles_an_unknown_write() {
         let mut key = Key::default();
-        key.doubt(&add(5));
+        key.record_unknown(&add(5));
         key.answered(&Request::Single(Step::Delete), &Value::Integer(0)).unwrap();
         assert!(key.allows(true));
         key.answered(&add(1), &Value::Integer(1)).unwrap();
@@ -340,17 +340,17 @@ mod tests {
     }
 
     #[test]
-    fn half_of_a_block_is_convicted() {
+    fn partial_transaction_is_detected() {
         let set = |field: &str| Step::SetField(field.to_owned(), "v".to_owned());
         let mut key = Key::default();
-        key.doubt(&Request::Block(vec![set("a"), set("b")]));
+        key.record_unknown(&Request::Transaction(vec![set("a"), set("b")]));
         let found = |words: &[&str]| Value::Array(words.iter().map(bulk).collect());
         key.answered(&Request::Single(Step::Fields), &found(&["a", "v"])).unwrap_err();
         key.answered(&Request::Single(Step::Fields), &found(&["a", "v", "b", "v"])).unwrap();
     }
 
     #[test]
-    fn number_given_twice_is_convicted() {
+    fn duplicate_increment_reply_is_detected() {
         let mut counter = SharedCounter::default();
         let floors = [counter.begin(), counter.begin(), counter.begin()];
         counter.answered(floors[0], 2).unwrap();

@@ -28,7 +28,7 @@ const fn count(noise: f64) -> Option<Rule> {
 }
 
 /// The columns of a sample. Those without a rule are not checked for leaks.
-const FIGURES: [(&str, Option<Rule>); 13] = [
+const METRICS: [(&str, Option<Rule>); 13] = [
     ("data, MiB", None),
     ("resident memory, MiB", Some(MEMORY)),
     ("accounted memory, MiB", Some(MEMORY)),
@@ -47,14 +47,14 @@ const FIGURES: [(&str, Option<Rule>); 13] = [
 /// All samples so far. Each is also written to a file as one line.
 #[derive(Debug)]
 pub(super) struct Samples {
-    rows: Vec<(f64, [f64; FIGURES.len()])>,
+    rows: Vec<(f64, [f64; METRICS.len()])>,
     file: File,
 }
 
 impl Samples {
     pub(super) fn new(path: &Path) -> std::io::Result<Self> {
         let mut file = File::create(path)?;
-        writeln!(file, "seconds\t{}", FIGURES.map(|(name, _)| name).join("\t"))?;
+        writeln!(file, "seconds\t{}", METRICS.map(|(name, _)| name).join("\t"))?;
         Ok(Self { rows: Vec::new(), file })
     }
 
@@ -99,11 +99,14 @@ impl Samples {
     }
 
     /// Prints the table of metrics and returns a short verdict. Fails if a metric leaks.
-    pub(super) fn judge(&self, tell: fn(&str)) -> Result<String, String> {
-        tell(&format!("{:<26}{:>10}{:>10}{:>10}{:>10}", "", "min", "median", "max", "per hour"));
+    pub(super) fn judge(&self, print_line: fn(&str)) -> Result<String, String> {
+        print_line(&format!(
+            "{:<26}{:>10}{:>10}{:>10}{:>10}",
+            "", "min", "median", "max", "per hour"
+        ));
         let mut verdicts = Vec::new();
-        for (column, (name, rule)) in FIGURES.into_iter().enumerate() {
-            let point = |(seconds, row): &(f64, [f64; FIGURES.len()])| Point {
+        for (column, (name, rule)) in METRICS.into_iter().enumerate() {
+            let point = |(seconds, row): &(f64, [f64; METRICS.len()])| Point {
                 seconds: *seconds,
                 value: row[column],
                 data_bytes: row[0] * MIB,
@@ -118,12 +121,12 @@ impl Samples {
                     format!("  {:?}: {:+.1}, tolerated {:.1}", it.verdict, it.growth, it.tolerance);
                 format!("{:>+10.1}{}", it.per_hour, if rule.is_some() { &judged } else { "" })
             });
-            tell(&format!("{name:<26}{least:>10.1}{median:>10.1}{most:>10.1}{verdict}"));
+            print_line(&format!("{name:<26}{least:>10.1}{median:>10.1}{most:>10.1}{verdict}"));
             verdicts.extend(rule.and(found).map(|it| (it.verdict, name)));
         }
         if verdicts.is_empty() {
             let (count, minutes) = (self.rows.len(), DURATION_MIN.as_secs() / 60);
-            tell(&format!(
+            print_line(&format!(
                 "GROWTH NOT EVALUATED: {count} samples are too few, or span less than {minutes} minutes"
             ));
             return Ok("growth not evaluated".to_owned());

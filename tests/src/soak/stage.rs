@@ -143,12 +143,12 @@ impl Stage {
         let (name, program) = (self.member(place).name.clone(), self.member(place).program());
         by.inspect(|signal| program.signal(*signal));
         board.until(&format!("the end of {name}"), || program.ended().ok_or_else(String::new))?;
-        let status = self.bury(place);
+        let status = self.reap(place);
         let is_good = status.success() || by == Some(Signal::KILL);
         is_good.then_some(()).ok_or_else(|| format!("{name} exited with {status}"))
     }
 
-    fn bury(&mut self, place: usize) -> ExitStatus {
+    fn reap(&mut self, place: usize) -> ExitStatus {
         let member = &mut self.places[place].member;
         member.program().wait();
         Clock::clean_up_after(member.program().id());
@@ -157,13 +157,13 @@ impl Stage {
     }
 
     /// Saves the logs so far. Fails if a node has exited unexpectedly.
-    pub(super) fn look_after(&mut self) -> Result<(), String> {
+    pub(super) fn check_nodes(&mut self) -> Result<(), String> {
         for place in self.running() {
             let member = &mut self.places[place].member;
             save_log(member, &self.logs);
             if member.program().ended().is_some() {
                 let name = member.name.clone();
-                return Err(format!("{name} exited unexpectedly with {}", self.bury(place)));
+                return Err(format!("{name} exited unexpectedly with {}", self.reap(place)));
             }
         }
         Ok(())
@@ -172,18 +172,18 @@ impl Stage {
     /// Waits until all running nodes are members of one cluster, hold all their replicas, and are
     /// serving.
     pub(super) fn recover(&mut self, board: &Board) -> Result<(), String> {
-        board.until("a healthy cluster", || match self.look_after() {
-            Ok(()) => self.is_whole().map(Ok),
+        board.until("a healthy cluster", || match self.check_nodes() {
+            Ok(()) => self.is_healthy().map(Ok),
             failure => Ok(failure),
         })?
     }
 
-    fn is_whole(&mut self) -> Result<(), String> {
+    fn is_healthy(&mut self) -> Result<(), String> {
         let (running, mut first_epoch) = (self.running(), None);
         for place in &running {
             let member = self.member(*place);
             let (status, (code, why)) = (member.status(), member.program().page("/readyz/writes"));
-            let is_whole = code == 200
+            let is_healthy = code == 200
                 && status["verdict"] == "ok"
                 && status["moving"] == 0
                 && status["lacking"] == 0
@@ -191,7 +191,7 @@ impl Stage {
                 // The epoch keeps increasing during tombstone garbage collection.
                 && *first_epoch.get_or_insert_with(|| status["epoch"].as_u64())
                     <= status["epoch"].as_u64();
-            if !is_whole {
+            if !is_healthy {
                 return Err(format!("{}: {why} {status}", member.name));
             }
         }
@@ -206,7 +206,7 @@ impl Drop for Stage {
             if program.ended().is_none() {
                 program.signal(Signal::KILL);
             }
-            self.bury(place);
+            self.reap(place);
         }
     }
 }

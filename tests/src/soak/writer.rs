@@ -2,7 +2,7 @@
 //!
 //! | keys | level | checked by |
 //! |---|---|---|
-//! | `book:*`: strings that are set and deleted, and some that persist for the whole run | `quorum` | a [`Book`] |
+//! | `book:*`: strings that are set and deleted, and some that persist for the whole run | `quorum` | a [`KeyModel`] |
 //! | `model:*`: strings, counters, bits and hashes, used directly, in `MULTI` and in scripts | `linearizable` | one [`Key`] each |
 //! | `shared:*`: counters shared by all clients | `quorum` | the board |
 //! | `brief:*`: unique keys that expire or are deleted, which creates tombstones | `linearizable` | the clock |
@@ -17,8 +17,8 @@ use super::board::Board;
 use super::model::{Key, Request, Step};
 use crate::client::{bulk, encode, ok, text};
 use crate::cluster::Endpoint;
-use crate::cluster::book::{Book, Fate};
-use crate::cluster::caller::{Caller, Told, connect};
+use crate::cluster::caller::{CallOutcome, Caller, connect};
+use crate::cluster::key_model::{KeyModel, WriteOutcome};
 
 const BOOK_KEY_COUNT: usize = 150;
 /// The first `book:*` keys are written only once.
@@ -39,10 +39,10 @@ pub(super) struct Writer {
     rng: Rng,
     endpoints: Vec<Endpoint>,
     plain: Caller,
-    agreed: Caller,
-    book: Book,
-    book_rests: Vec<Rest>,
-    keys: Vec<(Key, Rest)>,
+    linearizable: Caller,
+    key_model: KeyModel,
+    cooldowns: Vec<Cooldown>,
+    keys: Vec<(Key, Cooldown)>,
     /// The write-once keys written so far, each with the round of its write.
     lasting: Vec<(usize, u64)>,
     briefs: VecDeque<Brief>,
@@ -52,15 +52,15 @@ pub(super) struct Writer {
 
 /// The time and round before which a key must not be written.
 #[derive(Clone, Copy, Debug, Default)]
-struct Rest {
+struct Cooldown {
     until: Option<Instant>,
     round: u64,
 }
 
-impl Rest {
+impl Cooldown {
     /// Returns the cooldown after a write with an unknown outcome. A paused node may still execute
     /// that write until the cluster has recovered, but not after one more round.
-    fn after_doubt(board: &Board) -> Self {
+    fn after_unknown_outcome(board: &Board) -> Self {
         Self { until: None, round: board.round() + 2 }
     }
 
@@ -83,10 +83,10 @@ impl Writer {
             number,
             rng,
             plain: Caller::new(endpoints.clone(), None),
-            agreed: Caller::new(endpoints.clone(), Some("linearizable")),
+            linearizable: Caller::new(endpoints.clone(), Some("linearizable")),
             endpoints,
-            book: Book::new(number, BOOK_KEY_COUNT),
-            book_rests: vec![Rest::default(); BOOK_KEY_COUNT],
+            key_model: KeyModel::new(number, BOOK_KEY_COUNT),
+            cooldowns: vec![Cooldown::default(); BOOK_KEY_COUNT],
             keys: vec![Default::default(); MODEL_KEY_COUNT],
             lasting: Vec::new(),
             briefs: VecDeque::new(),
@@ -105,12 +105,12 @@ impl Writer {
             365..390 => self.publish(board),
             390..392 => self.scan(board),
             392..396 => {
-                self.walk_away();
+                self.abandon_connection();
                 Ok(())
             }
             _ => {
-                self.plain.move_on();
-                self.agreed.move_on();
+                self.plain.fail_over();
+                self.linearizable.fail_over();
                 Ok(())
             }
         }
@@ -119,39 +119,44 @@ impl Writer {
     /// Reads a key and then writes it. The read ensures that the write cannot mask a lost one.
     fn use_book(&mut self, board: &Board) -> Result<(), String> {
         let key = self.rng.usize(..BOOK_KEY_COUNT);
-        let name = self.book.key_name(key);
-        let Told::Value(found) = board.ask(&mut self.plain, "strings", &[vec!["GET", &name]])?
+        let name = self.key_model.key_name(key);
+        let CallOutcome::Value(found) =
+            board.ask(&mut self.plain, "strings", &[vec!["GET", &name]])?
         else {
             return Ok(());
         };
-        self.book.check(key, bytes(&found)?, false)?;
-        if !self.book_rests[key].is_over(board) {
+        self.key_model.check(key, bytes(&found)?, false)?;
+        if !self.cooldowns[key].is_over(board) {
             return Ok(());
         }
         let is_lasting = key < LASTING_KEY_COUNT;
         let len_max = if self.rng.u8(..30) == 0 { 60_000 } else { 2_000 };
         let is_deletion = !is_lasting && self.rng.u8(..4) == 0;
-        let (write, value) = self.book.begin(is_deletion, self.rng.usize(..len_max));
+        let (write, value) = self.key_model.begin(is_deletion, self.rng.usize(..len_max));
         let words: Vec<&[u8]> = match &value {
             Some(value) => vec![b"SET", name.as_bytes(), value],
             None => vec![b"DEL", name.as_bytes()],
         };
-        let fate = match board.ask(&mut self.plain, "strings", &[words])? {
+        let write_outcome = match board.ask(&mut self.plain, "strings", &[words])? {
             // A delete that finds nothing is treated as a read.
-            Told::Value(Value::Integer(0)) => return self.book.check(key, None, false),
-            Told::Value(reply) if reply == ok() || reply == Value::Integer(1) => Fate::Done,
-            Told::Value(other) => return Err(format!("{name}: a write is answered {other:?}")),
-            Told::Refused(_) => Fate::Refused,
-            Told::Unknown(_) => Fate::Unknown,
-        };
-        self.book.end(key, write, fate);
-        self.book_rests[key] = match fate {
-            Fate::Done if is_lasting => {
-                self.lasting.push((key, board.round()));
-                Rest { until: None, round: u64::MAX }
+            CallOutcome::Value(Value::Integer(0)) => return self.key_model.check(key, None, false),
+            CallOutcome::Value(reply) if reply == ok() || reply == Value::Integer(1) => {
+                WriteOutcome::Done
             }
-            Fate::Unknown => Rest::after_doubt(board),
-            _ => Rest { until: Some(Instant::now() + CLOCK_MARGIN), round: 0 },
+            CallOutcome::Value(other) => {
+                return Err(format!("{name}: a write is answered {other:?}"));
+            }
+            CallOutcome::Refused(_) => WriteOutcome::Refused,
+            CallOutcome::Unknown(_) => WriteOutcome::Unknown,
+        };
+        self.key_model.end(key, write, write_outcome);
+        self.cooldowns[key] = match write_outcome {
+            WriteOutcome::Done if is_lasting => {
+                self.lasting.push((key, board.round()));
+                Cooldown { until: None, round: u64::MAX }
+            }
+            WriteOutcome::Unknown => Cooldown::after_unknown_outcome(board),
+            _ => Cooldown { until: Some(Instant::now() + CLOCK_MARGIN), round: 0 },
         };
         Ok(())
     }
@@ -166,21 +171,23 @@ impl Writer {
         let may_write = self.keys[key].1.is_over(board);
         let (family, request) = match self.rng.u8(..10) {
             kind if kind < 2 || !may_write => (family, whole_read(key)),
-            2 => ("transactions", Request::Block((0..3).map(|_| self.draw(family)).collect())),
+            2 => {
+                ("transactions", Request::Transaction((0..3).map(|_| self.draw(family)).collect()))
+            }
             3 => ("scripts", Request::Script((0..3).map(|_| self.draw(family)).collect())),
             _ => (family, Request::Single(self.draw(family))),
         };
         let (model, rest) = &mut self.keys[key];
-        match board.ask(&mut self.agreed, family, &request.commands(&name))? {
-            Told::Value(reply) => {
+        match board.ask(&mut self.linearizable, family, &request.commands(&name))? {
+            CallOutcome::Value(reply) => {
                 board.served(self.number);
                 model.answered(&request, &reply).map_err(|wrong| format!("{name}: {wrong}"))?;
             }
-            Told::Unknown(_) if request != whole_read(key) => {
-                model.doubt(&request);
-                *rest = Rest::after_doubt(board);
+            CallOutcome::Unknown(_) if request != whole_read(key) => {
+                model.record_unknown(&request);
+                *rest = Cooldown::after_unknown_outcome(board);
             }
-            Told::Refused(_) | Told::Unknown(_) => {}
+            CallOutcome::Refused(_) | CallOutcome::Unknown(_) => {}
         }
         Ok(())
     }
@@ -211,13 +218,13 @@ impl Writer {
         let index = self.rng.usize(..board.notes().counters.len());
         let (name, floor) = (format!("shared:{index}"), board.notes().counters[index].begin());
         match board.ask(&mut self.plain, "shared counters", &[vec!["INCR", &name]])? {
-            Told::Value(Value::Integer(reply)) => {
+            CallOutcome::Value(Value::Integer(reply)) => {
                 let checked = board.notes().counters[index].answered(floor, reply);
                 return checked.map_err(|wrong| format!("{name}: {wrong}"));
             }
-            Told::Value(other) => return Err(format!("{name}: INCR is answered {other:?}")),
-            Told::Refused(_) => board.notes().counters[index].refused(),
-            Told::Unknown(_) => {}
+            CallOutcome::Value(other) => return Err(format!("{name}: INCR is answered {other:?}")),
+            CallOutcome::Refused(_) => board.notes().counters[index].refused(),
+            CallOutcome::Unknown(_) => {}
         }
         Ok(())
     }
@@ -237,14 +244,14 @@ impl Writer {
             return self.make_brief(board);
         };
         let words = vec![if kind == 0 { "GETDEL" } else { "GET" }, &name];
-        match board.ask(&mut self.agreed, "expiry", &[words])? {
-            Told::Value(Value::Null) if Instant::now() < lives_until => {
+        match board.ask(&mut self.linearizable, "expiry", &[words])? {
+            CallOutcome::Value(Value::Null) if Instant::now() < lives_until => {
                 Err(format!("{name} expired too early"))
             }
-            Told::Value(found) if found != Value::Null && gone_at < asked_at => {
+            CallOutcome::Value(found) if found != Value::Null && gone_at < asked_at => {
                 Err(format!("{name} still exists {:?} after its expiry", asked_at - gone_at))
             }
-            Told::Value(found) if found != Value::Null && found != bulk(&name) => {
+            CallOutcome::Value(found) if found != Value::Null && found != bulk(&name) => {
                 Err(format!("{name} holds {found:?}"))
             }
             _ => Ok(()),
@@ -255,7 +262,7 @@ impl Writer {
         let name = format!("brief:{}:{}", self.number, self.serial);
         let (life, asked_at) = (BRIEF_LIFE.as_millis().to_string(), Instant::now());
         let words = vec!["SET", &name, &name, "PX", &life];
-        if board.ask(&mut self.agreed, "expiry", &[words])? == Told::Value(ok()) {
+        if board.ask(&mut self.linearizable, "expiry", &[words])? == CallOutcome::Value(ok()) {
             let lives_until = asked_at + BRIEF_LIFE - CLOCK_MARGIN;
             let gone_at = Instant::now() + BRIEF_LIFE + CLOCK_MARGIN;
             self.briefs.push_back(Brief { name, lives_until, gone_at });
@@ -277,15 +284,15 @@ impl Writer {
     fn scan(&mut self, board: &Board) -> Result<(), String> {
         let (pattern, round) = (format!("book:{}:*", self.number), board.round());
         let ask = |words: &[&str]| board.ask(&mut self.plain, "scans", &[words.to_vec()]);
-        let Some(shown) = walk(&pattern, ask)? else { return Ok(()) };
+        let Some(shown) = scan_all(&pattern, ask)? else { return Ok(()) };
         let lasting = self.lasting.iter().filter(|(_, written_in)| *written_in < round);
-        let mut names = lasting.map(|(key, _)| self.book.key_name(*key));
+        let mut names = lasting.map(|(key, _)| self.key_model.key_name(*key));
         names.find(|it| !shown.contains(it)).map_or(Ok(()), |it| Err(format!("SCAN misses {it}")))
     }
 
     /// Abandons a connection in the middle of a request or transaction. The node must free the
     /// connection's state.
-    fn walk_away(&mut self) {
+    fn abandon_connection(&mut self) {
         let endpoint = &self.endpoints[self.rng.usize(..self.endpoints.len())];
         let Some(connection) = connect(endpoint) else { return };
         let name = self.model_name(0);
@@ -305,8 +312,9 @@ impl Writer {
             let mut reader = Reader::new(board, node, level);
             let settles = level == "linearizable";
             for key in 0..BOOK_KEY_COUNT {
-                let name = self.book.key_name(key);
-                reader.check(&["GET", &name], |it| self.book.check(key, bytes(it)?, settles))?;
+                let name = self.key_model.key_name(key);
+                reader
+                    .check(&["GET", &name], |it| self.key_model.check(key, bytes(it)?, settles))?;
             }
             for key in 0..MODEL_KEY_COUNT {
                 let (request, name) = (whole_read(key), self.model_name(key));
@@ -326,7 +334,7 @@ impl Writer {
             allows(is_shown).then_some(()).ok_or_else(|| format!("SCAN {verb} {name}"))
         };
         for key in 0..BOOK_KEY_COUNT {
-            check(self.book.key_name(key), &|it| self.book.allows(key, it))?;
+            check(self.key_model.key_name(key), &|it| self.key_model.allows(key, it))?;
         }
         let mut keys = self.keys.iter().enumerate();
         keys.try_for_each(|(key, (model, _))| check(self.model_name(key), &|it| model.allows(it)))
@@ -355,23 +363,23 @@ impl<'a> Reader<'a> {
     ) -> Result<(), String> {
         let what = format!("{} at {}", AsRef::<str>::as_ref(&words[1]), self.level);
         let verdict = self.board.until(&what, || match self.caller.ask(words) {
-            Told::Value(reply) if self.level == "one" => judge(&reply).map(Ok),
-            Told::Value(reply) => Ok(judge(&reply)),
-            Told::Refused(why) | Told::Unknown(why) => Err(why),
+            CallOutcome::Value(reply) if self.level == "one" => judge(&reply).map(Ok),
+            CallOutcome::Value(reply) => Ok(judge(&reply)),
+            CallOutcome::Refused(why) | CallOutcome::Unknown(why) => Err(why),
         });
         verdict?.map_err(|wrong| format!("{what}: {wrong}"))
     }
 }
 
 /// Returns the keys from a complete `SCAN`, or `None` if one of its requests fails.
-pub(super) fn walk(
+pub(super) fn scan_all(
     pattern: &str,
-    mut ask: impl FnMut(&[&str]) -> Result<Told, String>,
+    mut ask: impl FnMut(&[&str]) -> Result<CallOutcome, String>,
 ) -> Result<Option<BTreeSet<String>>, String> {
     let (mut cursor, mut shown) = ("0".to_owned(), BTreeSet::new());
     loop {
-        let told = ask(&["SCAN", &cursor, "MATCH", pattern, "COUNT", "500"])?;
-        let Told::Value(Value::Array(reply)) = told else { return Ok(None) };
+        let outcome = ask(&["SCAN", &cursor, "MATCH", pattern, "COUNT", "500"])?;
+        let CallOutcome::Value(Value::Array(reply)) = outcome else { return Ok(None) };
         let [next, Value::Array(names)] = &reply[..] else {
             return Err(format!("SCAN is answered {reply:?}"));
         };

@@ -38,7 +38,7 @@ fn cluster_snapshot_restores_into_one_node() {
     let refused = snapshot(&mut cluster, "early");
     assert!(!refused.status.success() && refused.err.contains("n3 is unreachable"), "{refused:?}");
     cluster.members[2].start();
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     cluster.wait_until_ready();
     let taken = snapshot(&mut cluster, "whole");
     assert!(taken.status.success(), "{}", taken.err);
@@ -83,7 +83,7 @@ pub(crate) fn paths_of(taken: &Ended) -> Vec<String> {
 
 /// The members have not restarted since they joined, so their first segment predates the join.
 #[test]
-fn members_snapshot_has_all_its_copies() {
+fn member_snapshot_contains_all_its_replicas() {
     let place = tempfile::tempdir().unwrap();
     let mut restored_count = 0;
     let mut restore = |from: &[&String], options: &[&str]| {
@@ -105,7 +105,7 @@ fn members_snapshot_has_all_its_copies() {
         client.fill(key_count);
         assert_eq!(client.ask("SET gone value"), ok());
         assert_eq!(client.ask("DEL gone"), Value::Integer(1));
-        cluster.wait_until_whole();
+        cluster.wait_until_healthy();
         let paths = paths_of(&snapshot(&mut cluster, "all"));
         let all = restore(&paths.iter().collect::<Vec<_>>(), &[]);
         assert!(all.out.contains(&format!("restored {key_count} keys")), "{all:?}");
@@ -126,7 +126,7 @@ fn members_snapshot_has_all_its_copies() {
 
 /// A member that has not learned of the flush would otherwise resurrect the flushed keys.
 #[test]
-fn members_snapshot_names_the_last_flush() {
+fn member_snapshot_records_the_last_flush() {
     let mut cluster = Cluster::start(2, &Spec::file());
     let cleared = |cluster: &mut Cluster, name| {
         let paths = paths_of(&snapshot(cluster, name));
@@ -143,7 +143,7 @@ fn members_snapshot_names_the_last_flush() {
 /// A member of a new cluster reads only some of the logs, so the snapshot's metadata must record a
 /// flush that occurred while the snapshot waited for its cut.
 #[test]
-fn members_snapshot_names_a_flush_meanwhile() {
+fn member_snapshot_records_a_concurrent_flush() {
     let mut cluster = Cluster::start(2, &Spec::file());
     let mut client = cluster.members[1].connect();
     // A flush of an empty cluster is skipped, so write a key first.
@@ -166,7 +166,7 @@ fn members_snapshot_names_a_flush_meanwhile() {
 
 /// Flushes and promises are both stored as records without a key.
 #[test]
-fn flush_is_no_damage() {
+fn flush_record_is_not_reported_as_damage() {
     let place = tempfile::tempdir().unwrap();
     let data = place.path().join("data").display().to_string();
     let node =

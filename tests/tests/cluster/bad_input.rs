@@ -36,7 +36,7 @@ fn is_closed_on(address: SocketAddr, bytes: &[u8]) {
 }
 
 #[test]
-fn garbage_on_port_of_cluster_harms_nobody() {
+fn garbage_on_cluster_port_is_harmless() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let address = cluster.members[0].address;
     let mut client = cluster.members[0].connect();
@@ -75,11 +75,11 @@ fn garbage_on_port_of_cluster_harms_nobody() {
     // After a partial preamble, the node waits only briefly for the rest.
     is_closed_on(address, &preamble[..7]);
     assert_eq!(client.ask("GET key"), Value::Bulk(b"value".to_vec()));
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
 }
 
 #[test]
-fn thousands_who_say_nothing_are_bounded() {
+fn idle_connection_flood_uses_bounded_memory() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let address = cluster.members[0].address;
     let mut client = cluster.members[0].connect();
@@ -93,11 +93,11 @@ fn thousands_who_say_nothing_are_bounded() {
     let grown = cluster.members[0].program().resident_bytes().saturating_sub(before);
     assert!(grown < 32 << 20, "{grown} bytes for unauthenticated connections");
     drop(silent);
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
 }
 
 #[test]
-fn datagrams_that_are_none_are_counted_and_dropped() {
+fn invalid_datagrams_are_counted_and_dropped() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let address = cluster.members[0].address;
     let before = cluster.members[0].metric(DATAGRAMS_REFUSED);
@@ -110,7 +110,7 @@ fn datagrams_that_are_none_are_counted_and_dropped() {
     until("each was counted", || {
         cluster.members[0].metric(DATAGRAMS_REFUSED) >= before + inputs.len() as u64
     });
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     assert_eq!(cluster.members[1].connect().ask("SET key value"), ok());
 }
 
@@ -123,7 +123,7 @@ fn replayed_or_altered_datagrams_are_dropped() {
         security: Security::Sign(Trust::Keys(Vec::new())),
         cluster: "gridkv".to_owned(),
     };
-    let (trusted, stranger) = (sender(1), sender(2));
+    let (trusted, untrusted) = (sender(1), sender(2));
     let mut cluster = Cluster::planned(3, &Spec::memory().with("--cluster-security sign"));
     let mut keys: Vec<String> = cluster.members.iter().map(Member::keygen).collect();
     keys.push(trusted.identity.public().to_string());
@@ -147,7 +147,7 @@ fn replayed_or_altered_datagrams_are_dropped() {
         send(&caught);
         caught[at] ^= 1;
     }
-    send(&seal(&stranger));
+    send(&seal(&untrusted));
     let refused = 4 + 6 + 1;
     until("all but one are refused", || {
         cluster.members[0].metric(DATAGRAMS_REFUSED) >= before + refused

@@ -44,7 +44,7 @@ fn nodes_wait_for_a_late_seed() {
 
 /// Requests and their expected replies. Each request goes to a different node than the previous
 /// one.
-const STORY: [(&str, &str); 62] = [
+const SCRIPT: [(&str, &str); 62] = [
     ("SET a 1", "OK"),
     ("GET a", "1"),
     ("EXISTS a", "1"),
@@ -125,20 +125,20 @@ fn words(request: &str, reply: &Value) -> String {
 
 #[test]
 fn nodes_serve_each_others_writes_at_all_levels() {
-    serve_what_others_wrote(&mut Cluster::start(3, &Spec::memory()));
+    check_cross_node_reads(&mut Cluster::start(3, &Spec::memory()));
 }
 
 #[test]
 fn lsm_nodes_serve_each_others_writes() {
-    serve_what_others_wrote(&mut Cluster::start(3, &Spec::lsm()));
+    check_cross_node_reads(&mut Cluster::start(3, &Spec::lsm()));
 }
 
 /// Writes and reads through all nodes at every consistency level.
-pub(crate) fn serve_what_others_wrote(cluster: &mut Cluster) {
+pub(crate) fn check_cross_node_reads(cluster: &mut Cluster) {
     for level in ["quorum", "all", "linearizable", "2"] {
         let mut clients: Vec<Client> =
             cluster.members.iter_mut().map(|member| member.connect_at(level)).collect();
-        for (index, (request, expected)) in STORY.iter().enumerate() {
+        for (index, (request, expected)) in SCRIPT.iter().enumerate() {
             let reply = words(request, &clients[index % 3].ask(request));
             let is_time = request.starts_with("TTL") && reply == "999" && *expected == "1000";
             assert!(reply == *expected || is_time, "{level}: {request}: {reply}, not {expected}");
@@ -196,7 +196,7 @@ fn walk(cluster: &mut Cluster) {
 
 /// This holds regardless of the delay between requests and of the nodes used.
 #[test]
-fn writes_follow_what_the_client_has_seen() {
+fn writes_follow_reads() {
     for replicas in ["1", "3"] {
         let mut cluster =
             Cluster::start(3, &Spec::memory().with(&format!("--replicas {replicas}")));
@@ -225,7 +225,7 @@ fn writes_follow_what_the_client_has_seen() {
 }
 
 #[test]
-fn counts_from_all_nodes_add_up() {
+fn increments_from_all_nodes_add_up() {
     const COUNT: i64 = 100;
     let mut cluster = Cluster::start(3, &Spec::memory());
     let clients: Vec<Client> = (0..6).map(|number| cluster.members[number % 3].connect()).collect();
@@ -281,7 +281,7 @@ fn counts_from_all_nodes_add_up() {
 /// The pipeline exceeds a connection's limit on outstanding requests, so later requests are
 /// admitted as earlier ones complete, while the cluster is busy.
 #[test]
-fn every_request_of_long_pipeline_is_clusters() {
+fn long_pipeline_is_fully_replicated() {
     const COUNT: usize = 2_000;
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut client = cluster.members[0].connect_at("all");
@@ -332,7 +332,7 @@ fn concurrent_deletions_have_one_winner() {
 /// At `linearizable`, a key expires exactly once: after one client has seen it expire, no other
 /// client sees it.
 #[test]
-fn key_with_expiry_ends_once_for_all_nodes() {
+fn key_expires_once_for_all_nodes() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut clients: Vec<Client> =
         cluster.members.iter_mut().map(|it| it.connect_at("linearizable")).collect();

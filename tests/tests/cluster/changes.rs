@@ -34,9 +34,9 @@ impl Clients {
         } else {
             Load::go_on(std::mem::take(&mut self.accounts), &options)
         };
-        load.wait_for_row("the load runs", 30);
+        load.wait_for_streak("the load runs", 30);
         change(cluster);
-        load.wait_for_row("it still does", 50);
+        load.wait_for_streak("it still does", 50);
         self.accounts = load.stop().unwrap_or_else(|wrong| panic!("{what}: {wrong}"));
         let outage = self.accounts.iter().map(Account::longest_outage).max().unwrap_or_default();
         say(&format!("{what}: longest without a good answer up to here {outage:.2?}"));
@@ -64,7 +64,7 @@ fn wait_until_settled(cluster: &mut Cluster) {
             status["moving"] == 0 && member_count == count && alive_count(status) == count
         });
     }
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
 }
 
 /// Runs an admin command against a node.
@@ -85,10 +85,10 @@ fn refused(ended: &Ended, why: &str) {
 /// Starts a new node that joins the cluster with the given extra arguments.
 fn join(cluster: &mut Cluster, arguments: &[&str]) {
     let seed = cluster.members[0].address;
-    let newcomer = cluster.plan(Some(seed));
+    let joiner = cluster.plan(Some(seed));
     let arguments = arguments.iter().map(|it| (*it).to_owned());
-    cluster.members[newcomer].arguments.extend(arguments);
-    cluster.members[newcomer].start();
+    cluster.members[joiner].arguments.extend(arguments);
+    cluster.members[joiner].start();
 }
 
 fn old_keys_are_there(cluster: &mut Cluster) {
@@ -165,17 +165,17 @@ fn impossible_change_is_refused_in_one_line() {
     assert_eq!(cluster.members[0].status()["epoch"], epoch, "nothing has changed");
 
     // Join with a name that is already in use.
-    let newcomer = cluster.plan(Some(cluster.members[0].address));
-    let arguments = cluster.members[newcomer].arguments.iter_mut();
+    let joiner = cluster.plan(Some(cluster.members[0].address));
+    let arguments = cluster.members[joiner].arguments.iter_mut();
     arguments.filter(|it| *it == "n4").for_each(|name| *name = "n2".to_owned());
-    cluster.members[newcomer].start();
-    cluster.members[newcomer].wait_for_log(&["not admitted to the cluster", "has this name"]);
+    cluster.members[joiner].start();
+    cluster.members[joiner].wait_for_log(&["not admitted to the cluster", "has this name"]);
     assert_eq!(cluster.members[0].status()["epoch"], epoch, "nor has it now");
 }
 
 /// Two members are down, and acknowledged writes may exist only on them.
 #[test]
-fn last_copy_is_not_removed_by_mistake() {
+fn last_replica_is_not_removed_by_mistake() {
     let mut cluster = Cluster::start(5, &Spec::file());
     let mut client = cluster.members[0].connect();
     let writes = (0..200).map(|key| format!("SET key:{key} value:{key}"));
@@ -222,7 +222,7 @@ fn accepted_loss_removes_a_sole_replica() {
 
 /// Raises and lowers the replication factor, and cancels a departure.
 #[test]
-fn number_of_copies_changes_while_clients_write() {
+fn replication_factor_changes_while_clients_write() {
     let mut clients = Clients { accounts: Vec::new(), seed: seed(0xd2) };
     let mut cluster = Cluster::start(4, &Spec::memory().with("--replicas 2"));
     clients.go_on(&mut cluster, "four copies", |cluster| {
@@ -285,7 +285,7 @@ fn tombstones_are_collected_once_all_know_them() {
     assert_eq!(kept(&mut cluster, 0), 600, "one may have the old values");
 
     cluster.members[2].start();
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     until("nothing is left", || (0..3).all(|at| kept(&mut cluster, at) == 0));
     cluster.members.iter_mut().for_each(gridkv_tests::cluster::Member::kill);
     cluster.start_all();

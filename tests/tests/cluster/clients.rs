@@ -11,12 +11,12 @@ use gridkv_tests::node::{Node, SHAPES, builder};
 use gridkv_tests::process::say;
 
 /// Returns the build directory for a language's test program.
-fn room(language: &str) -> PathBuf {
+fn build_directory(language: &str) -> PathBuf {
     let target = std::env::var("CARGO_TARGET_DIR").unwrap_or_else(|_| "target".to_owned());
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let room = repository.join(target).join("clients").join(language);
-    std::fs::create_dir_all(&room).expect("there is room");
-    room.canonicalize().expect("it is there")
+    let build_directory = repository.join(target).join("clients").join(language);
+    std::fs::create_dir_all(&build_directory).expect("there is room");
+    build_directory.canonicalize().expect("it is there")
 }
 
 fn sources(language: &str) -> PathBuf {
@@ -75,11 +75,11 @@ fn node() -> Node {
 
 #[test]
 fn programs_in_python_work_unchanged() {
-    let room = room("python");
-    let python = room.join("bin/python");
+    let build_directory = build_directory("python");
+    let python = build_directory.join("bin/python");
     let wanted = sources("python").join("requirements.txt");
     if !python.exists()
-        && !has_worked("python", Command::new("python3").args(["-m", "venv"]).arg(&room))
+        && !has_worked("python", Command::new("python3").args(["-m", "venv"]).arg(&build_directory))
     {
         return;
     }
@@ -94,21 +94,21 @@ fn programs_in_python_work_unchanged() {
 
 #[test]
 fn programs_in_javascript_work_unchanged() {
-    let room = room("node");
+    let build_directory = build_directory("node");
     for file in ["package.json", "uses.mjs", "cluster.mjs"] {
-        std::fs::copy(sources("node").join(file), room.join(file)).unwrap();
+        std::fs::copy(sources("node").join(file), build_directory.join(file)).unwrap();
     }
     let install = ["install", "--silent", "--no-audit", "--no-fund"];
-    if has_worked("node", Command::new("npm").args(install).current_dir(&room)) {
-        run(Command::new("node").arg(room.join("uses.mjs")), node());
-        run_on_cluster(Command::new("node").arg(room.join("cluster.mjs")));
+    if has_worked("node", Command::new("npm").args(install).current_dir(&build_directory)) {
+        run(Command::new("node").arg(build_directory.join("uses.mjs")), node());
+        run_on_cluster(Command::new("node").arg(build_directory.join("cluster.mjs")));
     }
 }
 
 /// Test programs whose runtimes and libraries are Debian packages installed by `.ci/run`. Each
 /// entry has the language, a command that checks whether they are installed, and the command to
 /// run.
-const OF_DEBIAN: [(&str, &[&str], &[&str]); 4] = [
+const DEBIAN_CLIENTS: [(&str, &[&str], &[&str]); 4] = [
     ("PHP", &["php", "-r", "exit(extension_loaded('redis') ? 0 : 1);"], &["php", "uses.php"]),
     ("Ruby", &["ruby", "-e", "require 'redis'"], &["ruby", "uses.rb"]),
     ("Go", &["ls", "/usr/share/gocode/src/github.com/gomodule/redigo"], &["go", "run", "uses.go"]),
@@ -117,12 +117,12 @@ const OF_DEBIAN: [(&str, &[&str], &[&str]); 4] = [
 
 #[test]
 fn php_ruby_go_and_shell_clients_work() {
-    for (language, is_there, program) in OF_DEBIAN {
+    for (language, is_there, program) in DEBIAN_CLIENTS {
         if has_worked(language, Command::new(is_there[0]).args(&is_there[1..])) {
             let mut command = Command::new(program[0]);
             command.args(&program[1..]).current_dir(sources("debian"));
             command.env("GO111MODULE", "off").env("GOPATH", "/usr/share/gocode");
-            command.env("GOCACHE", room("go"));
+            command.env("GOCACHE", build_directory("go"));
             run(&mut command, node());
         }
     }

@@ -193,7 +193,7 @@ fn two_engines_of_one_cluster_serve_same_keys() {
 }
 
 #[test]
-fn nodes_speak_through_the_transport_of_their_service() {
+fn nodes_use_a_custom_transport() {
     let place = tempfile::tempdir().unwrap();
     let opened = Arc::new(AtomicUsize::new(0));
     let open = |name: &str, address, seed| {

@@ -28,14 +28,14 @@ fn verify(cluster: &mut Cluster, accounts: &mut [Account], level: &str, nodes: &
     }
 }
 
-fn tell(accounts: &[Account]) {
-    let sum = |figure: fn(&Account) -> u64| accounts.iter().map(figure).sum::<u64>();
+fn print_summary(accounts: &[Account]) {
+    let sum = |count_of: fn(&Account) -> u64| accounts.iter().map(count_of).sum::<u64>();
     let outage = accounts.iter().map(Account::longest_outage).max().unwrap_or_default();
     say(&format!(
         "{} writes done, {} refused, {} unknown; longest without a good answer {outage:.2?}",
-        sum(|it| it.book.done_count),
-        sum(|it| it.book.refused_count),
-        sum(|it| it.book.unknown_count),
+        sum(|it| it.key_model.done_count),
+        sum(|it| it.key_model.refused_count),
+        sum(|it| it.key_model.unknown_count),
     ));
 }
 
@@ -44,16 +44,16 @@ fn killed_node_comes_back_and_catches_up() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let options = options(&cluster, [0, 1], seed(0xc1));
     let load = Load::start(&options);
-    load.wait_for_row("the load runs", 30);
+    load.wait_for_streak("the load runs", 30);
     cluster.members[2].kill();
-    load.wait_for_row("the two others serve", 50);
+    load.wait_for_streak("the two others serve", 50);
     cluster.wait_for_state(0, 2, "dead");
-    load.wait_for_row("they still do", 30);
+    load.wait_for_streak("they still do", 30);
     cluster.members[2].start();
-    cluster.wait_until_whole();
-    load.wait_for_row("all serve", 30);
+    cluster.wait_until_healthy();
+    load.wait_for_streak("all serve", 30);
     let mut accounts = load.stop().unwrap();
-    tell(&accounts);
+    print_summary(&accounts);
     cluster.wait_until_caught_up();
     verify(&mut cluster, &mut accounts, "one", &[2]);
     verify(&mut cluster, &mut accounts, "quorum", &[0, 1, 2]);
@@ -65,16 +65,16 @@ fn paused_node_comes_back_and_has_lost_nothing() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let options = options(&cluster, [0, 1], seed(0xc2));
     let load = Load::start(&options);
-    load.wait_for_row("the load runs", 30);
+    load.wait_for_streak("the load runs", 30);
     cluster.members[2].pause();
     cluster.wait_for_state(0, 2, "dead");
     cluster.wait_for_state(1, 2, "dead");
-    load.wait_for_row("the two others serve", 50);
+    load.wait_for_streak("the two others serve", 50);
     cluster.members[2].resume();
-    cluster.wait_until_whole();
-    load.wait_for_row("all serve", 30);
+    cluster.wait_until_healthy();
+    load.wait_for_streak("all serve", 30);
     let mut accounts = load.stop().unwrap();
-    tell(&accounts);
+    print_summary(&accounts);
     cluster.wait_until_caught_up();
     verify(&mut cluster, &mut accounts, "one", &[2]);
     verify(&mut cluster, &mut accounts, "quorum", &[0, 1, 2]);
@@ -87,15 +87,15 @@ fn orderly_shutdown_announces_the_departure() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let options = options(&cluster, [0, 1], seed(0xc3));
     let load = Load::start(&options);
-    load.wait_for_row("the load runs", 30);
+    load.wait_for_streak("the load runs", 30);
     assert!(cluster.members[2].terminate().success());
     cluster.wait_for_state(0, 2, "left");
     cluster.wait_for_state(1, 2, "left");
-    load.wait_for_row("the two others serve", 50);
+    load.wait_for_streak("the two others serve", 50);
     cluster.members[2].start();
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     let mut accounts = load.stop().unwrap();
-    tell(&accounts);
+    print_summary(&accounts);
     cluster.wait_until_caught_up();
     verify(&mut cluster, &mut accounts, "one", &[2]);
     verify(&mut cluster, &mut accounts, "quorum", &[0, 1, 2]);
@@ -108,7 +108,7 @@ fn acknowledged_writes_outlive_all_three_nodes() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let options = options(&cluster, [0, 2], seed(0xc4));
     let load = Load::start(&options);
-    load.wait_for_row("the load runs", 100);
+    load.wait_for_streak("the load runs", 100);
     for member in &mut cluster.members {
         member.program().signal(rustix::process::Signal::KILL);
     }
@@ -116,7 +116,7 @@ fn acknowledged_writes_outlive_all_three_nodes() {
         member.wait();
     }
     let mut accounts = load.stop().unwrap();
-    tell(&accounts);
+    print_summary(&accounts);
     cluster.start_all();
     cluster.wait_until_ready();
     verify(&mut cluster, &mut accounts, "quorum", &[0, 1, 2]);
@@ -151,16 +151,16 @@ fn erased_memory_node_is_filled_again() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let options = options(&cluster, [0, 1], seed(0xc5));
     let load = Load::start(&options);
-    load.wait_for_row("the load runs", 50);
+    load.wait_for_streak("the load runs", 50);
     cluster.members[2].kill();
-    load.wait_for_row("the two others serve", 30);
+    load.wait_for_streak("the two others serve", 30);
     cluster.members[2].start();
     cluster.members[2].wait_for_log(&["this node's store differs from the one in the topology"]);
     cluster.wait_for_state(0, 2, "alive");
-    load.wait_for_row("the two others still serve", 50);
-    cluster.wait_until_whole();
+    load.wait_for_streak("the two others still serve", 50);
+    cluster.wait_until_healthy();
     let mut accounts = load.stop().unwrap();
-    tell(&accounts);
+    print_summary(&accounts);
     verify(&mut cluster, &mut accounts, "quorum", &[0, 1, 2]);
     verify(&mut cluster, &mut accounts, "linearizable", &[2, 0]);
     assert!(cluster.members[2].metric("gridkv_cluster_fetched_total") > 0);

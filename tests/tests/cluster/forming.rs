@@ -25,19 +25,19 @@ fn without(arguments: &[String], options: &[&str]) -> Vec<String> {
 fn node_with_own_keys_is_not_admitted() {
     let mut cluster = Cluster::start(3, &Spec::file());
     let epoch = cluster.members[0].status()["epoch"].clone();
-    let newcomer = cluster.plan(Some(cluster.members[0].address));
-    let joining = cluster.members[newcomer].arguments.clone();
+    let joiner = cluster.plan(Some(cluster.members[0].address));
+    let joining = cluster.members[joiner].arguments.clone();
     let alone = without(&joining, &["--cluster", "--join"]);
-    cluster.members[newcomer].arguments.clone_from(&alone);
-    cluster.members[newcomer].start();
-    assert_eq!(cluster.members[newcomer].connect().ask("SET own value"), ok());
-    assert!(cluster.members[newcomer].terminate().success());
+    cluster.members[joiner].arguments.clone_from(&alone);
+    cluster.members[joiner].start();
+    assert_eq!(cluster.members[joiner].connect().ask("SET own value"), ok());
+    assert!(cluster.members[joiner].terminate().success());
 
-    cluster.members[newcomer].arguments = joining;
-    cluster.members[newcomer].start();
+    cluster.members[joiner].arguments = joining;
+    cluster.members[joiner].start();
     let why = "the joining node holds keys of its own";
-    cluster.members[newcomer].wait_for_log(&["this node was not admitted to the cluster", why]);
-    cluster.members[newcomer].wait_for_status("why it is not let in", |status| {
+    cluster.members[joiner].wait_for_log(&["this node was not admitted to the cluster", why]);
+    cluster.members[joiner].wait_for_status("why it is not let in", |status| {
         status["refused"].as_str().is_some_and(|text| text.contains(why))
     });
     // The node keeps asking to join, which does not disturb the cluster.
@@ -45,33 +45,33 @@ fn node_with_own_keys_is_not_admitted() {
     for number in 0..300 {
         assert_eq!(client.ask(&format!("SET key:{number} value")), ok());
     }
-    let error = cluster.members[newcomer].connect().ask_error("GET own");
+    let error = cluster.members[joiner].connect().ask_error("GET own");
     assert!(error.starts_with("LOADING "), "{error}");
-    for (member, line) in [(newcomer, "\nloading:1"), (1, "\nloading:0")] {
+    for (member, line) in [(joiner, "\nloading:1"), (1, "\nloading:0")] {
         let info = cluster.members[member].connect().ask("INFO persistence");
         assert!(gridkv_tests::client::text(&info).contains(line), "{info:?}");
     }
-    let status = cluster.members[newcomer].status();
+    let status = cluster.members[joiner].status();
     assert_eq!((&status["standing"], &status["epoch"]), (&"joining".into(), &0.into()));
     assert_eq!(cluster.members[0].status()["epoch"], epoch);
-    assert!(cluster.members[newcomer].terminate().success());
+    assert!(cluster.members[joiner].terminate().success());
 
-    cluster.members[newcomer].arguments = alone;
-    cluster.members[newcomer].start();
-    assert_eq!(cluster.members[newcomer].connect().ask("GET own"), bulk("value"));
+    cluster.members[joiner].arguments = alone;
+    cluster.members[joiner].start();
+    assert_eq!(cluster.members[joiner].connect().ask("GET own"), bulk("value"));
 }
 
 /// A node restarts with the same command line on an empty disk. From its command line alone this
 /// looks like a first start, but the other nodes, which keep dialling and probing their member's
 /// address, reveal that a cluster exists.
-fn loses_its_directory(spec: &Spec, is_given_up: bool) {
+fn loses_its_directory(spec: &Spec, is_declared_dead: bool) {
     let mut cluster = Cluster::planned(3, spec);
     let first = &mut cluster.members[0];
     first.arguments = without(&first.arguments, &["--bootstrap"]);
     cluster.start_all();
     assert_eq!(cluster.members[1].connect_at("all").ask("SET key value"), ok());
     cluster.members[0].kill();
-    if is_given_up {
+    if is_declared_dead {
         cluster.wait_for_state(1, 0, "dead");
         cluster.wait_for_state(2, 0, "dead");
     }
@@ -114,20 +114,20 @@ fn erased_first_node_declared_dead_acknowledges_nothing() {
 /// If all nodes list each other as seeds, the one configured to bootstrap joins an existing cluster
 /// instead.
 #[test]
-fn founder_joins_a_cluster_that_it_knows() {
+fn bootstrap_node_joins_an_existing_cluster() {
     let mut cluster = Cluster::start(2, &Spec::memory().with("--replicas 2"));
     let third = cluster.plan(Some(cluster.members[0].address));
     let arguments = &mut cluster.members[third].arguments;
     // The flag without a value means `true`.
     arguments.push("--bootstrap".to_owned());
     cluster.members[third].start();
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     let members = cluster.members[0].status()["members"].as_array().map(Vec::len);
     assert_eq!(members, Some(3));
 }
 
 #[test]
-fn only_a_node_of_a_cluster_forms_one() {
+fn bootstrap_requires_a_cluster_address() {
     let ended = run(command(&["--bootstrap", "--listen", "off", "--admin", "off"]));
     assert!(!ended.status.success());
     assert!(ended.err.contains("bootstrap: needs `cluster`"), "{}", ended.err);
@@ -169,7 +169,7 @@ fn three_commands_of_the_readme_form_a_cluster() {
 /// A member that finds an unexpected node at a peer's address sends only one message, because it
 /// closes the connection as soon as it learns that node's identity.
 #[test]
-fn members_greeting_prevents_a_second_cluster() {
+fn member_handshake_prevents_a_second_cluster() {
     let mut cluster = Cluster::planned(1, &Spec::memory());
     let node = &mut cluster.members[0];
     node.arguments = without(&node.arguments, &["--bootstrap"]);

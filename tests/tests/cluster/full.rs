@@ -45,7 +45,7 @@ fn full_cluster_reports_it_and_restarts() {
 
 /// Collection must not wait for the repair interval, which is ten minutes by default.
 #[test]
-fn expired_keys_leave_without_a_repair_interval() {
+fn expired_keys_are_collected_without_periodic_repair() {
     let mut cluster = Cluster::planned(3, &Spec::memory());
     cluster.members.iter_mut().for_each(|member| member.set("--cores", "2"));
     cluster.start_all();

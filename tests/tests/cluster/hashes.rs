@@ -34,7 +34,7 @@ fn fields_set_through_all_nodes_are_kept() {
 }
 
 #[test]
-fn change_of_large_hash_travels_as_difference() {
+fn large_hash_change_is_replicated_as_delta() {
     despite_stalls(|| {
         let mut cluster = Cluster::start(3, &Spec::memory());
         let mut client = cluster.members[0].connect();

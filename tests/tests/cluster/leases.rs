@@ -41,7 +41,7 @@ fn holder_sees_each_write_of_other_nodes() {
 /// The request waits in the paused node's socket while the lease expires and a new value is
 /// acknowledged.
 #[test]
-fn stopped_holder_gives_no_old_value() {
+fn paused_holder_returns_no_stale_value() {
     despite_stalls(|| {
         let mut cluster = Cluster::start(3, &Spec::memory().with("--read-leases true"));
         cluster.wait_until_ready();

@@ -4,26 +4,26 @@
 //! All tests share one binary, because each binary has to be linked separately and because tests in
 //! one binary can wait in parallel.
 
+mod address_changes;
 mod addresses;
 mod backup;
 mod bad_input;
 mod basics;
-mod behind;
-mod blocks;
 mod changes;
 mod clients;
 mod embedded;
-mod face;
 mod faults;
 mod forming;
 mod full;
 mod hashes;
 mod leases;
 mod messages;
-mod moves;
 mod once;
 mod ordering;
+mod pre_auth;
 mod readiness;
+mod recovery;
+mod redis_cluster;
 mod reference;
 mod refusals;
 mod releases;
@@ -31,8 +31,8 @@ mod restores;
 mod returns;
 mod secret;
 mod security;
-mod strangers;
 mod traces;
+mod transactions;
 mod transports;
 mod upgrades;
 mod uploads;

@@ -64,7 +64,7 @@ fn restarted_node_learns_of_subscriptions() {
     cluster.members[2].start();
     let mut publisher = cluster.members[2].connect();
     until("a message arrives", || {
-        publisher.say("PUBLISH c1 m") == "0" && !subscriber.hears_nothing()
+        publisher.say("PUBLISH c1 m") == "0" && !subscriber.has_no_input()
     });
 }
 
@@ -83,7 +83,7 @@ fn messages_right_after_a_restart_arrive() {
             publisher.exec(&[&["PUBLISH", "c", "transaction"]]);
             // If the first messages were lost, this one arrives in their place.
             until("a message arrives", || {
-                publisher.say("PUBLISH c last") == "0" && !subscriber.hears_nothing()
+                publisher.say("PUBLISH c last") == "0" && !subscriber.has_no_input()
             });
             for expected in ["plain", "script", "transaction"] {
                 assert_eq!(subscriber.heard(), format!("message c {expected}"));
@@ -101,7 +101,7 @@ fn cached(cache: &mut Client, key: &str) -> String {
 }
 
 #[test]
-fn near_cache_hears_of_other_nodes_and_losses() {
+fn tracking_invalidates_on_remote_writes_and_failures() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 1"));
     let (mut cache, mut writer) = (cluster.members[0].connect(), cluster.members[1].connect());
     cache.ask("HELLO 3");

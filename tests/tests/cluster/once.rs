@@ -4,7 +4,7 @@ use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::despite_stalls;
 
 #[test]
-fn answer_outlasts_crashes_and_other_nodes() {
+fn stored_reply_survives_crashes_on_all_nodes() {
     despite_stalls(|| {
         let mut cluster = Cluster::start(3, &Spec::file());
         let mut say = |node: usize, line: &str| cluster.members[node].connect().say(line);

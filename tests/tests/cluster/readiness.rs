@@ -18,7 +18,7 @@ fn wait_until_unready(cluster: &mut Cluster, member: usize, why: &str) {
 }
 
 #[test]
-fn ready_node_serves_quorum_at_once() {
+fn ready_node_serves_quorum_immediately() {
     let mut cluster = Cluster::start(3, &Spec::file());
     for member in 0..3 {
         until("it is ready", || ready(&mut cluster, member) == (200, "ready\n".to_owned()));

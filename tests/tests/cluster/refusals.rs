@@ -8,7 +8,7 @@ use gridkv_tests::program::{command, run};
 use gridkv_tests::until;
 
 #[test]
-fn node_without_an_address_for_others_cannot_join() {
+fn node_without_cluster_address_cannot_join() {
     let data = tempfile::tempdir().unwrap();
     let data = data.path().to_str().unwrap();
     let ended = run(command(&[
@@ -54,7 +54,7 @@ fn flush_without_a_majority_never_happens() {
 
 /// Writes are rejected until enough nodes have joined for the replication factor.
 #[test]
-fn copies_are_refused_until_enough_nodes_join() {
+fn writes_are_rejected_until_enough_nodes_join() {
     let mut cluster = Cluster::planned(3, &Spec::memory());
     cluster.members[0].start();
     let mut client = cluster.members[0].connect();
@@ -68,7 +68,7 @@ fn copies_are_refused_until_enough_nodes_join() {
 
 /// An unreachable seed is retried until it replies.
 #[test]
-fn silent_seed_is_retried() {
+fn unreachable_seed_is_retried() {
     let mut cluster = Cluster::planned(2, &Spec::memory().with("--replicas 2"));
     cluster.members[1].start();
     let address = cluster.members[0].address.to_string();
@@ -84,7 +84,7 @@ fn silent_seed_is_retried() {
 }
 
 #[test]
-fn node_of_another_protocol_is_named() {
+fn incompatible_protocol_version_is_reported() {
     let mut cluster = Cluster::start(1, &Spec::memory().with("--replicas 1"));
     let preamble = gridkv_cluster::wire::preamble::Preamble::new(0, false);
     let theirs =
@@ -131,13 +131,13 @@ fn later_duplicate_identity_exits() {
     assert!(!status.success(), "{said}");
     assert!(said.contains("another process with this node's identity is running"), "{said}");
     cluster.members.truncate(3);
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     assert_eq!(cluster.members[2].connect().ask("GET key"), bulk("value"));
     assert_eq!(cluster.members[0].status()["members"].as_array().map(Vec::len), Some(3));
 }
 
 #[test]
-fn member_cannot_be_told_to_evict() {
+fn member_rejects_an_eviction_policy() {
     let mut cluster = Cluster::start(1, &Spec::memory().with("--replicas 1"));
     let error = cluster.members[0].connect().ask_error("CONFIG SET maxmemory-policy allkeys-lfu");
     assert!(error.contains("standalone node"), "{error}");

@@ -137,7 +137,7 @@ fn read_cluster(place: &Path, release: &str) {
 }
 
 #[test]
-fn all_that_releases_have_written_is_read() {
+fn data_of_all_releases_is_readable() {
     if std::env::var_os("UPDATE_RELEASE").is_some() {
         write_archive(&releases().join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz")));
     }

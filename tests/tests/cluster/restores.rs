@@ -20,7 +20,7 @@ fn identity_of(member: &Member) -> PathBuf {
 }
 
 /// Returns nodes that are not started and have no seeds, and the path of the file that lists them.
-pub(crate) fn newcomers(count: usize) -> (Cluster, String) {
+pub(crate) fn new_members(count: usize) -> (Cluster, String) {
     let (mut cluster, mut lines) = (Cluster::planned(0, &Spec::file()), String::new());
     for index in 0..count {
         cluster.plan(None);
@@ -80,7 +80,7 @@ fn planned_members_restore_their_own_slots() {
     let other = text(&client.ask("GRIDKV SNAPSHOT other"));
     old.members.iter_mut().for_each(Member::kill);
 
-    let (mut new, members) = newcomers(5);
+    let (mut new, members) = new_members(5);
     let (planned, all) = (plan(&members, "plan", &from(&paths)), from(&paths));
     let first = &new.members[0];
     assert_refused(&restore(first, &planned, &all[..2]), "are missing");
@@ -88,7 +88,7 @@ fn planned_members_restore_their_own_slots() {
     let edited = std::fs::read_to_string(&planned).unwrap().replacen("n1", "n9", 1);
     std::fs::write(format!("{planned}.edited"), edited).unwrap();
     assert_refused(&restore(first, &format!("{planned}.edited"), &all), "checksum");
-    assert_refused(&restore(&newcomers(1).0.members[0], &planned, &all), "no member of the plan");
+    assert_refused(&restore(&new_members(1).0.members[0], &planned, &all), "no member of the plan");
     assert!(!first.data.exists());
 
     let mut copy_count = 0;
@@ -138,7 +138,7 @@ fn member_without_the_plan_is_not_admitted() {
     client.fill(100);
     let path = text(&client.ask("GRIDKV SNAPSHOT all"));
 
-    let (mut new, members) = newcomers(3);
+    let (mut new, members) = new_members(3);
     let options = ["--from", &path, "--replicas", "1"];
     let [one, other] = ["one", "other"].map(|name| plan(&members, name, &options));
     for (member, plan) in new.members.iter().zip([&one, &other]) {

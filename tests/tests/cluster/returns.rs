@@ -26,7 +26,7 @@ fn missed_writes_are_fetched_after_coordinator_restart() {
         cluster.members[member].start();
     }
     cluster.members[2].start();
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     until("it has compared its copies", || {
         let status = cluster.members[2].status();
         let compared = status["compared"].as_array().expect("a list");

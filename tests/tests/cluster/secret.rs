@@ -28,7 +28,7 @@ fn is_refused(cluster: &mut Cluster, secret: &[&str], why: &str) {
 }
 
 #[test]
-fn cluster_secret_is_all_that_nodes_need() {
+fn cluster_secret_alone_authenticates_nodes() {
     let mut cluster = with_secret("correct-horse");
     assert_eq!(cluster.members[2].connect().ask("SET key value"), ok());
     assert_eq!(cluster.members[1].connect().ask("GET key"), bulk("value"));
@@ -66,20 +66,20 @@ fn cluster_secret_is_replaced_without_an_outage() {
         for member in &mut cluster.members {
             member.program().signal(Signal::HUP);
             member.wait_for_log(&["configuration reload"]);
-            load.wait_for_row("writes while a secret is replaced", 100);
+            load.wait_for_streak("writes while a secret is replaced", 100);
         }
     }
     let accounts = load.stop().expect("no write is lost");
     for account in &accounts {
-        assert_eq!(account.book.refused_count, 0);
-        assert_eq!(account.book.unknown_count, 0);
+        assert_eq!(account.key_model.refused_count, 0);
+        assert_eq!(account.key_model.unknown_count, 0);
     }
     is_refused(&mut cluster, &["--cluster-secret", "old"], "certificate");
     // The other nodes kept their existing connections. Restart one to check that new connections
     // also work.
     cluster.members[1].terminate();
     cluster.members[1].start();
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
 }
 
 /// Returns the error output of a node that refuses to start.
@@ -92,7 +92,7 @@ fn refusal(arguments: &[&str]) -> String {
 }
 
 #[test]
-fn open_cluster_port_needs_a_secret_beside_users() {
+fn open_cluster_port_with_users_needs_secret() {
     let place = tempfile::tempdir().unwrap();
     let users = place.path().join("users.acl");
     std::fs::write(&users, "user default on >secret ~* +@all\n").unwrap();
@@ -108,7 +108,7 @@ fn open_cluster_port_needs_a_secret_beside_users() {
 }
 
 #[test]
-fn password_serves_as_the_secret_of_nodes() {
+fn password_serves_as_the_cluster_secret() {
     let mut cluster = Cluster::planned(2, &Spec::memory().with("--password correct-horse"));
     for member in &mut cluster.members {
         member.start();
@@ -119,10 +119,10 @@ fn password_serves_as_the_secret_of_nodes() {
             client.ask("AUTH correct-horse") == ok() && client.ask("SET key value") == ok()
         })
     });
-    let stranger = cluster.plan(Some(cluster.members[0].address));
-    let arguments = &mut cluster.members[stranger].arguments;
+    let untrusted = cluster.plan(Some(cluster.members[0].address));
+    let arguments = &mut cluster.members[untrusted].arguments;
     let at = arguments.iter().position(|it| it == "--password").expect("it has one");
     arguments.drain(at..at + 2);
-    cluster.members[stranger].start();
-    cluster.members[stranger].wait_for_log(&["compare cluster_secret"]);
+    cluster.members[untrusted].start();
+    cluster.members[untrusted].wait_for_log(&["compare cluster_secret"]);
 }

@@ -68,18 +68,18 @@ fn is_refused(cluster: &mut Cluster, index: usize, why: &[&str]) {
 }
 
 #[test]
-fn list_of_keys_says_who_is_let_in() {
+fn trusted_key_list_controls_admission() {
     let mut cluster = with_trusted_keys("sign");
     assert_eq!(cluster.members[2].connect().ask("SET key value"), ok());
     assert_eq!(cluster.members[1].connect().ask("GET key"), bulk("value"));
     let keys = keys(&cluster);
 
     let seed = Some(cluster.members[0].address);
-    let stranger = cluster.plan(seed);
-    let own = cluster.members[stranger].keygen();
+    let untrusted = cluster.plan(seed);
+    let own = cluster.members[untrusted].keygen();
     let trusted = format!("{},{own}", keys.join(","));
-    cluster.members[stranger].arguments.extend(["--trusted-keys".to_owned(), trusted]);
-    is_refused(&mut cluster, stranger, &["does not trust this node's key"]);
+    cluster.members[untrusted].arguments.extend(["--trusted-keys".to_owned(), trusted]);
+    is_refused(&mut cluster, untrusted, &["does not trust this node's key"]);
 
     let unsigned = cluster.plan(seed);
     for word in &mut cluster.members[unsigned].arguments {
@@ -111,9 +111,9 @@ fn nodes_encrypt_when_configured_to() {
 
     // The first bytes that a node sends to any listener are the preamble and a TLS record.
     let eavesdropper = TcpListener::bind("127.0.0.1:0").unwrap();
-    let newcomer = cluster.plan(Some(eavesdropper.local_addr().unwrap()));
-    cluster.members[newcomer].arguments.extend(["--trusted-keys".to_owned(), keys.join(",")]);
-    cluster.members[newcomer].launch();
+    let joiner = cluster.plan(Some(eavesdropper.local_addr().unwrap()));
+    cluster.members[joiner].arguments.extend(["--trusted-keys".to_owned(), keys.join(",")]);
+    cluster.members[joiner].launch();
     let (mut socket, _) = eavesdropper.accept().unwrap();
     let (mut first, mut record) = ([0; preamble::BYTES], [0; 3]);
     socket.read_exact(&mut first).unwrap();
@@ -124,7 +124,7 @@ fn nodes_encrypt_when_configured_to() {
 
 /// A key that is revoked on one node is banned by all nodes.
 #[test]
-fn revoked_key_is_shut_out_everywhere() {
+fn revoked_key_is_banned_everywhere() {
     let mut cluster = with_trusted_keys("sign");
     assert_eq!(cluster.members[0].connect().ask("SET key value"), ok());
     let admin = cluster.members[0].program().admin.to_string();
@@ -149,7 +149,7 @@ fn revoked_key_is_shut_out_everywhere() {
 
 /// With one of three members down, a majority of the remaining members is not reachable.
 #[test]
-fn revocation_works_while_a_member_is_away() {
+fn revocation_works_while_a_member_is_down() {
     let mut cluster = with_trusted_keys("sign");
     cluster.members[1].kill();
     let admin = cluster.members[0].program().admin.to_string();
@@ -173,26 +173,26 @@ fn revocation_works_while_a_member_is_away() {
 
 /// A joining node is admitted once the running nodes trust its key.
 #[test]
-fn newcomer_joins_once_its_key_is_trusted() {
+fn node_joins_once_its_key_is_trusted() {
     let mut cluster = with_trusted_keys("tls");
-    let newcomer = cluster.plan(Some(cluster.members[0].address));
-    let own = cluster.members[newcomer].keygen();
+    let joiner = cluster.plan(Some(cluster.members[0].address));
+    let own = cluster.members[joiner].keygen();
     let trusted = [&keys(&cluster)[..3], &[own]].concat().join(",");
     let trusting = ["--trusted-keys".to_owned(), trusted.clone()];
-    cluster.members[newcomer].arguments.extend(trusting);
-    cluster.members[newcomer].start();
-    cluster.members[newcomer].wait_for_log(&["does not trust this node's key"]);
+    cluster.members[joiner].arguments.extend(trusting);
+    cluster.members[joiner].start();
+    cluster.members[joiner].wait_for_log(&["does not trust this node's key"]);
     for member in &mut cluster.members[..3] {
         assert_eq!(member.connect().ask(&format!("CONFIG SET trusted-keys {trusted}")), ok());
     }
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     let error = cluster.members[0].connect().ask_error("CONFIG SET trusted-keys nonsense");
     assert!(error.contains("trusted-keys"), "{error}");
 }
 
 /// Acts as a man in the middle: relays data between a dialling node and its target, with a separate
 /// TLS session to each, so that it can read the data.
-fn listen_between(dialled: TcpStream, wanted: SocketAddr) -> std::io::Result<()> {
+fn man_in_the_middle(dialled: TcpStream, wanted: SocketAddr) -> std::io::Result<()> {
     let secret = Identity::from_secret([7; 32]);
     let nodes = Nodes::new(secret.secret(), &secret.public().0);
     let mut ends = [(dialled, nodes.accept()), (TcpStream::connect(wanted)?, nodes.dial())];
@@ -236,14 +236,14 @@ fn encrypted_links_admit_no_middleman() {
     std::thread::spawn(move || {
         for dialled in between.incoming().flatten() {
             // Either node closes the connection.
-            let _ = listen_between(dialled, wanted);
+            let _ = man_in_the_middle(dialled, wanted);
         }
     });
     cluster.members[1].wait_for_log(&["possible man-in-the-middle"]);
 }
 
 #[test]
-fn key_of_cluster_says_who_is_let_in() {
+fn cluster_key_controls_admission() {
     let place = tempfile::tempdir().unwrap();
     let (ours, other) = (place.path().join("ours.key"), place.path().join("other.key"));
     let key = keygen_line(&["--new-cluster-key", text(&ours)], "cluster key");
@@ -262,14 +262,14 @@ fn key_of_cluster_says_who_is_let_in() {
     assert_eq!(cluster.members[1].connect().ask("GET key"), bulk("value"));
 
     // This node's key is certified by another cluster's key, which it trusts.
-    let stranger = cluster.plan(Some(cluster.members[0].address));
-    certify(&cluster.members[stranger].data, &other);
-    for word in &mut cluster.members[stranger].arguments {
+    let untrusted = cluster.plan(Some(cluster.members[0].address));
+    certify(&cluster.members[untrusted].data, &other);
+    for word in &mut cluster.members[untrusted].arguments {
         if *word == key {
             word.clone_from(&other_key);
         }
     }
-    is_refused(&mut cluster, stranger, &["certificate"]);
+    is_refused(&mut cluster, untrusted, &["certificate"]);
 
     // Errors that a node can detect on its own are reported at startup.
     let uncertified = cluster.plan(Some(cluster.members[0].address));

@@ -11,12 +11,12 @@ use gridkv_tests::cluster::{Cluster, Spec, free_address};
 use gridkv_tests::program::{command, run};
 use rustix::event::{PollFd, PollFlags, poll};
 
-use super::basics::serve_what_others_wrote;
+use super::basics::check_cross_node_reads;
 use super::security::with_trusted_keys;
 
 /// Runs a scenario that passes over TCP, and checks the nodes' link counters.
 fn serve(mut cluster: Cluster) {
-    serve_what_others_wrote(&mut cluster);
+    check_cross_node_reads(&mut cluster);
     let member = &mut cluster.members[0];
     let status = member.status();
     let peers = status["peers"].as_array().expect("a list");
@@ -32,12 +32,12 @@ fn serve(mut cluster: Cluster) {
 }
 
 #[test]
-fn nodes_over_tls_serve_what_the_others_wrote() {
+fn cluster_replicates_over_tls() {
     serve(with_trusted_keys("sign --transport tls"));
 }
 
 #[test]
-fn nodes_over_quic_serve_what_the_others_wrote() {
+fn cluster_replicates_over_quic() {
     serve(with_trusted_keys("sign --transport quic"));
 }
 
@@ -51,7 +51,7 @@ fn killed_node_reconnects_over_quic() {
     cluster.wait_for_state(0, 2, "dead");
     assert_eq!(cluster.members[0].connect().ask("SET missed value"), ok());
     cluster.members[2].start();
-    cluster.wait_until_whole();
+    cluster.wait_until_healthy();
     cluster.wait_until_caught_up();
     let mut client = cluster.members[2].connect_at("one");
     assert_eq!(client.ask("GET key"), bulk(&long));
@@ -59,8 +59,8 @@ fn killed_node_reconnects_over_quic() {
 }
 
 #[test]
-fn node_with_another_transport_is_told() {
-    for [members, newcomer, line] in [
+fn transport_mismatch_is_reported() {
+    for [members, joiner, line] in [
         ["quic", "tcp", "a node without QUIC is refused"],
         ["tcp", "quic", "a node with QUIC is refused"],
     ] {
@@ -68,7 +68,7 @@ fn node_with_another_transport_is_told() {
         let other = cluster.plan(Some(cluster.members[0].address));
         for word in &mut cluster.members[other].arguments {
             if word == members {
-                newcomer.clone_into(word);
+                joiner.clone_into(word);
             }
         }
         cluster.members[other].launch();
@@ -94,7 +94,7 @@ fn invalid_transport_lists_the_valid_ones() {
 }
 
 /// Acts as a man in the middle: relays data between two nodes over a separate connection to each.
-fn listen_between(own: SocketAddr, wanted: SocketAddr) {
+fn man_in_the_middle(own: SocketAddr, wanted: SocketAddr) {
     let options = Options {
         address: own,
         identity: Identity::from_secret([7; 32]),
@@ -140,7 +140,7 @@ fn quic_links_admit_no_middleman() {
     let between = free_address();
     cluster.plan(Some(between));
     let wanted = cluster.members[0].address;
-    std::thread::spawn(move || listen_between(between, wanted));
+    std::thread::spawn(move || man_in_the_middle(between, wanted));
     cluster.members.iter_mut().for_each(gridkv_tests::cluster::Member::launch);
     cluster.members[1].wait_for_log(&["possible man-in-the-middle"]);
 }

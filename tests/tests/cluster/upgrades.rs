@@ -32,7 +32,7 @@ fn count(
         Client::connect(address)
     };
     let mut connection = None;
-    let told = |value: Value, at: usize| match value {
+    let integer = |value: Value, at: usize| match value {
         Value::Integer(number) => number,
         Value::Error(text) => panic!("client {client} at {at}: {}", String::from_utf8_lossy(&text)),
         other => panic!("client {client} at {at}: {other:?}"),
@@ -43,10 +43,10 @@ fn count(
             connection = None;
         }
         let connection = connection.get_or_insert_with(|| connect(at));
-        let own = told(connection.ask(&format!("INCR own:{client}")), at);
+        let own = integer(connection.ask(&format!("INCR own:{client}")), at);
         done += 1;
         assert_eq!(own, done, "client {client} at {at}");
-        told(connection.ask("INCR all"), at);
+        integer(connection.ask("INCR all"), at);
         total.fetch_add(1, Ordering::AcqRel);
     }
     done

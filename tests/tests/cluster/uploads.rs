@@ -9,7 +9,7 @@ use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::program::{Ended, Program, command, run};
 use gridkv_tests::until;
 
-use crate::restores::{newcomers, plan, restore};
+use crate::restores::{new_members, plan, restore};
 
 const SECRET: &str = "open-sesame";
 
@@ -79,11 +79,11 @@ fn health(node: &Program) -> String {
 
 /// Corrupts the first byte of a value in the files under a directory. Returns `true` if the value
 /// was found.
-fn spoil(directory: &Path, value: &[u8]) -> bool {
+fn corrupt(directory: &Path, value: &[u8]) -> bool {
     let entries = std::fs::read_dir(directory).expect("a directory").map_while(Result::ok);
     entries.map(|entry| entry.path()).any(|path| {
         if path.is_dir() {
-            return spoil(&path, value);
+            return corrupt(&path, value);
         }
         let mut bytes = std::fs::read(&path).expect("a file");
         let at = bytes.windows(value.len()).position(|it| it == value);
@@ -100,7 +100,7 @@ fn spoil(directory: &Path, value: &[u8]) -> bool {
 
 /// The store corrupts a file of the second snapshot during upload, but reports success.
 #[test]
-fn damaged_upload_is_told_and_removes_nothing() {
+fn damaged_upload_is_reported_and_removes_nothing() {
     let remote = Remote::new();
     let node = remote.node();
     let mut client = node.connect();
@@ -129,7 +129,7 @@ fn damaged_upload_is_told_and_removes_nothing() {
     let restored = Program::start(&["--cores", "1", "--storage", "file", "--data", &data]);
     assert_eq!(restored.connect().ask("GET key"), bulk("second"));
 
-    assert!(spoil(&remote.path("store"), b"second"));
+    assert!(corrupt(&remote.path("store"), b"second"));
     let rotten = remote.restore("auto-2", "rotten", &[]);
     assert!(rotten.err.contains("has changed since the upload"), "{rotten:?}");
     let names = ["rotten", "rotten.restoring", "rotten.fetching", "kept.fetching"];
@@ -138,7 +138,7 @@ fn damaged_upload_is_told_and_removes_nothing() {
 
 /// A faithful copy of the node's files is of little use if those files are corrupted.
 #[test]
-fn rotten_snapshot_replaces_no_sound_one() {
+fn corrupt_snapshot_does_not_replace_intact_one() {
     let remote = Remote::new();
     let node = remote.node();
     let mut client = node.connect();
@@ -148,7 +148,7 @@ fn rotten_snapshot_replaces_no_sound_one() {
     remote.set_fault("exit 1");
     assert_eq!(client.ask("SET key fragile"), ok());
     let path = text(&client.ask("GRIDKV SNAPSHOT auto-2"));
-    assert!(spoil(path.as_ref(), b"fragile"));
+    assert!(corrupt(path.as_ref(), b"fragile"));
     remote.set_fault("");
     let told = "DEGRADED: snapshot auto-2 was uploaded with damaged records";
     until("it is sent", || {
@@ -162,7 +162,7 @@ fn rotten_snapshot_replaces_no_sound_one() {
 /// Clients can neither set the upload command nor see its arguments. A hanging command blocks
 /// neither clients nor shutdown.
 #[test]
-fn upload_command_is_kept_from_clients() {
+fn upload_command_is_hidden_from_clients() {
     let remote = Remote::new();
     remote.set_fault("echo \"no entry for $1, $GRIDKV_STORAGE.\" >&2; exit 1");
     let mut node = remote.node();
@@ -210,7 +210,7 @@ fn scheduled_snapshot_of_cluster_restores_from_store() {
     old.members[0].wait_for_log(&["snapshot taken"]);
     old.members[..2].iter_mut().for_each(Member::kill);
 
-    let (mut new, members) = newcomers(2);
+    let (mut new, members) = new_members(2);
     let at = ["--at", remote.target.as_str()];
     let planned =
         plan(&members, "plan", &[&at[..], &["--from", "latest", "--replicas", "1"]].concat());

@@ -10,7 +10,7 @@ use gridkv_tests::until;
 /// Returns commands that reveal whether `k` exists, and their replies if it does not. Each is sent
 /// on its own connection and does not affect the others. (An array header, as in the reply to
 /// `MGET`, is sent before its elements.)
-fn questions() -> Vec<(&'static [&'static str], Value)> {
+fn probes() -> Vec<(&'static [&'static str], Value)> {
     vec![
         (&["GET", "k"], Value::Null),
         (&["EXISTS", "k"], Value::Integer(0)),
@@ -48,7 +48,7 @@ impl Rig {
         Self { node: Node::open(gate.install(builder)), gate, _data: data }
     }
 
-    fn pass_a_turn(&self) {
+    fn wait_for_cores(&self) {
         let mut clients: Vec<Client> = (0..4).map(|_| self.node.connect()).collect();
         for _ in 0..3 {
             for client in &mut clients {
@@ -67,18 +67,18 @@ impl Rig {
         // Replies about the key count do not wait for durability.
         let left = Value::Integer(i64::from(deletion[0] != "FLUSHALL"));
         until("the deletion is applied", || other.ask("DBSIZE") == left);
-        let mut asked: Vec<_> = questions()
+        let mut asked: Vec<_> = probes()
             .into_iter()
-            .map(|(question, reply)| {
+            .map(|(probe, reply)| {
                 let mut client = self.node.connect();
-                client.send(question);
-                (question, client, reply)
+                client.send(probe);
+                (probe, client, reply)
             })
             .collect();
-        self.pass_a_turn();
-        assert!(writer.hears_nothing());
-        for (question, client, _) in &mut asked {
-            assert!(client.hears_nothing(), "{question:?} is answered too early");
+        self.wait_for_cores();
+        assert!(writer.has_no_input());
+        for (probe, client, _) in &mut asked {
+            assert!(client.has_no_input(), "{probe:?} is answered too early");
         }
         if deletion[0] == "DEL" {
             assert_eq!(other.call(&["GET", "untouched"]), bulk("value"));
@@ -86,8 +86,8 @@ impl Rig {
         }
         self.gate.open();
         assert_eq!(writer.reply(), *reply);
-        for (question, mut client, reply) in asked {
-            assert_eq!(client.reply(), reply, "{question:?}");
+        for (probe, mut client, reply) in asked {
+            assert_eq!(client.reply(), reply, "{probe:?}");
         }
     }
 }

@@ -29,7 +29,7 @@ fn cold_keys(node: &Node, control: &Control, shape: Shape) -> Vec<String> {
 /// Regression test: two scans that each released the records needed by the other kept reading the
 /// disk forever.
 #[test]
-fn keys_of_several_clients_end_after_a_restart() {
+fn concurrent_keys_commands_complete_on_cold_store() {
     const COUNT: usize = 12_000;
     let place = tempfile::tempdir().unwrap();
     let data = place.path().join("data");
@@ -57,7 +57,7 @@ fn keys_of_several_clients_end_after_a_restart() {
 }
 
 #[test]
-fn walk_ends_when_its_client_is_gone() {
+fn scan_stops_when_its_client_disconnects() {
     let (node, control) = start(SHAPES[0]);
     let keys = cold_keys(&node, &control, SHAPES[0]);
     let (mut gone, mut other) = (node.connect(), node.connect());
@@ -75,7 +75,7 @@ fn walk_ends_when_its_client_is_gone() {
 }
 
 #[test]
-fn block_asks_for_all_its_records_at_once() {
+fn transaction_loads_its_records_concurrently() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         let keys = cold_keys(&node, &control, shape);
@@ -94,7 +94,7 @@ fn block_asks_for_all_its_records_at_once() {
 }
 
 #[test]
-fn script_asks_for_all_its_keys_at_once() {
+fn script_loads_its_keys_concurrently() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         let keys = cold_keys(&node, &control, shape);

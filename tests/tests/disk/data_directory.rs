@@ -142,7 +142,7 @@ impl Drop for SmallDisk<'_> {
 }
 
 #[test]
-fn lsm_starts_on_a_disk_without_room() {
+fn lsm_starts_on_a_full_disk() {
     let place = tempfile::tempdir().unwrap();
     let path = place.path().join("disk");
     let Some(disk) = SmallDisk::mount(&path) else {
@@ -171,7 +171,7 @@ fn lsm_starts_on_a_disk_without_room() {
 }
 
 #[test]
-fn full_disk_refuses_writes_until_there_is_room() {
+fn full_disk_rejects_writes_until_space_is_freed() {
     let place = tempfile::tempdir().unwrap();
     let path = place.path().join("disk");
     let Some(_disk) = SmallDisk::mount(&path) else {
@@ -240,7 +240,7 @@ fn orderly_exit_keeps_all_data() {
 }
 
 #[test]
-fn program_stores_on_disk_by_default() {
+fn server_stores_on_disk_by_default() {
     let config = gridkv::Config::default();
     assert_eq!(config.storage, "file");
     assert_eq!(config.durability, gridkv::Durability::Commit);

@@ -122,9 +122,9 @@ fn install(builder: Builder, data: &std::path::Path, write_count: &Arc<AtomicUsi
 #[test]
 fn writes_are_answered_after_the_rings_completion() {
     for shape in SHAPES {
-        let room = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let write_count = Arc::new(AtomicUsize::new(0));
-        let node = Node::open(install(builder(shape), room.path(), &write_count));
+        let node = Node::open(install(builder(shape), temp_dir.path(), &write_count));
         let keys = node.key_of_each_shard();
         let mut clients = [(); 4].map(|()| node.connect());
         for round in 0..50 {
@@ -150,9 +150,9 @@ fn writes_are_answered_after_the_rings_completion() {
 
 #[test]
 fn directory_has_one_user_and_shard_count() {
-    let room = tempfile::tempdir().unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
     let write_count = Arc::new(AtomicUsize::new(0));
-    let open = |shape| install(builder(shape), room.path(), &write_count).open();
+    let open = |shape| install(builder(shape), temp_dir.path(), &write_count).open();
     let engine = open(SHAPES[2]).unwrap();
     // A handle that outlives its engine does not keep the directory locked.
     let _handle = engine.handle();

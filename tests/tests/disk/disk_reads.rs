@@ -14,7 +14,7 @@ fn start(shape: Shape) -> (Node, Control) {
 }
 
 /// Waits until every core has finished all earlier work.
-fn pass_a_turn(node: &Node) {
+fn wait_for_cores(node: &Node) {
     for _ in 0..3 {
         block_on(node.engine.handle().run_on_all(|_| ())).expect("the cores run");
     }
@@ -38,12 +38,12 @@ fn commands_keep_order_behind_a_disk_read() {
             first.send(&["SET", &key, "5"]);
             first.send(&["INCR", &key]);
             first.send(&["PING"]);
-            pass_a_turn(&node);
+            wait_for_cores(&node);
             second.send(&["APPEND", &key, "0"]);
             second.send(&["GET", &key]);
-            pass_a_turn(&node);
-            assert!(first.hears_nothing());
-            assert!(second.hears_nothing());
+            wait_for_cores(&node);
+            assert!(first.has_no_input());
+            assert!(second.has_no_input());
             control.read(&key);
             let replies = [Value::Integer(2), ok(), Value::Integer(6)];
             replies.into_iter().for_each(|reply| assert_eq!(first.reply(), reply));
@@ -79,7 +79,7 @@ fn other_keys_are_served_while_one_waits() {
         assert_eq!(store.set("fresh", "value"), Ok(()));
         control.put_on_disk("fresh");
         assert_eq!(store.exists("fresh"), Ok(true));
-        assert!(waiting.hears_nothing());
+        assert!(waiting.has_no_input());
         control.read(slow);
         assert_eq!(waiting.reply(), bulk("slow"));
         assert!(["quick", "quicker"].map(bulk).contains(&waiting.reply()));
@@ -207,7 +207,7 @@ fn failed_read_fails_one_command() {
 }
 
 #[test]
-fn writes_wait_for_room_in_the_log() {
+fn writes_wait_for_wal_space() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         let keys = node.key_of_each_shard();
@@ -220,8 +220,8 @@ fn writes_wait_for_room_in_the_log() {
         client.send(&["DEL", here, "absent"]);
         client.send(&["GET", there]);
         until("a write has found no room", || control.waiting_for_room() > 0);
-        pass_a_turn(&node);
-        assert!(client.hears_nothing());
+        wait_for_cores(&node);
+        assert!(client.has_no_input());
         assert_eq!(node.connect().call(&["GET", "absent"]), Value::Null);
         control.make_room();
         assert_eq!(client.reply(), ok());
@@ -260,7 +260,7 @@ fn multi_write_commands_run_once_under_backpressure() {
 }
 
 #[test]
-fn calls_of_the_api_wait_for_the_disk() {
+fn api_calls_wait_for_the_disk() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         let handle = node.engine.handle();
@@ -341,7 +341,7 @@ fn shutdown_answers_requests_waiting_for_disk() {
         let handle = node.engine.handle().blocking();
         let stopping = std::thread::spawn(move || node.engine.shutdown());
         until("the engine takes no calls", || handle.exists("x") == Err(Error::Closed));
-        assert!(client.hears_nothing());
+        assert!(client.has_no_input());
         keys.iter().for_each(|key| control.read(key));
         keys.iter().for_each(|_| assert_eq!(client.reply(), bulk("value")));
         assert_eq!(stopping.join().unwrap(), Ok(()));

@@ -26,7 +26,7 @@ fn error(text: &str) -> Value {
 }
 
 /// Waits until every core has finished all earlier work and sent its replies.
-fn pass_a_turn(node: &Node) {
+fn wait_for_cores(node: &Node) {
     let mut clients: Vec<Client> = (0..4).map(|_| node.connect()).collect();
     for _ in 0..3 {
         for client in &mut clients {
@@ -51,8 +51,8 @@ fn set_is_answered_when_it_is_durable() {
             keys.iter().for_each(|key| client.send(&["SET", key, "value"]));
         }
         until_applied(&control, 2 * keys.len());
-        pass_a_turn(&node);
-        assert!(clients.iter_mut().all(Client::hears_nothing));
+        wait_for_cores(&node);
+        assert!(clients.iter_mut().all(Client::has_no_input));
         control.commit();
         for client in &mut clients {
             keys.iter().for_each(|_| assert_eq!(client.reply(), ok()));
@@ -72,16 +72,16 @@ fn multi_key_replies_wait_for_all_logs() {
         let pairs: Vec<String> = keys.iter().flat_map(|key| [key.clone(), "1".into()]).collect();
         client.send(&[vec!["MSET".to_owned()], pairs].concat());
         until_applied(&control, keys.len());
-        pass_a_turn(&node);
-        assert!(client.hears_nothing());
+        wait_for_cores(&node);
+        assert!(client.has_no_input());
         control.commit();
         assert_eq!(client.reply(), ok());
         control.hold_commits();
         let before = control.applied_count();
         client.send(&[vec!["DEL".to_owned()], keys.clone()].concat());
         until_applied(&control, before + keys.len());
-        pass_a_turn(&node);
-        assert!(client.hears_nothing());
+        wait_for_cores(&node);
+        assert!(client.has_no_input());
         control.commit();
         assert_eq!(client.reply(), Value::Integer(i64::try_from(keys.len()).unwrap()));
         node.stop();
@@ -89,7 +89,7 @@ fn multi_key_replies_wait_for_all_logs() {
 }
 
 #[test]
-fn calls_of_api_return_when_they_are_durable() {
+fn api_calls_return_once_durable() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         let handle = node.engine.handle();
@@ -116,7 +116,7 @@ fn calls_of_api_return_when_they_are_durable() {
                 }),
             ];
             until_applied(&control, before + 3);
-            pass_a_turn(&node);
+            wait_for_cores(&node);
             assert!(calls.iter().all(|call| !call.is_finished()));
             control.commit();
             for call in calls {
@@ -143,9 +143,9 @@ fn value_is_shown_only_when_durable() {
         reader.send(&["GET", fresh]);
         assert_eq!(other.call(&["GET", settled]), bulk("old"));
         assert_eq!(other.call(&["SET", settled, "x", "NX"]), Value::Null);
-        pass_a_turn(&node);
-        assert!(reader.hears_nothing());
-        assert!(writer.hears_nothing());
+        wait_for_cores(&node);
+        assert!(reader.has_no_input());
+        assert!(writer.has_no_input());
         control.commit();
         assert_eq!(reader.reply(), bulk("new"));
         assert_eq!(writer.reply(), ok());
@@ -154,8 +154,8 @@ fn value_is_shown_only_when_durable() {
         writer.send(&["DEL", fresh]);
         until_applied(&control, before + 2);
         reader.send(&["GET", fresh]);
-        pass_a_turn(&node);
-        assert!(reader.hears_nothing());
+        wait_for_cores(&node);
+        assert!(reader.has_no_input());
         control.commit();
         assert_eq!(reader.reply(), Value::Null);
         assert_eq!(writer.reply(), Value::Integer(1));
@@ -180,8 +180,8 @@ fn held_reply_delays_only_its_connection() {
         client.send_raw(&pipeline);
         until_applied(&control, keys.len());
         assert_eq!(client.reply(), bulk("first"));
-        pass_a_turn(&node);
-        assert!(client.hears_nothing());
+        wait_for_cores(&node);
+        assert!(client.has_no_input());
         assert_eq!(other.call(&["GET", "absent"]), Value::Null);
         control.commit();
         for key in &keys {
@@ -210,7 +210,7 @@ fn long_pipelines_of_writes_are_answered_in_full() {
             }
         });
         until_applied(&control, 10);
-        assert!(client.hears_nothing());
+        assert!(client.has_no_input());
         control.commit();
         for number in 0..COUNT {
             let expected = i64::try_from(number / 64 + 1).unwrap();
@@ -246,7 +246,7 @@ fn failed_log_makes_held_writes_unknown() {
             move || store.set(lost, "3")
         });
         until_applied(&control, before + 7);
-        pass_a_turn(&node);
+        wait_for_cores(&node);
         control.fail_log();
         for client in [&mut near, &mut far] {
             assert_eq!(client.reply(), Value::Simple(b"PONG".to_vec()));
@@ -308,8 +308,8 @@ fn flush_waits_for_every_log() {
         control.hold_commits_of(last_of_first_core.saturating_sub(2));
         client.send(&["FLUSHALL"]);
         until("a shard has no room", || control.waiting_for_room() == 1);
-        pass_a_turn(&node);
-        assert!(client.hears_nothing());
+        wait_for_cores(&node);
+        assert!(client.has_no_input());
         // The other shards are already empty. Later writes to them are not affected by the flush.
         let (mut other, mut looking) = (node.connect(), node.connect());
         for key in &keys {
@@ -318,8 +318,8 @@ fn flush_waits_for_every_log() {
         }
         assert_eq!(looking.call(&["EXISTS", &full]), Value::Integer(1));
         control.make_room();
-        pass_a_turn(&node);
-        assert!(client.hears_nothing(), "it is not durable yet");
+        wait_for_cores(&node);
+        assert!(client.has_no_input(), "it is not durable yet");
         control.commit();
         assert_eq!(client.reply(), ok());
         keys.iter().for_each(|_| assert_eq!(other.reply(), ok()));
@@ -359,7 +359,7 @@ fn write_may_choose_its_own_durability() {
             let (applied, requests) = (control.applied_count(), control.commit_requests());
             let waiting = set(&node, &key, Durability::Commit);
             until_applied(&control, applied + 1);
-            pass_a_turn(&node);
+            wait_for_cores(&node);
             assert!(!waiting.is_finished());
             assert_eq!(control.commit_requests(), requests + 1);
             control.commit();
@@ -387,8 +387,8 @@ fn durability_changes_within_the_stores_limits() {
     control.hold_commits();
     client.send(&["SET", "key", "value"]);
     until_applied(&control, 1);
-    pass_a_turn(&node);
-    assert!(client.hears_nothing());
+    wait_for_cores(&node);
+    assert!(client.has_no_input());
     assert_eq!(control.commit_requests(), 1);
     control.commit();
     assert_eq!(client.reply(), ok());
@@ -399,7 +399,7 @@ fn durability_changes_within_the_stores_limits() {
 }
 
 #[test]
-fn held_replies_leave_before_the_node_ends() {
+fn held_replies_are_sent_before_shutdown() {
     for shape in SHAPES {
         let (node, control) = start(shape);
         let keys = node.key_of_each_shard();
@@ -410,7 +410,7 @@ fn held_replies_leave_before_the_node_ends() {
         let handle = node.engine.handle().blocking();
         let stopping = std::thread::spawn(move || node.engine.shutdown());
         until("the engine takes no calls", || handle.exists("x") == Err(Error::Closed));
-        assert!(client.hears_nothing());
+        assert!(client.has_no_input());
         control.commit();
         keys.iter().for_each(|_| assert_eq!(client.reply(), ok()));
         assert_eq!(stopping.join().unwrap(), Ok(()));
@@ -420,7 +420,7 @@ fn held_replies_leave_before_the_node_ends() {
 
 /// Simulates a clock that went backwards while the node was down.
 #[test]
-fn new_writes_win_over_what_store_had_before() {
+fn new_writes_supersede_recovered_versions() {
     let control = Control::default();
     let before = Version { timestamp: Timestamp(u64::MAX >> 1), node: NodeId(0) };
     control.set_version_max(before);

@@ -25,7 +25,7 @@ const TICKS_MAX: u64 = 30;
 const STILL: Duration = Duration::from_millis(1_500);
 
 /// Returns the WAL metrics that change whenever a node does any work.
-fn figures(program: &Program) -> Vec<String> {
+fn wal_metrics(program: &Program) -> Vec<String> {
     let (_, metrics) = program.page("/metrics");
     let names = ["commits_total", "syncs_total", "written_bytes_total", "disk_bytes", "segments"];
     let is_wanted =
@@ -37,7 +37,7 @@ fn figures(program: &Program) -> Vec<String> {
 
 /// Waits until the WAL metrics of all nodes have been stable for a while.
 fn wait_until_still(programs: &[&Program]) {
-    let all = || programs.iter().flat_map(|program| figures(program)).collect::<Vec<_>>();
+    let all = || programs.iter().flat_map(|program| wal_metrics(program)).collect::<Vec<_>>();
     let (mut seen, mut since) = (all(), Instant::now());
     until("nothing is written any more", || {
         let found = all();
@@ -50,7 +50,7 @@ fn wait_until_still(programs: &[&Program]) {
 
 /// An idle node uses no CPU, regardless of its durability level and idle strategy.
 #[test]
-fn idle_node_uses_no_processor() {
+fn idle_node_uses_no_cpu() {
     let place = tempfile::tempdir().unwrap();
     let mut programs = Vec::new();
     for durability in ["commit", "interval:200ms", "none"] {

@@ -23,7 +23,7 @@ const OK: &[u8] = b"+OK\r\n";
 /// Minimum time for which pairs are counted.
 const LOADED: Duration = Duration::from_secs(3);
 
-fn figure(program: &Program, name: &str) -> u64 {
+fn metric(program: &Program, name: &str) -> u64 {
     let (_, metrics) = program.page("/metrics");
     let value = metrics.lines().find_map(|line| line.strip_prefix(&format!("{name} ")));
     value.and_then(|it| it.parse().ok()).unwrap_or_else(|| panic!("{name} is not in {metrics}"))
@@ -75,7 +75,7 @@ fn write(client: &mut Client, load: Load, is_over: &AtomicBool) -> u64 {
     let set = |number| encode(&["SET", &format!("key:{number}"), &value]);
     let request: Vec<u8> = (0..load.batch).flat_map(set).collect();
     let begun_at = Instant::now();
-    let (mut under_way, mut answered_at, mut pair_count) = (VecDeque::new(), None, 0);
+    let (mut in_flight, mut answered_at, mut pair_count) = (VecDeque::new(), None, 0);
     for round in 0.. {
         if pair_count == load.pairs() || is_over.load(Ordering::Relaxed) {
             break;
@@ -84,12 +84,12 @@ fn write(client: &mut Client, load: Load, is_over: &AtomicBool) -> u64 {
         assert!(waited < DEADLINE, "no pair after the first {pair_count}");
         let due_at = begun_at + load.pause * round;
         std::thread::sleep(due_at.saturating_duration_since(Instant::now()));
-        under_way.push_back(Instant::now());
+        in_flight.push_back(Instant::now());
         client.send_raw(&request);
-        if under_way.len() < load.window {
+        if in_flight.len() < load.window {
             continue;
         }
-        let sent_at = under_way.pop_front().expect("the window is full");
+        let sent_at = in_flight.pop_front().expect("the window is full");
         read(client, load.batch);
         let first = *answered_at.get_or_insert_with(Instant::now);
         if sent_at > first + load.interval * 2 {
@@ -98,7 +98,7 @@ fn write(client: &mut Client, load: Load, is_over: &AtomicBool) -> u64 {
         }
     }
     is_over.store(true, Ordering::Relaxed);
-    read(client, under_way.len() * load.batch);
+    read(client, in_flight.len() * load.batch);
     assert!(client.is_quiet());
     pair_count
 }
@@ -108,7 +108,7 @@ fn assert_syncs(load: Load) {
     let place = tempfile::tempdir().expect("a directory for files");
     let program = start(&place.path().join("data"), load.interval);
     let (syncs, records) = ("gridkv_log_syncs_total", "gridkv_log_records_total");
-    let before = (figure(&program, syncs), figure(&program, records));
+    let before = (metric(&program, syncs), metric(&program, records));
     let is_over = AtomicBool::new(false);
     let clients = [program.connect(), program.connect()];
     let pair_count = std::thread::scope(|scope| {
@@ -117,15 +117,15 @@ fn assert_syncs(load: Load) {
             clients.map(|mut client| scope.spawn(move || write(&mut client, load, is_over)));
         writers.map(|writer| writer.join().expect("it writes")).into_iter().max()
     });
-    let sync_count = figure(&program, syncs) - before.0;
-    let record_count = figure(&program, records) - before.1;
+    let sync_count = metric(&program, syncs) - before.0;
+    let record_count = metric(&program, records) - before.1;
     say(&format!("{record_count} writes, {sync_count} syncs"));
     assert_eq!(pair_count, Some(load.pairs()));
     assert!(sync_count >= load.pairs(), "{sync_count} syncs for {} pairs", load.pairs());
 }
 
 #[test]
-fn smooth_load_is_synced_at_least_once_interval() {
+fn light_load_is_synced_each_interval() {
     let (interval, pause) = (Duration::from_millis(200), Duration::from_millis(4));
     assert_syncs(Load { interval, batch: 1, pause, window: 1 });
 }

@@ -26,8 +26,8 @@ fn three_rounds(arguments: Vec<String>) -> Result<Summary, String> {
 
 #[test]
 fn acknowledged_writes_survive_kills() {
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let summary = three_rounds(arguments("file", processors.min(2)));
+    let cpu_count = std::thread::available_parallelism().map_or(1, usize::from);
+    let summary = three_rounds(arguments("file", cpu_count.min(2)));
     let summary = summary.unwrap_or_else(|failure| panic!("{failure}"));
     assert_eq!(summary.round_count, 3);
     assert!(summary.acknowledged_count > 0, "{summary:?}");
@@ -40,7 +40,7 @@ fn acknowledged_writes_survive_kills_on_lsm() {
 }
 
 #[test]
-fn store_that_keeps_nothing_is_found_out() {
+fn harness_detects_a_volatile_store() {
     let failure = three_rounds(vec!["--storage".to_owned(), "memory".to_owned()]).unwrap_err();
     let is_loss = failure.contains("holds nothing, but") && failure.contains("was acknowledged");
     assert!(is_loss, "{failure}");

@@ -44,7 +44,7 @@ fn damage(data: &Path, key: &str) {
 }
 
 #[test]
-fn check_tells_sound_directory_from_damaged_one() {
+fn check_distinguishes_intact_and_damaged_directories() {
     let place = tempfile::tempdir().unwrap();
     let data = place.path().join("data");
     fill(&data);

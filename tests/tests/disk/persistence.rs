@@ -7,7 +7,7 @@ use gridkv_tests::slow::Control;
 use gridkv_tests::until;
 
 /// Returns the value of a field in `INFO` output or on the metrics page.
-fn figure(report: &str, name: &str) -> f64 {
+fn metric(report: &str, name: &str) -> f64 {
     let mut lines = report.lines().filter_map(|line| line.split_once([':', ' ']));
     let found = lines.find(|(known, _)| *known == name);
     let (_, value) = found.unwrap_or_else(|| panic!("{name} is not in {report}"));
@@ -53,7 +53,7 @@ fn node_with_full_disk_is_ready_for_reads() {
 
 /// The WAL metrics appear in `INFO` and on the metrics page.
 #[test]
-fn log_figures_are_in_info_and_metrics() {
+fn wal_metrics_are_in_info_and_prometheus() {
     let data = tempfile::tempdir().unwrap();
     let on_disk = with(builder(SHAPES[2]), "data", data.path().to_str().unwrap());
     let on_disk = with(with(on_disk, "segment", "1MiB"), "admin", "127.0.0.1:0");
@@ -64,24 +64,24 @@ fn log_figures_are_in_info_and_metrics() {
     }
     let report = client.ask("INFO persistence");
     let report = text(&report);
-    assert_eq!(figure(&report, "aof_enabled"), 1.0);
-    assert_eq!(figure(&report, "rdb_changes_since_last_save"), 100.0);
-    assert_eq!(figure(&report, "gridkv_log_records"), 100.0);
+    assert_eq!(metric(&report, "aof_enabled"), 1.0);
+    assert_eq!(metric(&report, "rdb_changes_since_last_save"), 100.0);
+    assert_eq!(metric(&report, "gridkv_log_records"), 100.0);
     assert!(report.contains("aof_last_write_status:ok\r\n"), "{report}");
-    let syncs = figure(&report, "gridkv_log_syncs");
+    let syncs = metric(&report, "gridkv_log_syncs");
     assert!((5.0..=105.0).contains(&syncs), "{syncs}");
-    let disk = figure(&report, "gridkv_log_disk_bytes");
+    let disk = metric(&report, "gridkv_log_disk_bytes");
     assert!(disk >= f64::from(5 << 20), "{disk}");
 
     let (_, metrics) = page(node.engine.admin_address().unwrap(), "/metrics");
-    assert_eq!(figure(&metrics, "gridkv_log_records_total"), 100.0);
-    assert_eq!(figure(&metrics, "gridkv_log_failed_shards"), 0.0);
-    assert_eq!(figure(&metrics, "gridkv_log_full_shards"), 0.0);
-    assert_eq!(figure(&metrics, "gridkv_log_damages_total"), 0.0);
-    assert!(figure(&metrics, "gridkv_log_sync_seconds_max") > 0.0);
-    let amplification = figure(&metrics, "gridkv_log_space_amplification");
-    let live = figure(&metrics, "gridkv_log_live_bytes");
-    let disk = figure(&metrics, "gridkv_log_disk_bytes");
+    assert_eq!(metric(&metrics, "gridkv_log_records_total"), 100.0);
+    assert_eq!(metric(&metrics, "gridkv_log_failed_shards"), 0.0);
+    assert_eq!(metric(&metrics, "gridkv_log_full_shards"), 0.0);
+    assert_eq!(metric(&metrics, "gridkv_log_damages_total"), 0.0);
+    assert!(metric(&metrics, "gridkv_log_sync_seconds_max") > 0.0);
+    let amplification = metric(&metrics, "gridkv_log_space_amplification");
+    let live = metric(&metrics, "gridkv_log_live_bytes");
+    let disk = metric(&metrics, "gridkv_log_disk_bytes");
     assert!((amplification - disk / live).abs() < 0.01, "{metrics}");
     node.stop();
 }

@@ -13,7 +13,7 @@ const ALLOWED: &str = "expected 1MiB, 2MiB, 4MiB, 8MiB, 16MiB, 32MiB or 64MiB";
 
 /// The server rejects segment sizes that the format cannot represent.
 #[test]
-fn program_refuses_oversized_segments() {
+fn server_rejects_oversized_segments() {
     let place = tempfile::tempdir().unwrap();
     let data = place.path().join("data");
     let to = data.to_str().unwrap();
@@ -57,7 +57,7 @@ fn restore_refuses_oversized_segments() {
 }
 
 #[test]
-fn library_refuses_them_by_name_and_by_number() {
+fn library_rejects_invalid_segment_sizes() {
     for size in REFUSED {
         let refused = builder(SHAPES[0]).set("segment", size).unwrap_err();
         assert!(matches!(refused, ConfigError::Invalid { .. }), "{refused}");

@@ -41,7 +41,7 @@ fn counters(store: &Blocking, writer: usize) -> Vec<i64> {
 
 /// A snapshot taken during writes reflects a single point in time.
 #[test]
-fn snapshot_beside_writes_shows_one_moment() {
+fn snapshot_during_writes_is_point_in_time() {
     for (shape, restored_shards) in [(SHAPES[0], 3), (SHAPES[2], 1), (SHAPES[2], 5)] {
         let place = tempfile::tempdir().unwrap();
         let node = Node::open(on_disk(shape, &place.path().join("data")));
@@ -137,7 +137,7 @@ fn info(client: &mut gridkv_tests::client::Client, name: &str) -> String {
 }
 
 #[test]
-fn bgsave_save_lastsave_and_info_tell_of_snapshots() {
+fn bgsave_save_lastsave_and_info_report_snapshots() {
     let place = tempfile::tempdir().unwrap();
     let data = place.path().join("data");
     let node = Node::open(on_disk(SHAPES[2], &data));
@@ -186,7 +186,7 @@ fn bgsave_save_lastsave_and_info_tell_of_snapshots() {
 }
 
 #[test]
-fn store_in_memory_refuses_snapshots_and_says_why() {
+fn memory_store_rejects_snapshots_with_a_reason() {
     let node = Node::on_one_core();
     let mut client = node.connect();
     for command in ["BGSAVE", "SAVE", "GRIDKV SNAPSHOT"] {
@@ -247,7 +247,7 @@ fn assert_restored(snapshot: &Path, data: &Path, acknowledged: &[u64]) {
 /// Snapshots taken while segments are being freed and deleted all succeed and contain every
 /// acknowledged write.
 #[test]
-fn snapshots_beside_file_removal_keep_acknowledged_writes() {
+fn snapshots_during_segment_removal_keep_acknowledged_writes() {
     const SNAPSHOTS: u64 = 20;
     let place = tempfile::tempdir().unwrap();
     let node = Node::open(on_disk(SHAPES[2], &place.path().join("data")));
@@ -285,7 +285,7 @@ fn snapshots_beside_file_removal_keep_acknowledged_writes() {
 }
 
 #[test]
-fn scheduled_snapshots_are_taken_and_their_oldest_go() {
+fn scheduled_snapshots_are_taken_and_pruned() {
     let place = tempfile::tempdir().unwrap();
     let data = place.path().join("data");
     let scheduled =

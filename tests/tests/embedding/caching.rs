@@ -40,7 +40,7 @@ fn one_caller_loads_while_others_wait() {
 }
 
 #[test]
-fn listener_hears_of_each_evicted_key() {
+fn listener_is_notified_of_each_eviction() {
     let (sender, removals) = channel();
     let listener = move |key: &[u8], cause| {
         sender.send(key.to_vec()).unwrap();
@@ -61,7 +61,7 @@ fn listener_hears_of_each_evicted_key() {
 
 /// The index of the `file` backend stores no keys, and no record is in memory after a restart.
 #[test]
-fn listener_hears_of_expiries_also_after_restarts() {
+fn listener_is_notified_of_expiry_after_restart() {
     for storage in ["memory", "file", "lsm"] {
         let (directory, (sender, removals)) = (tempfile::tempdir().unwrap(), channel());
         let open = || {

@@ -26,7 +26,7 @@ impl Mirror {
 /// The follower receives every change exactly once, in per-key order, for any mix of writers and
 /// any number of cores.
 #[test]
-fn follower_has_what_the_store_has() {
+fn follower_mirrors_the_store() {
     for shape in SHAPES {
         let node = Node::open(builder(shape).change_log(64 << 20));
         let store = node.engine.handle();
@@ -155,7 +155,7 @@ fn running_tasks_writes_reach_followers() {
 }
 
 #[test]
-fn engine_that_keeps_no_changes_says_so() {
+fn changes_fails_without_a_change_log() {
     let engine = Engine::builder().storage("memory").cores(1).open().unwrap();
     assert_eq!(engine.handle().changes().map(|_| ()), Err(Error::ChangeLogOff));
     engine.shutdown().unwrap();

@@ -35,7 +35,7 @@ fn panic_drops_staged_writes_and_spares_the_store() {
 }
 
 #[test]
-fn future_polled_in_a_closure_fails_at_once() {
+fn future_polled_in_a_closure_fails_immediately() {
     let node = Node::on_one_core();
     let (store, inner) = (node.engine.handle().blocking(), node.engine.handle());
     store.set("key", "value").unwrap();

@@ -191,7 +191,7 @@ fn panic_on(node: &Node, key: &str) {
 }
 
 #[test]
-fn panic_ends_its_core_and_other_serves_on() {
+fn panic_stops_only_its_own_core() {
     let node = Node::open(with(fragile(builder(SHAPES[1])), "admin", "127.0.0.1:0"));
     if node.engine.core_count() < 2 {
         return;
@@ -373,7 +373,7 @@ fn slow_core_delays_only_its_callers() {
     clients.iter_mut().for_each(|client| client.send(&["PING"]));
     let mut served = Vec::new();
     until("two are answered", || {
-        served.extend(clients.extract_if(.., |client| !client.hears_nothing()));
+        served.extend(clients.extract_if(.., |client| !client.has_no_input()));
         served.len() == 2
     });
     let (mut greedy, mut other) = (served.remove(0), served.remove(0));
@@ -398,23 +398,23 @@ fn slow_core_delays_only_its_callers() {
 /// A thread that becomes a core still belongs to the application, and is not pinned. If it were,
 /// any threads that it spawned would inherit the pinning.
 #[test]
-fn cores_are_pinned_unless_told_otherwise() {
-    let processors =
+fn cores_are_pinned_as_configured() {
+    let cpu_count =
         || rustix::thread::sched_getaffinity(None).expect("a thread may ask for its own").count();
-    let all = processors();
+    let all = cpu_count();
     for (is_pinned, expected) in [(true, 1), (false, all)] {
         let node = Node::open(builder(SHAPES[1]).pinned(is_pinned));
-        let found = node.engine.handle().blocking().run_on("key", move |_| processors());
+        let found = node.engine.handle().blocking().run_on("key", move |_| cpu_count());
         assert_eq!(found, Ok(expected));
         node.stop();
     }
     let core = builder(SHAPES[1]).open_local().unwrap();
-    assert_eq!(processors(), all);
+    assert_eq!(cpu_count(), all);
     assert_eq!(core.shutdown(), Ok(()));
 }
 
 #[test]
-fn library_has_the_defaults_of_a_guest() {
+fn library_has_conservative_defaults() {
     let builder = || gridkv::Engine::builder().storage("memory");
     let engine = builder().open().unwrap();
     assert_eq!(

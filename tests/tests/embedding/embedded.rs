@@ -130,7 +130,7 @@ fn any_executor_and_plain_threads_use_one_engine() {
 
 /// This holds regardless of concurrent writes and of how often the hash table grows.
 #[test]
-fn walk_finds_each_key_that_stays_once() {
+fn scan_returns_each_stable_key_once() {
     let engine = open();
     let store = engine.handle();
     let blocking = store.blocking();
@@ -159,7 +159,7 @@ fn walk_finds_each_key_that_stays_once() {
 }
 
 #[test]
-fn engine_says_how_it_is() {
+fn engine_reports_its_health() {
     let engine = fragile(memory()).cores(1).open().unwrap();
     let store = engine.handle();
     assert_eq!(store.blocking().wait_ready(), Ok(()));
@@ -182,7 +182,7 @@ fn engine_says_how_it_is() {
 }
 
 #[test]
-fn far_more_calls_than_mailbox_holds_all_complete() {
+fn calls_beyond_mailbox_capacity_all_complete() {
     let engine = memory().cores(1).open().unwrap();
     let store = engine.handle();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).build().unwrap();
@@ -204,7 +204,7 @@ fn far_more_calls_than_mailbox_holds_all_complete() {
 }
 
 #[test]
-fn call_that_is_given_up_harms_nobody() {
+fn cancelled_call_is_harmless() {
     let engine = open();
     let store = engine.handle();
     for number in 0..2_000 {
@@ -220,7 +220,7 @@ fn call_that_is_given_up_harms_nobody() {
 
 /// A call returns within its timeout. A read that timed out is reported as not applied.
 #[test]
-fn call_keeps_its_timeout() {
+fn call_respects_its_timeout() {
     let engine = memory().cores(1).open().expect("an engine opens");
     let store = engine.handle().blocking();
     let hurried = store.with_timeout(Duration::from_millis(20));
@@ -264,7 +264,7 @@ fn calls_after_shutdown_fail_clearly() {
 
 /// All calls that are in flight during shutdown return.
 #[test]
-fn no_call_is_left_waiting_when_engine_ends() {
+fn shutdown_leaves_no_call_waiting() {
     for _ in 0..20 {
         let engine = memory().cores(1).open().unwrap();
         let callers: Vec<_> = (0..6)

@@ -11,7 +11,7 @@ fn fill(store: &Handle, keyspace: &Keyspace, count: usize) {
 }
 
 #[test]
-fn dropped_keyspace_is_empty_at_once() {
+fn dropped_keyspace_is_empty_immediately() {
     let engine = Engine::builder().cores(2).storage("memory").open().unwrap();
     let (handle, store) = (engine.handle(), engine.handle().blocking());
     let [old, kept] = ["old", "kept"].map(|name| handle.keyspace(name).unwrap());
@@ -36,7 +36,7 @@ fn dropped_keyspace_is_empty_at_once() {
 }
 
 #[test]
-fn sweep_goes_on_after_a_restart() {
+fn sweep_resumes_after_a_restart() {
     let place = tempfile::tempdir().unwrap();
     let open = || Engine::builder().data(place.path().join("data")).open().unwrap();
     let engine = open();

@@ -11,7 +11,7 @@ use gridkv_tests::node::{SHAPES, builder, with};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// Returns `true` if the core asks to be polled within `limit`.
-fn is_called(core: &LocalCore, limit: Duration) -> bool {
+fn wants_poll(core: &LocalCore, limit: Duration) -> bool {
     let limit = Timespec::try_from(limit).expect("a short time");
     let alarm = core.as_fd();
     poll(&mut [PollFd::new(&alarm, PollFlags::IN)], Some(&limit)).expect("it can be polled") > 0
@@ -47,7 +47,7 @@ fn local_core_shares_keys_with_other_threads() {
             });
             while local.with(&key, |shard| length(shard, &key)) != Ok(Ok(Some(5))) {
                 let must_go_on = core.poll().unwrap().is_zero();
-                assert!(must_go_on || is_called(&core, Duration::from_secs(20)), "it is not told");
+                assert!(must_go_on || wants_poll(&core, Duration::from_secs(20)), "it is not told");
             }
             other.join().unwrap();
         });
@@ -107,7 +107,7 @@ fn local_core_runs_the_services_tasks() {
     let count = || local.with("runs", |shard| shard.increment(b"runs", 0)).unwrap().unwrap();
     while count() < 10 {
         let rest = core.poll().unwrap();
-        is_called(&core, rest);
+        wants_poll(&core, rest);
     }
     drop(local);
     assert_eq!(core.shutdown(), Ok(()));

@@ -48,7 +48,7 @@ fn full_key_refuses_ids_but_takes_sequences() {
 }
 
 #[test]
-fn followers_see_values_without_answers() {
+fn followers_see_values_without_stored_replies() {
     let engine = with(builder(SHAPES[0]), "change_log", "1MiB").open().unwrap();
     let (store, mut changes) =
         (engine.handle().blocking(), engine.handle().blocking().changes().unwrap());
@@ -60,7 +60,7 @@ fn followers_see_values_without_answers() {
 }
 
 #[test]
-fn id_gives_no_rights_and_publishes_once() {
+fn id_grants_no_permissions_and_publishes_once() {
     let node = Node::on_two_cores();
     let (mut client, mut listener) = (node.connect(), node.connect());
     listener.ask("SUBSCRIBE c");

@@ -34,7 +34,7 @@ fn directory_gets_a_shard_for_each_core() {
 /// Without an ordered index, a prefix scan reads the keys from disk. Regression test: it used to do
 /// so forever.
 #[test]
-fn prefix_walk_ends_after_a_restart() {
+fn prefix_scan_completes_after_a_restart() {
     let place = tempfile::tempdir().unwrap();
     let open = || Engine::builder().cache(1 << 20).data(place.path()).open().unwrap();
     let engine = open();

@@ -11,7 +11,7 @@ use gridkv_tests::node::{Node, SHAPES, builder};
 use gridkv_tests::until;
 
 /// Runs `work` while the only core is blocked.
-fn beside_held_core(store: &Handle, work: impl FnOnce()) {
+fn with_blocked_core(store: &Handle, work: impl FnOnce()) {
     let ((held, is_held), (release, released)) = (channel(), channel::<()>());
     std::thread::scope(|scope| {
         scope.spawn(|| store.blocking().run_on("", move |_| (held.send(()), released.recv())));
@@ -21,7 +21,7 @@ fn beside_held_core(store: &Handle, work: impl FnOnce()) {
     });
 }
 
-fn at_once<T>(call: impl Future<Output = Result<T, Error>>) -> Option<T> {
+fn poll_now<T>(call: impl Future<Output = Result<T, Error>>) -> Option<T> {
     block_on(poll_once(call)).map(|result| result.expect("the engine is open"))
 }
 
@@ -34,17 +34,17 @@ fn reads_need_no_core() {
         blocking.set("key", "value").unwrap();
         assert_eq!(blocking.get_many(["absent"]), Ok(vec![None]));
         let record = blocking.run_on("", |shard| shard.get_versioned(b"key")).unwrap().unwrap();
-        beside_held_core(&store, || {
+        with_blocked_core(&store, || {
             assert_eq!(
-                at_once(store.get_many(["key", "absent"])),
+                poll_now(store.get_many(["key", "absent"])),
                 Some(vec![Some(b"value".to_vec()), None]),
                 "{storage}"
             );
-            assert_eq!(at_once(store.get_versioned("key")), Some(record));
-            assert_eq!(at_once(store.get_ref("key")).unwrap().as_deref(), Some(&b"value"[..]));
-            assert_eq!(at_once(store.exists("absent")), Some(false));
-            assert_eq!(at_once(store.time_to_live("key")), Some(Some(None)));
-            assert_eq!(at_once(store.get("never read")), None);
+            assert_eq!(poll_now(store.get_versioned("key")), Some(record));
+            assert_eq!(poll_now(store.get_ref("key")).unwrap().as_deref(), Some(&b"value"[..]));
+            assert_eq!(poll_now(store.exists("absent")), Some(false));
+            assert_eq!(poll_now(store.time_to_live("key")), Some(Some(None)));
+            assert_eq!(poll_now(store.get("never read")), None);
         });
         assert_eq!(
             store.batch().delete("key").get("key").run_blocking()[1],
@@ -56,13 +56,13 @@ fn reads_need_no_core() {
 }
 
 #[test]
-fn reader_judges_the_expiry_itself() {
+fn reader_checks_the_expiry_itself() {
     let node = Node::on_one_core();
     let store = node.engine.handle();
     let options = SetOptions::default().with_expiry(Expiry::After(Duration::from_millis(100)));
     store.blocking().set_with("key", "value", options).unwrap();
-    beside_held_core(&store, || {
-        until("it has expired", || at_once(store.exists("key")) != Some(true));
+    with_blocked_core(&store, || {
+        until("it has expired", || poll_now(store.exists("key")) != Some(true));
     });
     node.stop();
 }
@@ -70,7 +70,7 @@ fn reader_judges_the_expiry_itself() {
 /// The permissions table has a request for every command. `KEYS` lists the keys that those requests
 /// use.
 #[test]
-fn every_command_withdraws_what_it_changes() {
+fn every_command_invalidates_the_keys_it_changes() {
     const KEYS: [&str; 5] = ["k", "k1", "k2", "k3", "x"];
     let table = include_str!("../../tables/rights.txt").lines().filter(|it| it.contains("@write"));
     let requests = table.filter_map(|line| Some(line.get(5..)?.split_once(" | ")?.0));
@@ -180,12 +180,12 @@ fn check_registers(node: Node, evicts: bool) {
 }
 
 #[test]
-fn reads_are_linearizable_beside_writes_and_flushes() {
+fn reads_are_linearizable_during_writes_and_flushes() {
     check_registers(Node::open(builder(SHAPES[1]).shared_reads(16 << 10)), false);
 }
 
 #[test]
-fn reads_are_linearizable_beside_eviction() {
+fn reads_are_linearizable_during_eviction() {
     let builder = builder(SHAPES[1]).shared_reads(16 << 10).max_memory(600_000, Eviction::Random);
     check_registers(Node::open(builder), true);
 }

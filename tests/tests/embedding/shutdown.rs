@@ -23,7 +23,7 @@ fn core_of_client(node: &Node) -> u16 {
 }
 
 /// Blocks a core with a closure until the returned sender sends or is dropped.
-fn hold_up(node: &Node, key: String) -> std::sync::mpsc::Sender<()> {
+fn block_core(node: &Node, key: String) -> std::sync::mpsc::Sender<()> {
     let store = node.engine.handle().blocking();
     let (blocked, is_blocked) = channel();
     let (release, released) = channel::<()>();
@@ -48,7 +48,7 @@ fn shutdown_names_a_hung_core_and_ends() {
     let store = node.engine.handle();
     let (hung, well) = (node.keys_of(0, 1).remove(0), node.keys_of(1, 1).remove(0));
     futures_lite::future::block_on(store.set(&well, "value")).unwrap();
-    let release = hold_up(&node, hung.clone());
+    let release = block_core(&node, hung.clone());
     // Fill the core's mailbox, so that even the stop request cannot be delivered.
     let mut calls: Vec<_> = (0..2_000).map(|_| Box::pin(store.get(&hung))).collect();
     for call in &mut calls {
@@ -61,14 +61,14 @@ fn shutdown_names_a_hung_core_and_ends() {
     drop(release);
     // The abandoned core still stops once it is unblocked, and no caller waits forever.
     for call in calls {
-        let told = futures_lite::future::block_on(call);
-        assert!(matches!(told, Ok(None) | Err(Error::Closed | Error::Interrupted)), "{told:?}");
+        let result = futures_lite::future::block_on(call);
+        assert!(matches!(result, Ok(None) | Err(Error::Closed | Error::Interrupted)), "{result:?}");
     }
 }
 
 /// A cross-core `RENAME` takes three steps. Shutdown starts after the first one.
 #[test]
-fn shutdown_cuts_no_command_in_two() {
+fn shutdown_completes_multi_step_commands() {
     let node = Node::open(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
     if node.engine.core_count() < 2 {
         return;
@@ -82,7 +82,7 @@ fn shutdown_cuts_no_command_in_two() {
 
     // The other core is blocked until it is released.
     let store = node.engine.handle();
-    let release = hold_up(&node, to.clone());
+    let release = block_core(&node, to.clone());
     client.send_raw(&[encode(&["PING"]), encode(&["RENAME", &from, &to])].concat());
     assert_eq!(client.reply(), Value::Simple(b"PONG".to_vec()));
 
@@ -94,7 +94,7 @@ fn shutdown_cuts_no_command_in_two() {
 }
 
 #[test]
-fn shutdown_lets_a_stepped_transaction_end() {
+fn shutdown_completes_a_multi_step_transaction() {
     let node = Node::open(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
     if node.engine.core_count() < 2 {
         return;
@@ -105,7 +105,7 @@ fn shutdown_lets_a_stepped_transaction_end() {
     for line in ["MULTI", &format!("INCR {near}"), "DBSIZE", &format!("INCR {near}")] {
         client.ask(line);
     }
-    let (store, release) = (node.engine.handle().blocking(), hold_up(&node, far));
+    let (store, release) = (node.engine.handle().blocking(), block_core(&node, far));
     client.send(&["EXEC"]);
     until("the first step has run", || store.get(&near).unwrap().is_some());
     let stopping = std::thread::spawn(move || node.engine.shutdown());

@@ -63,7 +63,7 @@ fn malformed_request_gets_an_error_and_close() {
 
 /// A web page can make a browser send arbitrary text to any address.
 #[test]
-fn http_request_ends_before_its_body() {
+fn http_request_is_closed_before_its_body() {
     let node = Node::on_one_core();
     for head in ["POST / HTTP/1.1", "post / HTTP/1.1", "GET / HTTP/1.1\r\nhost: node"] {
         let said = refusal(node.connect(), format!("{head}\r\n\r\nSET key value\r\n").as_bytes());
@@ -148,7 +148,7 @@ fn oversized_argument_is_refused_by_its_header() {
 }
 
 #[test]
-fn stranger_may_say_little_before_the_password() {
+fn unauthenticated_client_has_tight_request_limits() {
     let node = Node::open(with(builder(SHAPES[1]), "password", "secret"));
     let mut client = node.connect();
     assert_eq!(client.ask_error("GET k"), "NOAUTH Authentication required.");
@@ -206,7 +206,7 @@ fn memory_follows_arrived_not_announced_bytes() {
 }
 
 #[test]
-fn many_half_written_requests_hold_up_nobody() {
+fn many_partial_requests_block_no_client() {
     // Each connection also uses a descriptor in this process, so the count depends on its limit.
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let count = usize::try_from(limit.unwrap_or(u64::MAX) / 3).unwrap_or(usize::MAX).min(2_000);
@@ -236,7 +236,7 @@ fn many_half_written_requests_hold_up_nobody() {
 }
 
 #[test]
-fn unfinished_requests_of_all_clients_together_are_bounded() {
+fn total_size_of_partial_requests_is_bounded() {
     let node = Node::open(with(builder(SHAPES[0]), "input_limit", "4MiB"));
     let piece = vec![b'x'; 1 << 20];
     let (sender, refusals) = mpsc::channel();

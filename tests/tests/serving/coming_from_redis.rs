@@ -35,7 +35,7 @@ fn skipped_keys(ended: &Ended) -> String {
 
 /// A Redis file is imported, and everything that is skipped is reported.
 #[test]
-fn import_names_what_it_leaves_out() {
+fn import_reports_skipped_keys() {
     let node = Node::on_two_cores();
     let address = node.address.to_string();
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/serving/data/redis-7.0.rdb");
@@ -201,7 +201,7 @@ fn damaged_file_imports_nothing() {
 /// Redis appends the latest commands after an RDB preamble. A flush among them must not affect the
 /// node's existing keys.
 #[test]
-fn commands_behind_a_dump_are_imported() {
+fn commands_after_rdb_preamble_are_imported() {
     let node = Node::on_two_cores();
     let mut client = node.connect();
     assert_eq!(client.ask("SET own value"), ok());

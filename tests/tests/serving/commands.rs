@@ -47,7 +47,7 @@ fn replies(client: &mut Client, step: &Step) -> Vec<String> {
 
 /// Reruns a scenario if its differences may be due to elapsed time, since a second boundary can
 /// fall between any two requests.
-fn in_no_time(mut differences: impl FnMut() -> Vec<String>) -> Vec<String> {
+fn retry_on_timing(mut differences: impl FnMut() -> Vec<String>) -> Vec<String> {
     let is_of_time = |it: &String| it.contains("TTL") || it.contains("IDLETIME");
     let timeless = (0..3).map(|_| differences()).find(|found| !found.iter().any(is_of_time));
     timeless.unwrap_or_else(differences)
@@ -78,13 +78,13 @@ fn differences(file: &str, scenario: &Scenario, address: SocketAddr) -> Vec<Stri
 }
 
 #[test]
-fn every_command_answers_as_the_tables_say() {
+fn every_command_matches_the_tables() {
     let mut found = Vec::new();
     for shape in SHAPES {
         let node = start(shape);
         for (file, table) in TABLES {
             for scenario in parse(table) {
-                let here = in_no_time(|| differences(file, &scenario, node.address));
+                let here = retry_on_timing(|| differences(file, &scenario, node.address));
                 found.extend(here.into_iter().map(|it| format!("{shape:?} {it}")));
             }
         }
@@ -99,7 +99,7 @@ const IN_MEMORY_ONLY: [&str; 2] = ["OBJECT FREQ s", "CONFIG GET appendonly"];
 /// On disk, replies wait for durability and some commands execute twice. With one shard, one of the
 /// two cores owns no shard.
 #[test]
-fn every_command_answers_the_same_on_disk() {
+fn every_command_matches_the_tables_on_disk() {
     let mut found = Vec::new();
     for shape in [Shape { cores: 2, shards: 1 }, SHAPES[2]] {
         let place = tempfile::tempdir().unwrap();
@@ -107,7 +107,7 @@ fn every_command_answers_the_same_on_disk() {
         let node = Node::open(with(on_disk, "debug_commands", "true"));
         for (file, table) in TABLES {
             for scenario in parse(table) {
-                let here = in_no_time(|| differences(file, &scenario, node.address));
+                let here = retry_on_timing(|| differences(file, &scenario, node.address));
                 found.extend(here.into_iter().map(|it| format!("{shape:?} {it}")));
             }
         }
@@ -136,13 +136,13 @@ fn disagreements(file: &str, scenario: &Scenario, addresses: [SocketAddr; 2]) ->
 }
 
 #[test]
-fn redis_itself_answers_the_same() {
+fn redis_gives_the_same_replies() {
     let Some(redis) = Redis::start() else { return };
     let node = start(SHAPES[1]);
     let mut found = Vec::new();
     for (file, table) in TABLES {
         for scenario in parse(table) {
-            found.extend(in_no_time(|| {
+            found.extend(retry_on_timing(|| {
                 disagreements(file, &scenario, [node.address, redis.address])
             }));
         }

@@ -69,7 +69,7 @@ fn many_keys_are_answered_at_lowest_bounds() {
 }
 
 /// Returns how many replies another client receives while `work` runs.
-fn served_beside(node: &Node, work: impl FnOnce()) -> usize {
+fn served_during(node: &Node, work: impl FnOnce()) -> usize {
     let (is_over, count) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -90,7 +90,7 @@ fn served_beside(node: &Node, work: impl FnOnce()) -> usize {
 /// Transactions and commands on large amounts of data run in several steps of a few megabytes each,
 /// and no client sees a partial result.
 #[test]
-fn others_are_served_during_long_blocks() {
+fn others_are_served_during_long_transactions() {
     despite_stalls(|| {
         for shape in SHAPES {
             let node = Node::start(shape);
@@ -106,12 +106,12 @@ fn others_are_served_during_long_blocks() {
                 (0..SOURCE_COUNT).map(|at| keys[at % keys.len()].as_str()).collect();
             let combine = [&["BITOP", "OR", "to"][..], &sources].concat();
             let len = Value::Integer(4 << 20);
-            let served = served_beside(&node, || assert_eq!(client.call(&combine), len));
+            let served = served_during(&node, || assert_eq!(client.call(&combine), len));
             assert!(served >= 8, "{shape:?}: {served} served beside BITOP");
             let counts: Vec<[&str; 2]> = sources.iter().map(|key| ["STRLEN", key]).collect();
             let mut block: Vec<&[&str]> = counts.iter().map(|words| &words[..]).collect();
             block.extend([&["SET", "a", "1"][..], &combine, &["INCR", "a"]]);
-            let served = served_beside(&node, || {
+            let served = served_during(&node, || {
                 let replies = client.exec(&block).expect("nothing is watched");
                 assert_eq!(replies[..SOURCE_COUNT], vec![len.clone(); SOURCE_COUNT]);
                 assert_eq!(replies[SOURCE_COUNT..], [ok(), len.clone(), Value::Integer(2)]);
@@ -123,7 +123,7 @@ fn others_are_served_during_long_blocks() {
 }
 
 #[test]
-fn atomic_commands_have_a_bound_on_words() {
+fn atomic_commands_have_an_argument_limit() {
     let node = Node::start(SHAPES[0]);
     let mut client = node.connect();
     let mut ask = |first: &[&str], count| client.call(&[first, &vec!["k"; count]].concat());

@@ -1,25 +1,25 @@
 //! Server tests: a node as its clients see it, with valid and invalid requests.
 
 mod bad_input;
+mod client_side_caching;
 mod coming_from_redis;
 mod commands;
 mod fuzz;
 mod largest;
 mod memory;
 mod messages;
-mod near_caches;
 mod observing;
+mod permissions;
 mod pipelines;
+mod pre_auth;
 mod program;
 mod redis_clients;
 mod restarts;
-mod rights;
 mod scripts;
 mod secrets;
 mod slots;
 mod slow_clients;
 mod sockets;
-mod strangers;
 mod subscriptions;
 mod tls;
 mod transactions;

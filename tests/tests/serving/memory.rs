@@ -15,7 +15,7 @@ fn fill(client: &mut Client, thousands: usize, value: &str) {
 }
 
 #[test]
-fn full_cache_takes_large_values_and_blocks() {
+fn full_cache_accepts_large_values_and_transactions() {
     for shape in SHAPES {
         let bounded = with(with(builder(shape), "storage", "memory"), "max_memory", "4MiB");
         let node = Node::open(with(bounded, "eviction", "allkeys-lru"));
@@ -33,7 +33,7 @@ fn full_cache_takes_large_values_and_blocks() {
 }
 
 #[test]
-fn idle_node_gives_flushed_memory_back() {
+fn idle_node_releases_flushed_memory() {
     let program = Program::start(&["--storage", "memory"]);
     let mut client = program.connect();
     fill(&mut client, 150, &"v".repeat(1_000));
@@ -52,7 +52,7 @@ fn cache_still_evicts_after_a_reload() {
 
 /// The value occupies more than half of the store.
 #[test]
-fn block_evicts_none_of_its_keys() {
+fn transaction_evicts_none_of_its_keys() {
     let program = Program::start(&["--cores", "1", "--max-memory", "2MiB", "--eviction", "lru"]);
     let mut client = program.connect();
     fill(&mut client, 14, &"v".repeat(150));

@@ -33,7 +33,7 @@ fn messages_reach_all_cores_in_order() {
 }
 
 #[test]
-fn channels_patterns_and_shard_channels_are_apart() {
+fn channels_patterns_and_shard_channels_are_separate() {
     let node = Node::on_two_cores();
     let (mut subscriber, mut client) = (node.connect(), node.connect());
     assert_eq!(subscriber.say("SUBSCRIBE news"), "subscribe news 1");

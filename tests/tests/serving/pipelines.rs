@@ -59,7 +59,7 @@ fn random_pipelines_behave_like_one_store() {
 }
 
 #[test]
-fn request_may_be_cut_anywhere() {
+fn request_may_be_split_anywhere() {
     let node = Node::on_two_cores();
     let keys = node.key_of_each_shard();
     let requests: Vec<Vec<u8>> = vec![
@@ -174,7 +174,7 @@ fn replies_turned_off_stay_off_across_cores() {
 }
 
 #[test]
-fn third_protocol_may_begin_in_middle_of_pipeline() {
+fn resp3_may_be_enabled_mid_pipeline() {
     let node = Node::on_two_cores();
     let keys = node.key_of_each_shard();
     let mut client = node.connect();
@@ -190,7 +190,7 @@ fn third_protocol_may_begin_in_middle_of_pipeline() {
 }
 
 #[test]
-fn whole_walk_returns_each_key_once_whatever_step() {
+fn scan_returns_each_key_once_for_any_count() {
     for shape in SHAPES {
         let node = Node::start(shape);
         let mut client = node.connect();

@@ -27,7 +27,7 @@ fn config_file(text: &str) -> tempfile::NamedTempFile {
 }
 
 #[test]
-fn node_is_asked_without_redis_cli() {
+fn cli_subcommand_sends_commands() {
     let program = Program::start(&[]);
     let to = program.address.to_string();
     let ask = |words: &[&str]| run(command(&[&["cli", "--to", &to][..], words].concat()));
@@ -42,7 +42,7 @@ fn node_is_asked_without_redis_cli() {
 }
 
 #[test]
-fn flags_win_over_variables_and_these_over_file() {
+fn flags_override_variables_which_override_the_file() {
     let file = config_file("max_clients = 1\nslowlog_len = 1\nclient_timeout = \"1s\"\n");
     let mut config = command(&["config", "--config", file.path().to_str().unwrap()]);
     config.args(["--max-clients", "3"]);
@@ -95,7 +95,7 @@ fn bad_argument_lists_the_allowed_ones() {
 }
 
 #[test]
-fn port_that_is_taken_is_named_with_remedy() {
+fn port_in_use_is_reported_with_remedy() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let said = refusal(&run(command(&["--listen", &address, "--admin", "off"])));
@@ -116,7 +116,7 @@ fn sleeper(program: &Program, seconds: &str) -> Client {
 }
 
 #[test]
-fn sigterm_gives_clients_the_replies_they_are_owed() {
+fn sigterm_flushes_pending_replies() {
     let mut program = Program::start(&["--debug-commands", "true"]);
     let mut client = program.connect();
     let value = "v".repeat(1_000);
@@ -148,7 +148,7 @@ fn sigterm_gives_clients_the_replies_they_are_owed() {
 }
 
 #[test]
-fn second_signal_ends_the_program_at_once() {
+fn second_signal_stops_the_server_immediately() {
     let mut program = Program::start(&["--debug-commands", "true"]);
     // This client prolongs the drain to its limit of five seconds.
     let _waiting = sleeper(&program, "3600");
@@ -159,7 +159,7 @@ fn second_signal_ends_the_program_at_once() {
 }
 
 #[test]
-fn shutdown_and_interrupt_end_the_program_in_order() {
+fn shutdown_and_sigint_stop_the_server_cleanly() {
     let mut program = Program::start(&[]);
     let mut client = program.connect();
     client.send(&["SHUTDOWN", "NOSAVE"]);
@@ -172,7 +172,7 @@ fn shutdown_and_interrupt_end_the_program_in_order() {
 }
 
 #[test]
-fn core_that_panics_ends_program_with_failure() {
+fn core_panic_exits_with_failure() {
     let mut program = Program::start(&["--debug-commands", "true"]);
     let mut client = program.connect();
     client.send(&["DEBUG", "PANIC"]);
@@ -186,7 +186,7 @@ fn core_that_panics_ends_program_with_failure() {
 }
 
 #[test]
-fn admin_port_tells_health_readiness_and_figures() {
+fn admin_port_serves_health_readiness_and_metrics() {
     let mut program = Program::start(&[]);
     let mut client = program.connect();
     assert_eq!(client.ask("SET key value"), ok());
@@ -386,7 +386,7 @@ fn rewritten_settings_survive_a_restart() {
 }
 
 #[test]
-fn sighup_has_the_configuration_read_again() {
+fn sighup_reloads_the_configuration() {
     let place = tempfile::tempdir().unwrap();
     let file = place.path().join("gridkv.toml");
     std::fs::write(&file, "slowlog_len = 7\nmax_memory = \"1GiB\"\n").unwrap();
@@ -444,7 +444,7 @@ fn supervisor_is_notified_of_the_state() {
 }
 
 #[test]
-fn options_of_redis_name_their_counterparts() {
+fn redis_options_suggest_their_equivalents() {
     assert!(refusal(&run(command(&["--port", "7000"]))).ends_with("use --listen HOST:PORT"));
     let file = config_file("# port 1\nrequirepass secret\nmaxmemory 1gb\n");
     let said = refusal(&run(command(&["--config", file.path().to_str().unwrap()])));
@@ -465,7 +465,7 @@ fn subcommands_find_a_node_by_one_address() {
 }
 
 #[test]
-fn manual_has_each_page_that_it_names() {
+fn manual_includes_every_referenced_page() {
     let place = tempfile::tempdir().unwrap();
     assert!(run(command(&["man", place.path().to_str().unwrap()])).status.success());
     let first = std::fs::read_to_string(place.path().join("gridkv.1")).unwrap().replace('\\', "");
@@ -498,7 +498,7 @@ fn errorstats_count_replies_by_code() {
 
 /// An alert that divides by a missing field never fires.
 #[test]
-fn figures_of_memory_are_there_for_alerts() {
+fn info_has_memory_fields_for_alerts() {
     let program = Program::start(&[]);
     let mut client = program.connect();
     let info = text(&client.ask("INFO memory"));
@@ -514,7 +514,7 @@ fn figures_of_memory_are_there_for_alerts() {
 /// Cluster clients query the keys of commands flagged `movablekeys`, and reject such commands if
 /// the flag is missing.
 #[test]
-fn commands_with_counted_keys_say_so() {
+fn commands_with_key_counts_report_movablekeys() {
     let program = Program::start(&[]);
     let mut client = program.connect();
     for (name, is_movable) in [("eval", true), ("msetex", true), ("mset", false)] {
@@ -525,7 +525,7 @@ fn commands_with_counted_keys_say_so() {
 }
 
 #[test]
-fn config_check_reads_the_file_of_users() {
+fn config_check_validates_the_acl_file() {
     let place = tempfile::tempdir().unwrap();
     let file = place.path().join("users.acl");
     let check = || run(command(&["config", "--check", "--acl-file", file.to_str().unwrap()]));

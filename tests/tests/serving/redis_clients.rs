@@ -51,7 +51,7 @@ fn pipelines_of_rust_client_are_answered_in_order() {
 }
 
 #[test]
-fn rust_client_authenticates_and_speaks_the_third_protocol() {
+fn rust_client_authenticates_and_uses_resp3() {
     let node = Node::open(with(builder(SHAPES[1]), "password", "secret"));
     let address = format!("redis://:secret@{}/?protocol=resp3", node.address);
     let mut client = redis::Client::open(address).unwrap().get_connection().unwrap();

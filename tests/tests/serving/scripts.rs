@@ -15,7 +15,7 @@ fn script_time_has_microseconds() {
 }
 
 #[test]
-fn script_can_check_its_rights() {
+fn script_can_check_its_permissions() {
     let node = Node::on_one_core();
     let mut client = node.connect();
     assert_eq!(client.ask("ACL SETUSER app on nopass +eval +set ~a*"), ok());

@@ -8,7 +8,7 @@ use gridkv_tests::until;
 const SECRET: &str = "s3cr3t-of-a-client";
 
 /// Sends the secret in every way that a client can: as a password, as a value, and by mistake.
-fn give(client: &mut Client) {
+fn send_secret(client: &mut Client) {
     let script = format!("return '{SECRET}'");
     let padding = "x".repeat(2_000);
     for request in [
@@ -51,7 +51,7 @@ fn secrets_are_in_no_log_or_page() {
     let settings = "CONFIG SET slowlog-log-slower-than 0 commandlog-request-larger-than 1 \
                     commandlog-reply-larger-than 1";
     assert_eq!(client.ask(settings), ok());
-    give(&mut client);
+    send_secret(&mut client);
     let mut shown = Vec::new();
     for request in [
         "SLOWLOG GET -1",

@@ -55,7 +55,7 @@ fn assert_slots(client: &mut Client, slots: &Slots) {
 }
 
 #[test]
-fn key_has_slot_that_redis_cluster_gives_it() {
+fn key_slots_match_redis_cluster() {
     let node = Node::on_one_core();
     let mut client = node.connect();
     for (key, slot) in [("foo", 12_182), ("somekey", 11_058), ("foo{hash_tag}", 2_515), ("", 0)] {
@@ -164,7 +164,7 @@ fn invalid_slot_gets_the_error_of_redis() {
 }
 
 #[test]
-fn node_of_a_cluster_counts_its_own_copies() {
+fn cluster_node_counts_only_local_keys() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 2 --request-timeout 15s"));
     let mut writer = cluster.members[0].connect_at("all");
     for number in 0..50 {

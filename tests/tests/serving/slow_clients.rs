@@ -79,7 +79,7 @@ fn single_reply_beyond_output_limit_ends_connection() {
 }
 
 #[test]
-fn slow_reader_gets_everything_in_the_end() {
+fn slow_reader_eventually_receives_all_replies() {
     despite_stalls(|| {
         let node = Node::open(with(builder(SHAPES[1]), "output_timeout", "1s"));
         let mut client = node.connect();
@@ -110,7 +110,7 @@ fn slow_reader_gets_everything_in_the_end() {
 
 /// A client that stops reading is disconnected after the output timeout.
 #[test]
-fn output_timeout_cuts_off_a_stalled_client() {
+fn output_timeout_disconnects_a_stalled_client() {
     let node = Node::open(with(builder(SHAPES[1]), "output_timeout", "300ms"));
     let mut client = node.connect();
     let value = "v".repeat(16 << 20);
@@ -128,7 +128,7 @@ fn output_timeout_cuts_off_a_stalled_client() {
 
 /// The client timeout disconnects idle clients, but not busy ones.
 #[test]
-fn client_timeout_cuts_off_only_silent_clients() {
+fn client_timeout_disconnects_only_idle_clients() {
     despite_stalls(|| {
         let node = Node::open(with(builder(SHAPES[1]), "client_timeout", "1s"));
         let mut silent: Vec<Client> = (0..4).map(|_| node.connect()).collect();
@@ -148,7 +148,7 @@ fn client_timeout_cuts_off_only_silent_clients() {
 }
 
 #[test]
-fn one_client_too_many_is_told_so() {
+fn client_beyond_max_clients_gets_an_error() {
     let node = Node::open(with(builder(SHAPES[1]), "max_clients", "5"));
     let mut clients: Vec<Client> = (0..5).map(|_| node.connect()).collect();
     clients.iter_mut().for_each(|client| assert_eq!(client.ask("PING"), pong()));
@@ -173,7 +173,7 @@ fn one_client_too_many_is_told_so() {
 }
 
 #[test]
-fn client_that_waits_holds_up_nobody() {
+fn blocked_client_delays_no_other() {
     let node = Node::open(with(builder(SHAPES[0]), "debug_commands", "true"));
     let sleepers = |seconds: &str| -> Vec<Client> {
         let sleeper = |_| {

@@ -19,12 +19,12 @@ fn words(value: &Value) -> Vec<String> {
     words.iter().map(word).collect()
 }
 
-fn heard(client: &mut Client) -> Vec<String> {
+fn next_message(client: &mut Client) -> Vec<String> {
     words(&client.reply())
 }
 
 #[test]
-fn subscribers_hear_changes_on_all_cores() {
+fn subscribers_receive_changes_from_all_cores() {
     for shape in SHAPES {
         let node = node(shape);
         let (mut of_keys, mut of_events) = (node.connect(), node.connect());
@@ -40,11 +40,11 @@ fn subscribers_hear_changes_on_all_cores() {
             client.ask(&format!("SET app:{number} v"));
             let channel = format!("__keyspace@0__:app:{number}");
             let expected = ["pmessage", "__keyspace@0__:app:*", &channel, "set"];
-            assert_eq!(heard(&mut of_keys), expected);
+            assert_eq!(next_message(&mut of_keys), expected);
             client.ask(&format!("DEL app:{number}"));
             let expected = ["message", "__keyevent@0__:del", &format!("app:{number}")];
-            assert_eq!(heard(&mut of_events), expected);
-            assert_eq!(heard(&mut of_keys).last().map(String::as_str), Some("del"));
+            assert_eq!(next_message(&mut of_events), expected);
+            assert_eq!(next_message(&mut of_keys).last().map(String::as_str), Some("del"));
         }
         // With RESP3, a subscribed connection can also send ordinary commands.
         assert_eq!(of_events.ask("GET other:1"), bulk("v"));
@@ -96,7 +96,7 @@ fn subscribing_without_a_source_is_refused() {
 }
 
 #[test]
-fn user_hears_of_keys_that_it_may_read() {
+fn subscriber_sees_only_readable_keys() {
     let node = node(SHAPES[1]);
     let (mut client, mut app) = (node.connect(), node.connect());
     assert_eq!(client.ask("ACL SETUSER app on >word ~app:* &* +@all"), ok());
@@ -106,8 +106,8 @@ fn user_hears_of_keys_that_it_may_read() {
     client.ask("SET {app:1}secret v");
     client.ask("DEL {app:1}secret");
     client.ask("SET app:1 v");
-    assert_eq!(heard(&mut app), ["pmessage", "*", "__keyspace@0__:app:1", "set"]);
-    assert_eq!(heard(&mut app), ["pmessage", "*", "__keyevent@0__:set", "app:1"]);
+    assert_eq!(next_message(&mut app), ["pmessage", "*", "__keyspace@0__:app:1", "set"]);
+    assert_eq!(next_message(&mut app), ["pmessage", "*", "__keyevent@0__:set", "app:1"]);
     node.stop();
 }
 
@@ -140,7 +140,7 @@ fn lagging_subscriber_is_cut_off() {
 
 /// Matching expensive patterns would stall the core, and with it all subscribers.
 #[test]
-fn hard_patterns_end_only_their_subscription() {
+fn expensive_patterns_end_only_their_subscription() {
     let node = Node::open(builder(SHAPES[0]).change_log(8 << 20));
     let (mut client, mut app, mut greedy) = (node.connect(), node.connect(), node.connect());
     assert_eq!(client.ask("ACL SETUSER tenant on nopass ~* &* +@all -@dangerous"), ok());
@@ -153,7 +153,7 @@ fn hard_patterns_end_only_their_subscription() {
     for _ in 0..100 {
         assert_eq!(client.call(&["SET", &key, "v"]), ok());
         assert_eq!(client.ask("SET app:1 v"), ok());
-        assert_eq!(heard(&mut app).last().map(String::as_str), Some("set"));
+        assert_eq!(next_message(&mut app).last().map(String::as_str), Some("set"));
     }
     let (said, end) = greedy.rest();
     assert!(String::from_utf8_lossy(&said).contains("-ERR matching messages against"));

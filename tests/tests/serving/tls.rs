@@ -21,12 +21,12 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 type Stream = StreamOwned<ClientConnection, TcpStream>;
 
 /// A certificate authority, with a directory for the certificates that it issues.
-struct Office {
+struct Authority {
     place: tempfile::TempDir,
     issuer: CertifiedIssuer<'static, KeyPair>,
 }
 
-impl Office {
+impl Authority {
     fn open() -> Self {
         let mut params = CertificateParams::new(Vec::new()).expect("no names are valid");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -107,12 +107,12 @@ fn ask(stream: &mut Stream, words: &[&str], reply: &str) {
 
 #[test]
 fn tls_replies_of_any_length_keep_order() {
-    let office = Office::open();
-    office.sign("node");
-    let node = office.node(1, "off");
+    let authority = Authority::open();
+    authority.sign("node");
+    let node = authority.node(1, "off");
     let keys = node.key_of_each_shard();
     // Each client is assigned to the least busy core, so every core serves some of them.
-    let mut clients: Vec<Stream> = (0..6).map(|_| office.client(&node, None)).collect();
+    let mut clients: Vec<Stream> = (0..6).map(|_| authority.client(&node, None)).collect();
     // Complete the handshakes now, before they time out.
     clients.iter_mut().for_each(|client| ask(client, &["PING"], "+PONG\r\n"));
     for (number, client) in clients.iter_mut().enumerate() {
@@ -140,9 +140,9 @@ fn tls_replies_of_any_length_keep_order() {
 
 #[test]
 fn plain_client_is_refused_on_tls_port() {
-    let office = Office::open();
-    office.sign("node");
-    let node = office.node(0, "off");
+    let authority = Authority::open();
+    authority.sign("node");
+    let node = authority.node(0, "off");
     let address = node.engine.tls_address().expect("it listens");
     let mut plain = Client::connect(address);
     plain.send(&["SET", "k", "v"]);
@@ -155,24 +155,24 @@ fn plain_client_is_refused_on_tls_port() {
     let _ = flood.write_all(&hello);
     let mut rest = Vec::new();
     let _ = flood.read_to_end(&mut rest);
-    ask(&mut office.client(&node, None), &["EXISTS", "k"], ":0\r\n");
+    ask(&mut authority.client(&node, None), &["EXISTS", "k"], ":0\r\n");
     node.stop();
 }
 
 #[test]
-fn clients_show_certificates_where_they_must() {
-    let (office, stranger) = (Office::open(), Office::open());
-    office.sign("node");
-    office.sign("app");
-    stranger.sign("app");
-    let node = office.node(0, "required");
-    ask(&mut office.client(&node, Some("app")), &["PING"], "+PONG\r\n");
+fn required_client_certificate_is_verified() {
+    let (authority, untrusted) = (Authority::open(), Authority::open());
+    authority.sign("node");
+    authority.sign("app");
+    untrusted.sign("app");
+    let node = authority.node(0, "required");
+    ask(&mut authority.client(&node, Some("app")), &["PING"], "+PONG\r\n");
     for name in ["app.pem", "app.key"] {
-        std::fs::copy(stranger.file(name), office.file(&format!("forged.{}", &name[4..])))
+        std::fs::copy(untrusted.file(name), authority.file(&format!("forged.{}", &name[4..])))
             .expect("it is copied");
     }
     for own in [None, Some("forged")] {
-        let mut client = office.client(&node, own);
+        let mut client = authority.client(&node, own);
         let sent = client.write_all(&encode(&["PING"]));
         assert!(sent.is_err() || client.read(&mut [0]).is_err(), "{own:?} is served");
     }
@@ -180,16 +180,16 @@ fn clients_show_certificates_where_they_must() {
 }
 
 #[test]
-fn new_certificate_is_shown_to_new_clients() {
-    let office = Office::open();
-    office.sign("node");
-    let node = office.node(0, "off");
-    let mut old = office.client(&node, None);
+fn renewed_certificate_is_presented_to_new_clients() {
+    let authority = Authority::open();
+    authority.sign("node");
+    let node = authority.node(0, "off");
+    let mut old = authority.client(&node, None);
     ask(&mut old, &["PING"], "+PONG\r\n");
-    office.sign("node");
-    let newest = CertificateDer::from_pem_file(office.file("node.pem")).expect("a certificate");
+    authority.sign("node");
+    let newest = CertificateDer::from_pem_file(authority.file("node.pem")).expect("a certificate");
     until("the new certificate is shown", || {
-        let mut client = office.client(&node, None);
+        let mut client = authority.client(&node, None);
         ask(&mut client, &["PING"], "+PONG\r\n");
         client.conn.peer_certificates().is_some_and(|shown| shown[0] == newest)
     });
@@ -198,22 +198,22 @@ fn new_certificate_is_shown_to_new_clients() {
 }
 
 #[test]
-fn whom_a_certificate_names_needs_no_password() {
-    let office = Office::open();
-    ["node", "app", "other"].iter().for_each(|name| office.sign(name));
+fn client_certificate_authenticates_its_user() {
+    let authority = Authority::open();
+    ["node", "app", "other"].iter().for_each(|name| authority.sign(name));
     for (kind, user) in [("cn", "app"), ("uri", "spiffe://example.org/app")] {
-        let file = office.file("users.acl");
+        let file = authority.file("users.acl");
         let users = format!("user default off\nuser {user} on >word ~* +@all\n");
         std::fs::write(&file, users).expect("it is written");
         let options = [("tls_user", kind), ("acl_file", file.to_str().expect("a text"))];
-        let node = office.node_with(1, "optional", &options);
+        let node = authority.node_with(1, "optional", &options);
         let name = format!("${}\r\n{user}\r\n", user.len());
-        let mut app = office.client(&node, Some("app"));
+        let mut app = authority.client(&node, Some("app"));
         ask(&mut app, &["ACL", "WHOAMI"], &name);
         ask(&mut app, &["RESET"], "+RESET\r\n");
         ask(&mut app, &["ACL", "WHOAMI"], &name);
-        for stranger in [None, Some("other")] {
-            let mut client = office.client(&node, stranger);
+        for untrusted in [None, Some("other")] {
+            let mut client = authority.client(&node, untrusted);
             ask(&mut client, &["GET", "k"], "-NOAUTH Authentication required.\r\n");
         }
         node.stop();
@@ -221,10 +221,10 @@ fn whom_a_certificate_names_needs_no_password() {
 }
 
 #[test]
-fn end_of_certificate_is_told_before_it_comes() {
-    let office = Office::open();
-    office.sign("node");
-    let node = office.node(0, "off");
+fn info_reports_certificate_expiry() {
+    let authority = Authority::open();
+    authority.sign("node");
+    let node = authority.node(0, "off");
     let told = text(&node.connect().ask("INFO server"));
     // 2096-02-29, in seconds since 1970.
     assert!(told.contains("tls_certificate_ends_at:3981312000\r\n"), "{told}");
@@ -234,9 +234,9 @@ fn end_of_certificate_is_told_before_it_comes() {
 /// With `admin_tls`, the admin port is served over TLS only.
 #[test]
 fn admin_port_serves_over_tls() {
-    let office = Office::open();
-    office.sign("node");
-    let file = |name: &str| office.file(name).display().to_string();
+    let authority = Authority::open();
+    authority.sign("node");
+    let file = |name: &str| authority.file(name).display().to_string();
     let (certificate, key) = (file("node.pem"), file("node.key"));
     let options = ["--admin-tls", "true", "--tls-cert", &certificate, "--tls-key", &key];
     let program = Program::start(&options);
@@ -247,8 +247,9 @@ fn admin_port_serves_over_tls() {
     };
     let told = status(format!("https://{}", program.admin), "ca.pem");
     assert!(told.status.success(), "{told:?}");
-    let stranger = Office::open();
-    std::fs::copy(stranger.file("ca.pem"), office.file("untrusted.pem")).expect("it is written");
+    let untrusted = Authority::open();
+    std::fs::copy(untrusted.file("ca.pem"), authority.file("untrusted.pem"))
+        .expect("it is written");
     let refused = status(format!("https://{}", program.admin), "untrusted.pem");
     assert!(!refused.status.success() && refused.err.contains("certificate"), "{refused:?}");
     let plain = status(program.admin.to_string(), "ca.pem");

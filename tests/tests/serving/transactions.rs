@@ -91,7 +91,7 @@ fn transaction_waiting_for_disk_is_isolated() {
 
 /// The typical use of `WATCH`: read, compute, and write unless another client wrote first.
 #[test]
-fn increments_by_watching_add_up() {
+fn increments_with_watch_are_not_lost() {
     for shape in SHAPES {
         let node = Node::start(shape);
         let keys = node.key_of_each_shard();
@@ -148,7 +148,7 @@ fn key_renamed_across_cores_exists_once() {
 
 /// The queued requests of a client are bounded, and dropped when it disconnects.
 #[test]
-fn blocks_that_are_never_run_cost_bounded_amount() {
+fn unexecuted_transactions_use_bounded_memory() {
     let node = Node::open(with(gridkv_tests::node::builder(SHAPES[0]), "input_limit", "8MiB"));
     let mut client = node.connect();
     assert_eq!(client.ask("MULTI"), ok());
@@ -225,7 +225,7 @@ fn endless_script_is_aborted_without_effect() {
 
 /// A short request can name a large value many times.
 #[test]
-fn script_reads_no_more_than_fits() {
+fn script_reads_are_limited_in_size() {
     let node = Node::on_one_core();
     let mut client = node.connect();
     assert_eq!(client.call(&["SET", "key", &"v".repeat(4 << 20)]), ok());
@@ -241,7 +241,7 @@ fn script_reads_no_more_than_fits() {
 
 /// The queued requests of one tenant leave capacity for the others.
 #[test]
-fn queued_blocks_of_tenants_have_shares() {
+fn queued_transactions_are_limited_per_tenant() {
     let node = Node::open(with(gridkv_tests::node::builder(SHAPES[0]), "input_limit", "8MiB"));
     let mut admin = node.connect();
     for tenant in ["a", "b"] {
@@ -326,7 +326,7 @@ fn flush_never_splits_a_transaction() {
 /// The read is too large to be isolated and is executed again, while the parser is in the middle of
 /// the next request.
 #[test]
-fn declined_read_leaves_later_input_whole() {
+fn declined_read_leaves_later_input_intact() {
     let node = Node::on_two_cores();
     let (mut client, keys, value) = (node.connect(), node.key_of_each_shard(), "v".repeat(5 << 20));
     let (first, last) = (&keys[0], &keys[keys.len() - 1]);

@@ -18,7 +18,7 @@ fn longest(node: &Node, cause: &str) -> f64 {
 
 /// A long iteration is reported with its cause, and reading the metric does not reset it.
 #[test]
-fn long_turn_is_shown_with_its_cause() {
+fn long_iteration_is_reported_with_its_cause() {
     despite_stalls(|| {
         for shape in SHAPES {
             let node = Node::open(with(builder(shape), "admin", "127.0.0.1:0"));
@@ -44,7 +44,7 @@ fn long_turn_is_shown_with_its_cause() {
 }
 
 #[test]
-fn steps_of_commands_that_take_several_are_timed() {
+fn multi_step_commands_are_timed() {
     let node = Node::open(with(builder(SHAPES[0]), "admin", "127.0.0.1:0"));
     assert_eq!(node.connect().ask("KEYS *"), Value::Array(Vec::new()));
     assert!(longest(&node, "tasks") > 0.0);
@@ -52,7 +52,7 @@ fn steps_of_commands_that_take_several_are_timed() {
 }
 
 #[test]
-fn time_that_requests_wait_is_shown_with_reason() {
+fn request_wait_time_is_reported_by_reason() {
     let data = tempfile::tempdir().unwrap();
     let builder = with(builder(SHAPES[1]), "storage", "file");
     let builder = with(builder, "data", &data.path().display().to_string());

@@ -56,7 +56,7 @@ pub(crate) fn own_address() -> Option<std::net::IpAddr> {
 }
 
 #[test]
-fn stranger_is_told_nothing_by_node_without_password() {
+fn protected_mode_refuses_remote_clients() {
     let Some(ip) = own_address() else {
         return gridkv_tests::process::say("no address but loopback: protected mode is not tried");
     };
@@ -186,7 +186,7 @@ fn reload_and_start_give_same_users() {
 }
 
 #[test]
-fn setuser_refuses_what_load_would_misread() {
+fn setuser_refuses_rules_that_cannot_be_reloaded() {
     let place = tempfile::tempdir().unwrap();
     let file = place.path().join("users.acl");
     std::fs::write(&file, "").unwrap();

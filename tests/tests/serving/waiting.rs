@@ -193,7 +193,7 @@ fn paused_clients_are_served_afterwards() {
         assert_eq!(operator.ask("CLIENT PAUSE 0 ALL"), ok());
         reader.send(&["GET", "k"]);
         assert_eq!(operator.ask("CLIENT ID"), operator.ask("CLIENT ID"), "it can be ended");
-        assert!(writer.hears_nothing() && reader.hears_nothing());
+        assert!(writer.has_no_input() && reader.has_no_input());
         assert_eq!(operator.ask("CLIENT UNPAUSE"), ok());
         assert_eq!((writer.reply(), writer.reply()), (ok(), bulk("w")));
         assert!([bulk("v"), bulk("w")].contains(&reader.reply()), "either may be first");

@@ -63,7 +63,7 @@ fn whole_pipeline_may_be_written_first_in_cluster() {
 /// Clients that never read use up the limit for unread replies. Another client still gets all
 /// replies to its pipeline, after some of those clients have been disconnected.
 #[test]
-fn clients_that_never_read_hold_up_no_other() {
+fn non_reading_clients_delay_no_other() {
     despite_stalls(|| {
         let node = Node::open(with(builder(SHAPES[1]), "waiting_limit", "8MiB"));
         let mut other = node.connect();

@@ -67,7 +67,7 @@ fn modules(package: &str) -> BTreeMap<Module, Vec<String>> {
     sources().into_iter().filter_map(module).collect()
 }
 
-fn largest_circle(modules: &BTreeMap<Module, Vec<String>>) -> Vec<&Module> {
+fn largest_cycle(modules: &BTreeMap<Module, Vec<String>>) -> Vec<&Module> {
     let owner = |path: Module| {
         (0..=path.len()).rev().find_map(|len| Some(modules.get_key_value(&path[..len])?.0))
     };
@@ -81,28 +81,28 @@ fn largest_circle(modules: &BTreeMap<Module, Vec<String>>) -> Vec<&Module> {
         let further = needs[between].clone();
         needs.values_mut().filter(|its| its.contains(between)).for_each(|its| its.extend(&further));
     }
-    let circle =
+    let cycle =
         |module| needs[module].iter().copied().filter(|it| needs[it].contains(module)).collect();
-    modules.keys().map(circle).max_by_key(Vec::len).unwrap_or_default()
+    modules.keys().map(cycle).max_by_key(Vec::len).unwrap_or_default()
 }
 
 #[test]
-fn circles_of_modules_stay_small() {
+fn module_cycles_stay_small() {
     for (package, bound) in BOUNDS {
         let modules = modules(package);
-        let circle: Vec<String> = largest_circle(&modules).iter().map(|it| it.join("::")).collect();
+        let cycle: Vec<String> = largest_cycle(&modules).iter().map(|it| it.join("::")).collect();
         let line_count: usize = modules.values().map(Vec::len).sum();
         println!(
             "{package}: {line_count} lines, {} of {} modules in a cycle",
-            circle.len(),
+            cycle.len(),
             modules.len()
         );
-        assert!(circle.len() <= bound, "{package}: {circle:?}");
+        assert!(cycle.len() <= bound, "{package}: {cycle:?}");
     }
 }
 
 #[test]
-fn circle_is_found_through_nested_imports() {
+fn cycle_is_found_through_nested_imports() {
     let code = [
         ("a", "use crate::{b::{B}, d};"),
         ("b", "super::c::run();"),
@@ -110,5 +110,5 @@ fn circle_is_found_through_nested_imports() {
         ("d", ""),
     ];
     let modules = code.map(|(name, line)| (vec![name.to_owned()], vec![line.to_owned()])).into();
-    assert_eq!(largest_circle(&modules), [&["a"], &["b"], &["c"]]);
+    assert_eq!(largest_cycle(&modules), [&["a"], &["b"], &["c"]]);
 }

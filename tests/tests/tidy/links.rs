@@ -106,7 +106,7 @@ fn texts() -> BTreeMap<String, String> {
 }
 
 /// Returns whether a target, given relative to the repository root, exists and has the anchor.
-fn is_there(target: &str) -> bool {
+fn target_exists(target: &str) -> bool {
     let (path, anchor) = target.split_once('#').map_or((target, None), |(it, at)| (it, Some(at)));
     let path = root().join(path);
     let has = |anchor| {
@@ -117,13 +117,13 @@ fn is_there(target: &str) -> bool {
 }
 
 #[test]
-fn every_link_leads_somewhere() {
+fn every_link_resolves() {
     let (mut dead, mut count) = (Vec::new(), 0);
     for (name, text) in texts() {
         let links = links_of(&text);
         for target in links.inline.iter().chain(links.defined.values()) {
             count += 1;
-            if is_relative(target) && !resolve(&name, target).is_some_and(|it| is_there(&it)) {
+            if is_relative(target) && !resolve(&name, target).is_some_and(|it| target_exists(&it)) {
                 dead.push(format!("{name}: {target}"));
             }
         }
@@ -153,7 +153,7 @@ fn file_of(page: &str) -> Option<String> {
 }
 
 #[test]
-fn pages_of_chapters_lead_where_their_files_do() {
+fn rustdoc_chapter_links_match_markdown_links() {
     let guide = std::fs::read_to_string(root().join(GUIDE)).expect("a text");
     let pages = links_of(&guide).defined;
     let (mut wrong, mut used) = (Vec::new(), BTreeSet::new());

@@ -12,10 +12,10 @@ use fjall::{
 };
 use gridkv_bench::workload::Generator;
 
-use super::{Act, Durability, See, Session, Store, StoreOptions};
+use super::{Durability, OnValue, Op, Session, Store, StoreOptions};
 
 /// Keys per batch in the load phase.
-const LOADING_STRIDE: u64 = 1_000;
+const LOAD_BATCH_SIZE: u64 = 1_000;
 
 /// Opens the database in the options' directory.
 pub(crate) fn open(options: &StoreOptions) -> Result<Box<dyn Store>, String> {
@@ -62,11 +62,11 @@ impl Store for Shared {
 }
 
 impl Session for Shared {
-    fn run(&mut self, acts: &[Act<'_>], see: See<'_>) -> Result<Vec<bool>, String> {
-        let done = match acts {
-            [act] if act.is_write() => self.write_one(act, see).map(|it| vec![it]),
-            _ if acts.iter().any(Act::is_write) => self.write_all(acts, see),
-            _ => acts.iter().map(|act| self.read(act, see)).collect(),
+    fn run(&mut self, ops: &[Op<'_>], on_value: OnValue<'_>) -> Result<Vec<bool>, String> {
+        let done = match ops {
+            [op] if op.is_write() => self.write_one(op, on_value).map(|it| vec![it]),
+            _ if ops.iter().any(Op::is_write) => self.write_all(ops, on_value),
+            _ => ops.iter().map(|op| self.read(op, on_value)).collect(),
         };
         done.map_err(|it| it.to_string())
     }
@@ -76,7 +76,7 @@ impl Shared {
     fn fill(&self, requests: &mut Generator, count: u64) -> Result<(), Error> {
         let mut left = count;
         while left > 0 {
-            let stride = left.min(LOADING_STRIDE);
+            let stride = left.min(LOAD_BATCH_SIZE);
             left -= stride;
             let mut batch = self.database.batch();
             for _ in 0..stride {
@@ -88,12 +88,14 @@ impl Shared {
         self.persist.map_or(Ok(()), |mode| self.database.persist(mode))
     }
 
-    fn write_one(&self, act: &Act<'_>, see: See<'_>) -> Result<bool, Error> {
-        let is_found = self.look_before(act, see)?;
-        match *act {
-            Act::Set(key, value) | Act::Change(key, value) => self.items.insert(key, value)?,
-            Act::Delete(key) => self.items.remove(key)?,
-            Act::Get(_) | Act::Exists(_) | Act::Scan(..) => {
+    fn write_one(&self, op: &Op<'_>, on_value: OnValue<'_>) -> Result<bool, Error> {
+        let is_found = self.read_before_write(op, on_value)?;
+        match *op {
+            Op::Set(key, value) | Op::ReadModifyWrite(key, value) => {
+                self.items.insert(key, value)?
+            }
+            Op::Delete(key) => self.items.remove(key)?,
+            Op::Get(_) | Op::Exists(_) | Op::Scan(..) => {
                 unreachable!("expected a write operation")
             }
         }
@@ -101,57 +103,62 @@ impl Shared {
         Ok(is_found)
     }
 
-    /// Runs `acts` as one batch. Reads do not see the writes of the same batch.
-    fn write_all(&self, acts: &[Act<'_>], see: See<'_>) -> Result<Vec<bool>, Error> {
+    /// Runs `ops` as one batch. Reads do not see the writes of the same batch.
+    fn write_all(&self, ops: &[Op<'_>], on_value: OnValue<'_>) -> Result<Vec<bool>, Error> {
         let mut batch = self.database.batch().durability(self.persist);
-        let found = acts.iter().map(|act| self.add(&mut batch, act, see)).collect();
+        let found = ops.iter().map(|op| self.add(&mut batch, op, on_value)).collect();
         batch.commit()?;
         found
     }
 
-    fn add(&self, batch: &mut OwnedWriteBatch, act: &Act<'_>, see: See<'_>) -> Result<bool, Error> {
-        match *act {
-            Act::Set(key, value) | Act::Change(key, value) => {
-                let is_found = self.look_before(act, see)?;
+    fn add(
+        &self,
+        batch: &mut OwnedWriteBatch,
+        op: &Op<'_>,
+        on_value: OnValue<'_>,
+    ) -> Result<bool, Error> {
+        match *op {
+            Op::Set(key, value) | Op::ReadModifyWrite(key, value) => {
+                let is_found = self.read_before_write(op, on_value)?;
                 batch.insert(&self.items, key, value);
                 Ok(is_found)
             }
-            Act::Delete(key) => {
-                let is_found = self.look_before(act, see)?;
+            Op::Delete(key) => {
+                let is_found = self.read_before_write(op, on_value)?;
                 batch.remove(&self.items, key);
                 Ok(is_found)
             }
-            Act::Get(_) | Act::Exists(_) | Act::Scan(..) => self.read(act, see),
+            Op::Get(_) | Op::Exists(_) | Op::Scan(..) => self.read(op, on_value),
         }
     }
 
     /// Reads the key before a write whose result depends on the old value. A delete needs this
     /// because fjall's `remove` does not report whether the key existed.
-    fn look_before(&self, act: &Act<'_>, see: See<'_>) -> Result<bool, Error> {
-        match *act {
-            Act::Change(key, _) => self.read(&Act::Get(key), see),
-            Act::Delete(key) => self.read(&Act::Exists(key), see),
-            Act::Set(..) | Act::Get(_) | Act::Exists(_) | Act::Scan(..) => Ok(true),
+    fn read_before_write(&self, op: &Op<'_>, on_value: OnValue<'_>) -> Result<bool, Error> {
+        match *op {
+            Op::ReadModifyWrite(key, _) => self.read(&Op::Get(key), on_value),
+            Op::Delete(key) => self.read(&Op::Exists(key), on_value),
+            Op::Set(..) | Op::Get(_) | Op::Exists(_) | Op::Scan(..) => Ok(true),
         }
     }
 
-    fn read(&self, act: &Act<'_>, see: See<'_>) -> Result<bool, Error> {
-        match *act {
-            Act::Get(key) => {
+    fn read(&self, op: &Op<'_>, on_value: OnValue<'_>) -> Result<bool, Error> {
+        match *op {
+            Op::Get(key) => {
                 let value = self.items.get(key)?;
-                value.iter().for_each(|it| see(it));
+                value.iter().for_each(|it| on_value(it));
                 Ok(value.is_some())
             }
-            Act::Exists(key) => self.items.contains_key(key),
-            Act::Scan(from, count) => {
+            Op::Exists(key) => self.items.contains_key(key),
+            Op::Scan(from, count) => {
                 let mut is_found = false;
                 for row in self.items.range(from..).take(count) {
-                    see(&row.value()?);
+                    on_value(&row.value()?);
                     is_found = true;
                 }
                 Ok(is_found)
             }
-            Act::Set(..) | Act::Change(..) | Act::Delete(_) => {
+            Op::Set(..) | Op::ReadModifyWrite(..) | Op::Delete(_) => {
                 unreachable!("expected a read operation")
             }
         }

@@ -1,6 +1,6 @@
 //! Adapters for other embedded stores, behind traits that expose only the workload's operations.
 //!
-//! A [`Session`] runs a group of [`Act`]s per call. If the store has transactions or batches, the
+//! A [`Session`] runs a group of [`Op`]s per call. If the store has transactions or batches, the
 //! writes of a group are committed together.
 
 mod fjall_store;
@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 use clap::ValueEnum;
 use gridkv_bench::options::{CallStyle, MeasureOptions};
-use gridkv_bench::record::Answer;
+use gridkv_bench::record::RequestOutcome;
 use gridkv_bench::target::callers::{Calls, OwnedRequest, call};
 use gridkv_bench::target::{Failure, Measurement, Preparation, Target};
 use gridkv_bench::workload::{Generator, Operation, Workload};
@@ -40,27 +40,27 @@ pub(crate) struct StoreOptions {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Act<'a> {
+pub(crate) enum Op<'a> {
     Get(&'a [u8]),
     Exists(&'a [u8]),
     Set(&'a [u8], &'a [u8]),
     /// Reads a key, then writes it.
-    Change(&'a [u8], &'a [u8]),
+    ReadModifyWrite(&'a [u8], &'a [u8]),
     Delete(&'a [u8]),
     /// Reads the given number of keys, starting at the first key that is not less than the given
     /// one.
     Scan(&'a [u8], usize),
 }
 
-impl Act<'_> {
+impl Op<'_> {
     fn is_write(&self) -> bool {
-        matches!(self, Self::Set(..) | Self::Change(..) | Self::Delete(_))
+        matches!(self, Self::Set(..) | Self::ReadModifyWrite(..) | Self::Delete(_))
     }
 }
 
 /// A callback for each value read. The value is borrowed, so it is copied only if the store copies
 /// it.
-pub(crate) type See<'a> = &'a mut dyn FnMut(&[u8]);
+pub(crate) type OnValue<'a> = &'a mut dyn FnMut(&[u8]);
 
 /// An open store. It is closed when it and all its sessions are dropped.
 pub(crate) trait Store {
@@ -77,13 +77,13 @@ pub(crate) trait Store {
 
 /// A per-thread handle to a store.
 pub(crate) trait Session: Send {
-    /// Runs `acts`, committing the writes as one group. Returns, for each operation, whether the
+    /// Runs `ops`, committing the writes as one group. Returns, for each operation, whether the
     /// key existed (always `true` for a plain write).
     ///
     /// # Errors
     ///
     /// Returns the store's error message.
-    fn run(&mut self, acts: &[Act<'_>], see: See<'_>) -> Result<Vec<bool>, String>;
+    fn run(&mut self, ops: &[Op<'_>], on_value: OnValue<'_>) -> Result<Vec<bool>, String>;
 }
 
 pub(crate) type OpenFn = fn(&StoreOptions) -> Result<Box<dyn Store>, String>;
@@ -115,13 +115,14 @@ impl StoreTarget {
     }
 
     fn check(&self) -> Result<(), Failure> {
-        let unfit = |why: String| Err(Failure::Unfit { target: self.name.to_owned(), why });
+        let unsupported =
+            |why: String| Err(Failure::Unsupported { target: self.name.to_owned(), why });
         if self.workload.time_to_live.is_some() {
-            return unfit("it does not support expiry: omit --ttl".to_owned());
+            return unsupported("it does not support expiry: omit --ttl".to_owned());
         }
-        let refused = self.workload.mix.parts().iter().find(|it| !is_offered(it.0));
+        let refused = self.workload.mix.parts().iter().find(|it| !is_supported(it.0));
         refused.map_or(Ok(()), |it| {
-            unfit(format!("it does not support {}", self.workload.name_of(it.0)))
+            unsupported(format!("it does not support {}", self.workload.name_of(it.0)))
         })
     }
 }
@@ -160,7 +161,7 @@ impl Target for StoreTarget {
 }
 
 /// Returns true if all stores support `operation`.
-fn is_offered(operation: Operation) -> bool {
+fn is_supported(operation: Operation) -> bool {
     match operation {
         Operation::Get
         | Operation::Set
@@ -179,12 +180,12 @@ struct SessionCalls {
 }
 
 impl Calls for SessionCalls {
-    fn make(&mut self, requests: &mut [OwnedRequest]) -> Vec<Result<Answer, String>> {
-        let acts: Vec<Act<'_>> = requests.iter().map(act).collect();
-        let group_len = if self.is_batch { acts.len().max(1) } else { 1 };
-        let mut answers = Vec::with_capacity(acts.len());
-        for group in acts.chunks(group_len) {
-            match self.session.run(group, &mut look) {
+    fn make(&mut self, requests: &mut [OwnedRequest]) -> Vec<Result<RequestOutcome, String>> {
+        let ops: Vec<Op<'_>> = requests.iter().map(op).collect();
+        let group_len = if self.is_batch { ops.len().max(1) } else { 1 };
+        let mut answers = Vec::with_capacity(ops.len());
+        for group in ops.chunks(group_len) {
+            match self.session.run(group, &mut touch) {
                 Ok(found) => answers.extend(found.into_iter().map(|it| Ok(answer(it)))),
                 Err(text) => answers.extend(group.iter().map(|_| Err(text.clone()))),
             }
@@ -193,26 +194,26 @@ impl Calls for SessionCalls {
     }
 }
 
-fn act(request: &OwnedRequest) -> Act<'_> {
+fn op(request: &OwnedRequest) -> Op<'_> {
     let OwnedRequest { operation, key, value, rows, .. } = request;
     match operation {
-        Operation::Get => Act::Get(key),
-        Operation::Exists => Act::Exists(key),
-        Operation::Set | Operation::Insert => Act::Set(key, value),
-        Operation::ReadModifyWrite => Act::Change(key, value),
-        Operation::Delete => Act::Delete(key),
-        Operation::Scan => Act::Scan(key, rows.len()),
+        Operation::Get => Op::Get(key),
+        Operation::Exists => Op::Exists(key),
+        Operation::Set | Operation::Insert => Op::Set(key, value),
+        Operation::ReadModifyWrite => Op::ReadModifyWrite(key, value),
+        Operation::Delete => Op::Delete(key),
+        Operation::Scan => Op::Scan(key, rows.len()),
         Operation::Increment | Operation::Append | Operation::Command(_) => {
             unreachable!("rejected when the target was prepared")
         }
     }
 }
 
-fn answer(is_found: bool) -> Answer {
-    if is_found { Answer::Done } else { Answer::Missing }
+fn answer(is_found: bool) -> RequestOutcome {
+    if is_found { RequestOutcome::Done } else { RequestOutcome::Missing }
 }
 
 /// Touches a value, as the minimum work that a caller would do with it.
-fn look(value: &[u8]) {
+fn touch(value: &[u8]) {
     black_box(value.first().copied().unwrap_or(0) ^ value.last().copied().unwrap_or(0));
 }

@@ -14,14 +14,14 @@ use redb::{
     ReadableTable, Table, TableDefinition, WriteTransaction,
 };
 
-use super::{Act, Durability, See, Session, Store, StoreOptions};
+use super::{Durability, OnValue, Op, Session, Store, StoreOptions};
 
 type Bytes = &'static [u8];
 
 const TABLE: TableDefinition<'static, Bytes, Bytes> = TableDefinition::new("items");
 
 /// Keys per transaction in the load phase.
-const LOADING_STRIDE: u64 = 100_000;
+const LOAD_BATCH_SIZE: u64 = 100_000;
 
 /// Opens the database in the options' directory, or in memory for `Durability::None`.
 pub(crate) fn open(options: &StoreOptions) -> Result<Box<dyn Store>, String> {
@@ -76,7 +76,7 @@ impl Store for Shared {
     fn load(&self, requests: &mut Generator, count: u64) -> Result<(), String> {
         let mut left = count;
         while left > 0 {
-            let stride = left.min(LOADING_STRIDE);
+            let stride = left.min(LOAD_BATCH_SIZE);
             left -= stride;
             let fill = |table: &mut Table<'_, Bytes, Bytes>| {
                 for _ in 0..stride {
@@ -110,55 +110,59 @@ impl RedbSession {
 }
 
 impl Session for RedbSession {
-    fn run(&mut self, acts: &[Act<'_>], see: See<'_>) -> Result<Vec<bool>, String> {
-        let done: Result<Vec<bool>, Error> = if acts.iter().any(Act::is_write) {
+    fn run(&mut self, ops: &[Op<'_>], on_value: OnValue<'_>) -> Result<Vec<bool>, String> {
+        let done: Result<Vec<bool>, Error> = if ops.iter().any(Op::is_write) {
             // A stale view would prevent page reuse.
             self.view = None;
-            self.shared.write(|table| acts.iter().map(|act| write(table, act, see)).collect())
+            self.shared.write(|table| ops.iter().map(|op| write(table, op, on_value)).collect())
         } else {
-            self.view().and_then(|table| acts.iter().map(|act| read(table, act, see)).collect())
+            self.view().and_then(|table| ops.iter().map(|op| read(table, op, on_value)).collect())
         };
         done.map_err(|it| it.to_string())
     }
 }
 
-fn write(table: &mut Table<'_, Bytes, Bytes>, act: &Act<'_>, see: See<'_>) -> Result<bool, Error> {
-    match *act {
-        Act::Set(key, value) => {
+fn write(
+    table: &mut Table<'_, Bytes, Bytes>,
+    op: &Op<'_>,
+    on_value: OnValue<'_>,
+) -> Result<bool, Error> {
+    match *op {
+        Op::Set(key, value) => {
             table.insert(key, value)?;
             Ok(true)
         }
-        Act::Change(key, value) => {
-            let is_found = read(table, &Act::Get(key), see)?;
+        Op::ReadModifyWrite(key, value) => {
+            let is_found = read(table, &Op::Get(key), on_value)?;
             table.insert(key, value)?;
             Ok(is_found)
         }
-        Act::Delete(key) => Ok(table.remove(key)?.is_some()),
-        Act::Get(_) | Act::Exists(_) | Act::Scan(..) => read(table, act, see),
+        Op::Delete(key) => Ok(table.remove(key)?.is_some()),
+        Op::Get(_) | Op::Exists(_) | Op::Scan(..) => read(table, op, on_value),
     }
 }
 
 fn read(
     table: &impl ReadableTable<Bytes, Bytes>,
-    act: &Act<'_>,
-    see: See<'_>,
+    op: &Op<'_>,
+    on_value: OnValue<'_>,
 ) -> Result<bool, Error> {
-    match *act {
-        Act::Get(key) => {
+    match *op {
+        Op::Get(key) => {
             let value = table.get(key)?;
-            value.iter().for_each(|it| see(it.value()));
+            value.iter().for_each(|it| on_value(it.value()));
             Ok(value.is_some())
         }
-        Act::Exists(key) => Ok(table.get(key)?.is_some()),
-        Act::Scan(from, count) => {
+        Op::Exists(key) => Ok(table.get(key)?.is_some()),
+        Op::Scan(from, count) => {
             let mut is_found = false;
             for row in table.range(from..)?.take(count) {
-                see(row?.1.value());
+                on_value(row?.1.value());
                 is_found = true;
             }
             Ok(is_found)
         }
-        Act::Set(..) | Act::Change(..) | Act::Delete(_) => {
+        Op::Set(..) | Op::ReadModifyWrite(..) | Op::Delete(_) => {
             unreachable!("expected a read operation")
         }
     }

@@ -44,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn characters_that_steer_show_as_replaced() {
+    fn control_and_bidi_characters_are_replaced() {
         assert_eq!(
             escaped("a\u{1b}[31m\0\r\u{202e}\u{2067}b\u{85}"),
             "a\u{fffd}[31m\u{fffd}\u{fffd}\u{fffd}\u{fffd}b\u{fffd}"

@@ -39,20 +39,20 @@ pub(super) struct Placed {
 
 /// The layout of all labels, ordered by line position.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Placing {
+pub(super) struct LabelLayout {
     pub(super) marks: Vec<Placed>,
     pub(super) row_count: usize,
     pub(super) is_numbered: bool,
 }
 
 /// Lays out the labels for `lines` so that none extends beyond `right`.
-pub(super) fn placed(mut lines: Vec<(f64, &str)>, right: f64, letter_width: f64) -> Placing {
+pub(super) fn placed(mut lines: Vec<(f64, &str)>, right: f64, letter_width: f64) -> LabelLayout {
     lines.sort_by(|a, b| a.0.total_cmp(&b.0));
     let texts = lines.iter().map(|(_, label)| shortened(label, LABEL_LEN_MAX)).collect();
-    let marks = in_rows(&lines, texts, right, letter_width, below_all_met);
+    let marks = in_rows(&lines, texts, right, letter_width, below_crossed_labels);
     let row_count = rows(&marks);
     if row_count <= ROW_COUNT_MAX {
-        return Placing { marks, row_count, is_numbered: false };
+        return LabelLayout { marks, row_count, is_numbered: false };
     }
     let texts = (1..=lines.len()).map(|it| it.to_string()).collect();
     let mut marks = in_rows(&lines, texts, right, letter_width, first_free);
@@ -61,7 +61,7 @@ pub(super) fn placed(mut lines: Vec<(f64, &str)>, right: f64, letter_width: f64)
         mark.row = ROW_COUNT_MAX - 1;
         mark.text.clear();
     }
-    Placing { row_count: rows(&marks), marks, is_numbered: true }
+    LabelLayout { row_count: rows(&marks), marks, is_numbered: true }
 }
 
 fn rows(marks: &[Placed]) -> usize {
@@ -82,7 +82,7 @@ pub(super) fn shortened(label: &str, len_max: usize) -> String {
 type ChooseRow = fn(ends: &[f64], x: f64, left: f64) -> usize;
 
 /// Returns the first row below every label that the line would cross.
-fn below_all_met(ends: &[f64], x: f64, left: f64) -> usize {
+fn below_crossed_labels(ends: &[f64], x: f64, left: f64) -> usize {
     let reached = (x - 1.0).min(left - GAP);
     ends.iter().rposition(|end| *end > reached).map_or(0, |it| it + 1)
 }
@@ -118,23 +118,23 @@ fn in_rows(
 mod tests {
     use super::*;
 
-    fn rows_of(placing: &Placing) -> Vec<usize> {
-        placing.marks.iter().map(|it| it.row).collect()
+    fn rows_of(label_layout: &LabelLayout) -> Vec<usize> {
+        label_layout.marks.iter().map(|it| it.row).collect()
     }
 
     #[test]
-    fn labels_that_would_meet_stand_on_stairs() {
+    fn overlapping_labels_are_staggered() {
         let lines = vec![(300.0, "far away"), (0.0, "one"), (10.0, "two"), (20.0, "three")];
-        let placing = placed(lines, 600.0, 7.0);
-        assert_eq!(rows_of(&placing), [0, 1, 2, 0]);
-        assert_eq!(placing.row_count, 3);
-        assert_eq!(placing.marks[1].left, 14.0);
+        let label_layout = placed(lines, 600.0, 7.0);
+        assert_eq!(rows_of(&label_layout), [0, 1, 2, 0]);
+        assert_eq!(label_layout.row_count, 3);
+        assert_eq!(label_layout.marks[1].left, 14.0);
     }
 
     #[test]
     fn label_at_the_edge_stays_inside() {
-        let placing = placed(vec![(590.0, "the leader is stopped")], 600.0, 7.0);
-        assert_eq!(placing.marks[0].left, 600.0 - 21.0 * 7.0);
+        let label_layout = placed(vec![(590.0, "the leader is stopped")], 600.0, 7.0);
+        assert_eq!(label_layout.marks[0].left, 600.0 - 21.0 * 7.0);
     }
 
     /// No label covers another and no line crosses an earlier one.
@@ -146,13 +146,13 @@ mod tests {
                 .map(|_| (rng.f64() * 600.0, "x".repeat(rng.usize(1..30))))
                 .collect();
             let lines = labels.iter().map(|(at, label)| (*at, label.as_str())).collect();
-            let placing = placed(lines, 620.0, 7.0);
-            for (index, mark) in placing.marks.iter().enumerate() {
-                for other in &placing.marks[..index] {
+            let label_layout = placed(lines, 620.0, 7.0);
+            for (index, mark) in label_layout.marks.iter().enumerate() {
+                for other in &label_layout.marks[..index] {
                     let end = other.left + other.text.len() as f64 * 7.0;
-                    assert!(other.row != mark.row || end < mark.left, "{placing:?}");
+                    assert!(other.row != mark.row || end < mark.left, "{label_layout:?}");
                     let is_met = other.row >= mark.row && end >= mark.x;
-                    assert!(placing.is_numbered || !is_met, "{placing:?}");
+                    assert!(label_layout.is_numbered || !is_met, "{label_layout:?}");
                 }
             }
         }
@@ -161,20 +161,20 @@ mod tests {
     #[test]
     fn too_many_labels_become_numbers() {
         let lines = (0..9).map(|it| (100.0 + 12.0 * f64::from(it), "a label of some length"));
-        let placing = placed(lines.collect(), 600.0, 7.0);
-        assert!(placing.is_numbered);
-        assert_eq!(placing.marks[8].text, "9");
-        assert_eq!(rows_of(&placing), [0; 9]);
+        let label_layout = placed(lines.collect(), 600.0, 7.0);
+        assert!(label_layout.is_numbered);
+        assert_eq!(label_layout.marks[8].text, "9");
+        assert_eq!(rows_of(&label_layout), [0; 9]);
         let lines = vec![(5.0, "again and again"); 60];
         assert!(placed(lines, 600.0, 7.0).row_count <= ROW_COUNT_MAX);
-        assert_eq!(placed(Vec::new(), 600.0, 7.0), Placing::default());
+        assert_eq!(placed(Vec::new(), 600.0, 7.0), LabelLayout::default());
     }
 
     #[test]
-    fn long_label_is_cut_between_letters() {
+    fn long_label_is_truncated_at_character_boundary() {
         let label = "\u{e9}".repeat(60);
-        let placing = placed(vec![(0.0, &label)], 600.0, 7.0);
-        assert_eq!(placing.marks[0].text, format!("{}...", "\u{e9}".repeat(LABEL_LEN_MAX)));
-        assert_eq!(placing.marks[0].label, label);
+        let label_layout = placed(vec![(0.0, &label)], 600.0, 7.0);
+        assert_eq!(label_layout.marks[0].text, format!("{}...", "\u{e9}".repeat(LABEL_LEN_MAX)));
+        assert_eq!(label_layout.marks[0].label, label);
     }
 }

@@ -138,7 +138,7 @@ pub struct Table {
 
 impl Table {
     /// The header of the verdict column, which holds text rather than numbers.
-    pub(super) const WORDS: &str = "verdict";
+    pub(super) const VERDICT_COLUMN: &str = "verdict";
 }
 
 /// Renders the page as HTML.

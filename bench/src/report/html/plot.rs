@@ -19,7 +19,7 @@ use std::fmt::Write as _;
 use serde_json::{Value, json};
 
 use super::escape::{escaped, quoted};
-use super::marks::{self, Mark, Placing};
+use super::marks::{self, LabelLayout, Mark};
 use super::scale::{Axis, Range, Scale, Tick};
 use super::thin::{self, Place};
 
@@ -94,7 +94,7 @@ struct Frame {
     x: Range,
     y: Range,
     y_ticks: Vec<Tick>,
-    placing: Placing,
+    label_layout: LabelLayout,
 }
 
 impl Frame {
@@ -119,9 +119,9 @@ impl Frame {
         let lines = plot.marks.iter().filter_map(|mark| {
             Some((left + x.place(mark.at)? * (right - left), mark.label.as_str()))
         });
-        let placing = marks::placed(lines.collect(), width, LETTER_WIDTH);
-        let top = TOP_MARGIN + placing.row_count as f64 * MARK_ROW_HEIGHT;
-        Some(Self { left, right, top, bottom: top + PLOT_HEIGHT, x, y, y_ticks, placing })
+        let label_layout = marks::placed(lines.collect(), width, LETTER_WIDTH);
+        let top = TOP_MARGIN + label_layout.row_count as f64 * MARK_ROW_HEIGHT;
+        Some(Self { left, right, top, bottom: top + PLOT_HEIGHT, x, y, y_ticks, label_layout })
     }
 
     fn across(&self, at: f64) -> f64 {
@@ -169,7 +169,7 @@ pub(super) fn draw(plot: &Plot, (class, width): Size, out: &mut String) {
     }
     mark_labels(&frame, out);
     out.push_str("</svg></div>\n");
-    mark_list(&frame.placing, out);
+    mark_list(&frame.label_layout, out);
     out.push_str("</figure>\n");
 }
 
@@ -350,7 +350,7 @@ fn mark_baseline(row: usize) -> f64 {
 }
 
 fn mark_lines(frame: &Frame, out: &mut String) {
-    for mark in &frame.placing.marks {
+    for mark in &frame.label_layout.marks {
         let top = mark_baseline(mark.row) - 8.0;
         writeln!(
             out,
@@ -364,18 +364,18 @@ fn mark_lines(frame: &Frame, out: &mut String) {
 }
 
 fn mark_labels(frame: &Frame, out: &mut String) {
-    for mark in frame.placing.marks.iter().filter(|it| !it.text.is_empty()) {
+    for mark in frame.label_layout.marks.iter().filter(|it| !it.text.is_empty()) {
         label(out, "mark-label", mark.left, mark_baseline(mark.row), &mark.text);
     }
 }
 
 /// Writes the list of labels for numbered marker lines.
-fn mark_list(placing: &Placing, out: &mut String) {
-    if !placing.is_numbered {
+fn mark_list(label_layout: &LabelLayout, out: &mut String) {
+    if !label_layout.is_numbered {
         return;
     }
     out.push_str("<ol class=\"marks\">\n");
-    for mark in &placing.marks {
+    for mark in &label_layout.marks {
         writeln!(out, "<li>{}</li>", escaped(&mark.label)).expect(INFALLIBLE);
     }
     out.push_str("</ol>\n");

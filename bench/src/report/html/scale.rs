@@ -20,7 +20,7 @@ pub enum Scale {
     /// Linear.
     Linear,
     /// Linear with integer ticks, for counts.
-    Whole,
+    Integer,
     /// Logarithmic. Values that are not positive are omitted.
     Log,
     /// Quantiles in `[0, 1)`, placed by the logarithm of `1 / (1 - q)`, so that each additional
@@ -31,7 +31,7 @@ pub enum Scale {
 impl Scale {
     pub(super) const fn name(self) -> &'static str {
         match self {
-            Self::Linear | Self::Whole => "linear",
+            Self::Linear | Self::Integer => "linear",
             Self::Log => "log",
             Self::Percentile => "percentile",
         }
@@ -42,7 +42,7 @@ impl Scale {
         // Sums and differences of larger values could overflow.
         let is_usual = value.is_finite() && value.abs() <= 1e300;
         match self {
-            Self::Linear | Self::Whole => is_usual.then_some(value),
+            Self::Linear | Self::Integer => is_usual.then_some(value),
             Self::Log => (is_usual && value >= 1e-300).then(|| value.log10()),
             Self::Percentile => (0.0..1.0).contains(&value).then(|| -(1.0 - value).log10()),
         }
@@ -79,12 +79,12 @@ impl Range {
         Some(match scale {
             Scale::Percentile => Self { scale, low: 0.0, high: high.max(1.0) },
             Scale::Log if high - low < 1e-9 => Self { scale, low: low - 0.2, high: high + 0.2 },
-            Scale::Linear | Scale::Whole if high - low <= 1e-9 * high.abs().max(low.abs()) => {
+            Scale::Linear | Scale::Integer if high - low <= 1e-9 * high.abs().max(low.abs()) => {
                 let half = if low.abs() < 1e-290 { 1.0 } else { low.abs() * 0.1 };
                 let floor = if low >= 0.0 { 0.0 } else { f64::MIN };
                 Self { scale, low: (low - half).max(floor), high: high + half }
             }
-            Scale::Log | Scale::Linear | Scale::Whole => Self { scale, low, high },
+            Scale::Log | Scale::Linear | Scale::Integer => Self { scale, low, high },
         })
     }
 
@@ -93,7 +93,7 @@ impl Range {
         let Self { scale, low, high } = self;
         match scale {
             Scale::Percentile => self,
-            Scale::Linear | Scale::Whole => {
+            Scale::Linear | Scale::Integer => {
                 let step = step(low, high, 6);
                 let (first, last) = ((low / step + 1e-9).floor(), (high / step - 1e-9).ceil());
                 Self { scale, low: first * step, high: last * step }
@@ -134,7 +134,7 @@ impl Range {
     pub(super) fn ticks(&self, count: usize) -> Vec<Tick> {
         match self.scale {
             Scale::Linear => self.even_ticks(self.low, self.high, count),
-            Scale::Whole => {
+            Scale::Integer => {
                 let whole = count.min((self.high - self.low).max(1.0) as usize);
                 let ticks = self.even_ticks(self.low, self.high, whole);
                 // The range may contain no integer.
@@ -245,8 +245,8 @@ mod tests {
 
     #[test]
     fn counts_have_integer_ticks() {
-        assert_eq!(labels(&range(Scale::Whole, &[1.0, 5.0]), 8), ["1", "2", "3", "4", "5"]);
-        assert_eq!(labels(&range(Scale::Whole, &[1.0, 2.0]), 8), ["1", "2"]);
+        assert_eq!(labels(&range(Scale::Integer, &[1.0, 5.0]), 8), ["1", "2", "3", "4", "5"]);
+        assert_eq!(labels(&range(Scale::Integer, &[1.0, 2.0]), 8), ["1", "2"]);
     }
 
     #[test]
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn each_nine_is_as_wide_as_another() {
+    fn percentile_scale_spaces_nines_evenly() {
         let range = range(Scale::Percentile, &[0.0, 0.5, 0.9999, 1.0, f64::NAN]);
         assert_eq!(labels(&range, 8), ["0", "50 %", "90 %", "99 %", "99.9 %", "99.99 %"]);
         let places: Vec<f64> = range.ticks(8).into_iter().map(|it| it.at).collect();
@@ -298,7 +298,7 @@ mod tests {
     #[test]
     fn odd_values_leave_finite_ranges() {
         let odd = [f64::NAN, f64::INFINITY, f64::NEG_INFINITY, f64::MAX, f64::MIN];
-        for scale in [Scale::Linear, Scale::Whole, Scale::Log, Scale::Percentile] {
+        for scale in [Scale::Linear, Scale::Integer, Scale::Log, Scale::Percentile] {
             assert_eq!(Range::around(scale, odd.into_iter()), None);
             for values in [[0.0, 0.5], [0.5, 0.5], [1e-320, 0.1], [1e-9, 1e300], [-1e300, 1e-5]] {
                 let Some(range) = Range::around(scale, odd.into_iter().chain(values)) else {

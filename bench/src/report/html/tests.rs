@@ -51,7 +51,7 @@ fn every_section() -> Vec<Section> {
 }
 
 #[test]
-fn no_text_reaches_the_parser() {
+fn hostile_text_is_escaped() {
     let html = with_nonce(&page(every_section()), "n");
     assert_eq!(html.matches("<script").count(), 1);
     assert_eq!(html.matches("</script>").count(), 1);
@@ -88,7 +88,7 @@ fn page_loads_nothing_from_elsewhere() {
 }
 
 #[test]
-fn page_is_the_same_but_for_its_nonce() {
+fn rendering_is_deterministic_given_the_nonce() {
     let page = page(every_section());
     assert_eq!(with_nonce(&page, "n"), with_nonce(&page, "n"));
 }
@@ -117,7 +117,7 @@ fn many_headings_have_a_list_of_contents() {
 }
 
 #[test]
-fn notes_say_what_they_are() {
+fn notes_are_labeled_with_their_kind() {
     let html = with_nonce(&page(Vec::new()), "n");
     for (class, word, text) in [
         ("information", "Note", "a note"),
@@ -159,7 +159,7 @@ const THEMES: [&str; 2] =
 const SERIES: [&str; 6] = ["s0", "s1", "s2", "s3", "s4", "s5"];
 
 #[test]
-fn colours_are_read_on_either_background() {
+fn colors_have_enough_contrast_in_both_themes() {
     let words = ["text", "quiet", "mark", "information", "warning", "failure"].map(|it| (it, 4.5));
     for theme in THEMES {
         let colors = colors(theme);

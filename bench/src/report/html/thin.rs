@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_series_stays_as_it_is() {
+    fn short_series_is_unchanged() {
         let points = [(0.0, 1.0), (1.0, f64::NAN), (2.0, 0.0), (f64::INFINITY, 1.0)];
         let expected = [Some((0.0, 1.0)), None, Some((2.0, 0.0)), None];
         assert_eq!(thinned(&points, Scale::Linear, Scale::Linear), expected);

@@ -7,7 +7,7 @@ use crate::report::units::{ABSENT, bracket, estimate, interval, or_absent, times
 use crate::report::{BaselineReport, Code, CompareReport, Comparison, sum, tables, words};
 use crate::rounds::Row;
 use crate::statistics::{Estimate, Ratio, Verdict};
-use crate::summary::{Figure, Summary};
+use crate::summary::{Metric, Summary};
 
 pub(in crate::report) fn page(report: &CompareReport) -> Page {
     let Comparison { partial, a, b, ratios } = &report.comparison;
@@ -31,8 +31,8 @@ pub(in crate::report) fn page(report: &CompareReport) -> Page {
         [percentiles("Latency by percentile, all runs of each target combined", curves.into())],
     );
     if a.rounds.len() > 1 {
-        let rate = by_pair("Throughput of each pair", rows, Figure::Rate);
-        let p99 = Plot { y: latency_axis("p99"), ..by_pair("p99 of each pair", rows, Figure::P99) };
+        let rate = by_pair("Throughput of each pair", rows, Metric::Rate);
+        let p99 = Plot { y: latency_axis("p99"), ..by_pair("p99 of each pair", rows, Metric::P99) };
         page.plots("Pairs", [rate, readable(p99)]);
     }
     let median = |row: &Row| {
@@ -66,7 +66,7 @@ fn add_ratios(
     means: [Summary<Estimate>; 2],
     ratios: &Summary<Ratio>,
 ) {
-    let others = Figure::ALL[1..].iter().filter_map(|figure| {
+    let others = Metric::ALL[1..].iter().filter_map(|figure| {
         let ratio = ratios.get(*figure)?;
         let is_shown = matches!(ratio.verdict, Verdict::Higher | Verdict::Lower);
         let words = if is_shown {
@@ -76,7 +76,7 @@ fn add_ratios(
         };
         Some(format!(
             "{}: {words}.",
-            if *figure == Figure::Cpu { "CPU time per request" } else { figure.name() }
+            if *figure == Metric::Cpu { "CPU time per request" } else { figure.name() }
         ))
     });
     page.answer =
@@ -84,9 +84,9 @@ fn add_ratios(
     page.answer.retain(|it| !it.is_empty());
     page.forest(
         format!("{a} divided by {b}"),
-        Figure::ALL.map(|it| (it.name().to_owned(), ratios.get(it))),
+        Metric::ALL.map(|it| (it.name().to_owned(), ratios.get(it))),
     );
-    let row = |figure: Figure| {
+    let row = |figure: Metric| {
         let sides =
             means.map(|it| or_absent(it.get(figure), |it| tables::format_of(figure)(it.mean)));
         let ratio = ratios.get(figure);
@@ -99,8 +99,8 @@ fn add_ratios(
     let caption = "Geometric means, with joint 95 % confidence intervals";
     page.table(tables::table(
         caption,
-        &["", a, b, "ratio", "interval", Table::WORDS],
-        Figure::ALL.map(row),
+        &["", a, b, "ratio", "interval", Table::VERDICT_COLUMN],
+        Metric::ALL.map(row),
     ));
 }
 
@@ -130,11 +130,11 @@ pub(super) fn verdict(ratio: Option<Ratio>) -> &'static str {
     }
 }
 
-fn by_pair(title: &str, rows: [&Row; 2], figure: Figure) -> Plot {
+fn by_pair(title: &str, rows: [&Row; 2], figure: Metric) -> Plot {
     let line = |row: &Row| {
         let values = row.rounds.iter().map(|it| it.get(figure).unwrap_or(f64::NAN));
         solid(&row.name, (1..).map(f64::from).zip(values).collect())
     };
-    let (x, y) = (axis("pair", "", Scale::Whole), axis("throughput", "req/s", Scale::Linear));
+    let (x, y) = (axis("pair", "", Scale::Integer), axis("throughput", "req/s", Scale::Linear));
     Plot { title: title.to_owned(), x, y, series: rows.map(line).into(), marks: Vec::new() }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::lines::{axis, dashed, latency_axis, readable, solid};
 use crate::report::html::{Mark, Note, Page, Plot, Scale, Table};
 use crate::report::units::{ABSENT, bracket, digits, interval, or_absent, time};
-use crate::report::{Code, Figures, tables};
+use crate::report::{Code, RunMetrics, tables};
 use crate::rounds::Row;
 use crate::rounds::knee::{Bound, Reason};
 use crate::statistics::{Estimate, Spread};
@@ -90,7 +90,7 @@ pub(super) fn add(page: &mut Page, rows: &[Row], bound: Bound, remark: impl Fn(u
             words.collect::<Vec<_>>().join("; "),
         ]
     };
-    let header = ["", "req/s", "95 % interval", "p50", "CPU", Table::WORDS];
+    let header = ["", "req/s", "95 % interval", "p50", "CPU", Table::VERDICT_COLUMN];
     page.table(tables::table(
         &format!("Saturation points within a {bound}"),
         &header,
@@ -109,7 +109,7 @@ pub(super) fn add(page: &mut Page, rows: &[Row], bound: Bound, remark: impl Fn(u
                 words.to_owned(),
             ]
         };
-        let header = ["offered", "achieved", &percentile, "runs", Table::WORDS];
+        let header = ["offered", "achieved", &percentile, "runs", Table::VERDICT_COLUMN];
         page.table(tables::table(
             &format!("{}, medians", row.name),
             &header,
@@ -122,12 +122,12 @@ pub(super) fn add(page: &mut Page, rows: &[Row], bound: Bound, remark: impl Fn(u
 /// when disk stalls dominate it.
 fn flatness(row: &Row, curve: &[CurvePoint], bound: Bound) -> Option<Note> {
     let knee = row.means.rate?.mean;
-    let is_telling = |it: &&CurvePoint| match it.offered / knee {
+    let indicates_flatness = |it: &&CurvePoint| match it.offered / knee {
         ..0.6 => it.latency_us > bound.latency_us,
         1.4.. => it.latency_us < bound.latency_us * 1.25,
         _ => false,
     };
-    let point = curve.iter().rfind(is_telling)?;
+    let point = curve.iter().rfind(indicates_flatness)?;
     Some(Code::FlatCurve.note(format!(
         "For {} the p{} is {} at {} requests per second, far from its saturation point: a slightly different bound may give a very different result.",
         row.name, bound.percentile, time(point.latency_us), digits(point.offered)
@@ -153,15 +153,15 @@ struct CurvePoint {
     run_count: usize,
 }
 
-fn curve(runs: &[Figures]) -> Vec<CurvePoint> {
-    let mut groups = BTreeMap::<i64, Vec<&Figures>>::new();
+fn curve(runs: &[RunMetrics]) -> Vec<CurvePoint> {
+    let mut groups = BTreeMap::<i64, Vec<&RunMetrics>>::new();
     for run in runs {
         if let Some(rate) = run.offered_rate {
             groups.entry(rate.log(POINT_WIDTH).floor() as i64).or_default().push(run);
         }
     }
-    let point = |runs: Vec<&Figures>| {
-        let median = |figure: fn(&Figures) -> Option<f64>| {
+    let point = |runs: Vec<&RunMetrics>| {
+        let median = |figure: fn(&RunMetrics) -> Option<f64>| {
             Some(Spread::of(runs.iter().filter_map(|it| figure(it)))?.median)
         };
         let (offered, achieved) = (median(|it| it.offered_rate)?, median(|it| it.rate)?);

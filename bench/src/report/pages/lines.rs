@@ -4,7 +4,7 @@ use crate::report::html::{Axis, Mark, Plot, Scale, Series, SeriesStyle};
 use crate::timeline::TimelinePoint;
 
 /// Extracts a metric from a timeline point. Returns `None` if no request completed in its interval.
-type Figure = fn(&TimelinePoint) -> Option<f64>;
+type Metric = fn(&TimelinePoint) -> Option<f64>;
 
 pub(super) fn axis(label: &str, unit: &str, scale: Scale) -> Axis {
     Axis { label: label.to_owned(), unit: unit.to_owned(), scale }
@@ -38,7 +38,7 @@ pub(super) fn dashed(name: impl Into<String>, points: Vec<(f64, f64)>) -> Series
 /// Removes series without plottable points. Returns `None` if no series remains.
 pub(super) fn drawable(mut plot: Plot) -> Option<Plot> {
     let has_place = |scale: Scale, value: f64| match scale {
-        Scale::Linear | Scale::Whole => value.is_finite(),
+        Scale::Linear | Scale::Integer => value.is_finite(),
         Scale::Log => value.is_finite() && value > 0.0,
         Scale::Percentile => (0.0..1.0).contains(&value),
     };
@@ -61,7 +61,7 @@ pub(super) fn percentiles(title: &str, series: Vec<Series>) -> Plot {
 }
 
 /// Returns a metric as a time series, which is empty if the timeline has fewer than two points.
-pub(super) fn over_time(timeline: &[TimelinePoint], figure: Figure) -> Vec<(f64, f64)> {
+pub(super) fn over_time(timeline: &[TimelinePoint], figure: Metric) -> Vec<(f64, f64)> {
     if timeline.len() < 2 {
         return Vec::new();
     }
@@ -81,7 +81,7 @@ pub(super) fn rate_over_time(series: Vec<Series>, marks: &[Mark]) -> Plot {
 
 /// Plots the latency percentiles of the requests that completed in each timeline interval.
 pub(super) fn latency_over_time(timeline: &[TimelinePoint], marks: &[Mark]) -> Plot {
-    let lines: [(&str, Figure); 4] = [
+    let lines: [(&str, Metric); 4] = [
         ("max", |it| it.max_us),
         ("p99.9", |it| it.p99_9_us),
         ("p99", |it| it.p99_us),

@@ -3,10 +3,10 @@
 use super::lines::{dashed, latency_over_time, over_time, percentiles, rate_over_time, solid};
 use crate::report::html::{Page, Plot};
 use crate::report::units::{bracket, digits, estimate, time};
-use crate::report::{Figures, RunReport, tables, words};
+use crate::report::{RunMetrics, RunReport, tables, words};
 use crate::rounds::Row;
 use crate::statistics::Estimate;
-use crate::summary::Figure;
+use crate::summary::Metric;
 
 pub(in crate::report) fn page(report: &RunReport) -> Page {
     let RunReport { setting, partial, row, figures } = report;
@@ -30,10 +30,10 @@ pub(in crate::report) fn page(report: &RunReport) -> Page {
 
 /// Formats the summary sentences for throughput, errors and latency. Uses the row's means, or `run`
 /// if no round was completed.
-pub(super) fn answer(row: &Row, run: &Figures) -> Vec<String> {
+pub(super) fn answer(row: &Row, run: &RunMetrics) -> Vec<String> {
     let get =
-        |figure: Figure| row.means.get(figure).or_else(|| figure.of(run).map(Estimate::single));
-    let rate = get(Figure::Rate).unwrap_or(Estimate::single(0.0));
+        |figure: Metric| row.means.get(figure).or_else(|| figure.of(run).map(Estimate::single));
+    let rate = get(Metric::Rate).unwrap_or(Estimate::single(0.0));
     let offered =
         run.offered_rate.map(|it| format!(" of {} offered", digits(it))).unwrap_or_default();
     let errors = match words::errors(&row.runs).as_str() {
@@ -46,14 +46,14 @@ pub(super) fn answer(row: &Row, run: &Figures) -> Vec<String> {
         digits(rate.mean),
         bracket(rate, digits)
     );
-    let latencies = get(Figure::P50).zip(get(Figure::P99)).map(|(p50, p99)| {
+    let latencies = get(Metric::P50).zip(get(Metric::P99)).map(|(p50, p99)| {
         format!("Latency was {} at p50 and {} at p99.", estimate(p50, time), estimate(p99, time))
     });
     [first].into_iter().chain(latencies).collect()
 }
 
 /// Builds the percentile plots: one for all requests, and one by operation if the mix has several.
-pub(super) fn curves(figures: &Figures) -> Vec<Plot> {
+pub(super) fn curves(figures: &RunMetrics) -> Vec<Plot> {
     let is_open = figures.latency_service.is_some();
     let all = if is_open { "response time, from the intended start" } else { "all requests" };
     let mut series = vec![solid(all, figures.curve.clone())];

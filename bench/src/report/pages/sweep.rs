@@ -9,7 +9,7 @@ use crate::report::units::{ABSENT, bracket, digits, interval, or_absent};
 use crate::report::{SweepReport, tables, words};
 use crate::rounds::{Row, rate_ratio};
 use crate::server::Values;
-use crate::summary::Figure;
+use crate::summary::Metric;
 
 /// Values that span more than this factor get a logarithmic axis.
 const LINEAR_FACTOR_MAX: f64 = 8.0;
@@ -106,8 +106,8 @@ fn remark(report: &SweepReport, index: usize) -> &'static str {
         () if row.refusal.is_some() => "refused",
         () if report.best == [index] => "best",
         () if report.best.contains(&index) => "among the best",
-        () if row.is_fit(report.bound) => "slower",
-        () if row.is_fit(None) || !row.searches.is_empty() => "over bound",
+        () if row.is_eligible(report.bound) => "slower",
+        () if row.is_eligible(None) || !row.searches.is_empty() => "over bound",
         () if row.rounds.is_empty() => "not measured",
         () => "errors",
     }
@@ -115,7 +115,7 @@ fn remark(report: &SweepReport, index: usize) -> &'static str {
 
 fn points(report: &SweepReport) -> Table {
     let cells = |(index, row): (usize, &Row)| {
-        let [rate, p50, p99, p99_9, cpu] = Figure::ALL
+        let [rate, p50, p99, p99_9, cpu] = Metric::ALL
             .map(|it| or_absent(row.means.get(it), |found| tables::format_of(it)(found.mean)));
         let reach =
             row.means.rate.and_then(|it| interval(it, digits)).unwrap_or_else(|| ABSENT.to_owned());
@@ -131,8 +131,17 @@ fn points(report: &SweepReport) -> Table {
             remark(report, index).to_owned(),
         ]
     };
-    let header =
-        ["", "req/s", "95 % interval", "p50", "p99", "p99.9", "CPU", "errors", Table::WORDS];
+    let header = [
+        "",
+        "req/s",
+        "95 % interval",
+        "p50",
+        "p99",
+        "p99.9",
+        "CPU",
+        "errors",
+        Table::VERDICT_COLUMN,
+    ];
     tables::table(
         "Geometric means over the rounds",
         &header,
@@ -140,7 +149,7 @@ fn points(report: &SweepReport) -> Table {
     )
 }
 
-fn mean(row: &Row, figure: Figure) -> f64 {
+fn mean(row: &Row, figure: Metric) -> f64 {
     row.means.get(figure).map_or(f64::NAN, |it| it.mean)
 }
 
@@ -175,7 +184,7 @@ impl<'a> Lines<'a> {
         Some(Self { knob: &knob.name, scale, lines })
     }
 
-    fn series(&self, name: &str, figure: Figure) -> Vec<Series> {
+    fn series(&self, name: &str, figure: Metric) -> Vec<Series> {
         let line = |(other, points): &(String, Vec<(f64, &Row)>)| {
             let values = points.iter().map(|(at, it)| (*at, mean(it, figure)));
             solid(if self.lines.len() == 1 { name } else { other }, values.collect())
@@ -196,7 +205,7 @@ fn scale_of(places: impl Iterator<Item = f64> + Clone) -> Scale {
     if low > 0.0 && high > low * LINEAR_FACTOR_MAX {
         Scale::Log
     } else if is_whole {
-        Scale::Whole
+        Scale::Integer
     } else {
         Scale::Linear
     }
@@ -204,8 +213,8 @@ fn scale_of(places: impl Iterator<Item = f64> + Clone) -> Scale {
 
 fn by_knob(lines: &Lines<'_>) -> Vec<Plot> {
     let rate = axis("throughput", "req/s", Scale::Linear);
-    let mut plots = vec![lines.plot("Throughput", rate, lines.series("throughput", Figure::Rate))];
-    let percentiles = [("p50", Figure::P50), ("p99", Figure::P99), ("p99.9", Figure::P99_9)];
+    let mut plots = vec![lines.plot("Throughput", rate, lines.series("throughput", Metric::Rate))];
+    let percentiles = [("p50", Metric::P50), ("p99", Metric::P99), ("p99.9", Metric::P99_9)];
     if lines.lines.len() == 1 {
         let series =
             percentiles.iter().rev().flat_map(|(name, figure)| lines.series(name, *figure));
@@ -217,13 +226,13 @@ fn by_knob(lines: &Lines<'_>) -> Vec<Plot> {
         }
     }
     let cpu = axis("CPU time per request", "us", Scale::Linear);
-    plots.push(lines.plot("Server CPU time", cpu, lines.series("CPU time", Figure::Cpu)));
+    plots.push(lines.plot("Server CPU time", cpu, lines.series("CPU time", Metric::Cpu)));
     plots
 }
 
 /// Plots p99 latency against throughput, which shows how a target saturates.
 fn throughput(report: &SweepReport, lines: Option<&Lines<'_>>) -> Plot {
-    let place = |it: &Row| (mean(it, Figure::Rate), mean(it, Figure::P99));
+    let place = |it: &Row| (mean(it, Metric::Rate), mean(it, Metric::P99));
     let series = match lines {
         Some(lines) => lines
             .lines

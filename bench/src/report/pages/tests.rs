@@ -2,7 +2,7 @@ use super::lines::{drawable, percentiles, solid};
 use crate::report::html::Scale;
 
 #[test]
-fn latencies_are_told_in_unit_of_their_middle() {
+fn latency_unit_follows_the_axis_midpoint() {
     let plot = |points| percentiles("latency", vec![solid("all", points)]);
     let short = plot(vec![(0.5, 10.0), (0.9, 20_000.0)]);
     assert_eq!((short.y.unit.as_str(), short.series[0].points[1].1), ("us", 20_000.0));
@@ -11,7 +11,7 @@ fn latencies_are_told_in_unit_of_their_middle() {
 }
 
 #[test]
-fn lines_that_show_nothing_are_left_out() {
+fn unplottable_series_are_omitted() {
     let lines = vec![solid("all", vec![(0.5, 1.0)]), solid("none", vec![(0.5, 0.0), (1.0, 5.0)])];
     let mut plot = percentiles("latency", lines);
     assert_eq!(plot.x.scale, Scale::Percentile);

@@ -57,7 +57,7 @@ pub(in crate::report) fn page(report: &TuneReport) -> Page {
             remark(report, trial),
         ]
     };
-    let header = ["", "throughput", "p99", "CPU", Table::WORDS];
+    let header = ["", "throughput", "p99", "CPU", Table::VERDICT_COLUMN];
     page.table(tables::table(
         "One option at a time, relative to the defaults",
         &header,
@@ -124,7 +124,7 @@ fn remark(report: &TuneReport, trial: &Trial) -> String {
     let found = verdict(trial.ratios.rate);
     match (trial.role, report.loss) {
         _ if trial.row.refusal.is_some() => "refused".to_owned(),
-        _ if !trial.row.is_fit(None) => "requests failed".to_owned(),
+        _ if !trial.row.is_eligible(None) => "requests failed".to_owned(),
         _ if is_chosen => format!("{found}; chosen"),
         (Role::Unsafe, Loss::None) => format!("{found}; may lose writes, and --loss is none"),
         (Role::Unsafe, _) => format!("{found}; may lose more than --loss allows"),

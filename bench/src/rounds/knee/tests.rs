@@ -73,14 +73,14 @@ fn late_generator_does_not_end_the_search() {
 }
 
 #[test]
-fn search_ends_without_a_bracket_too() {
+fn search_terminates_without_a_bracket() {
     let (outcome, _) = search(1000.0, |rate| Point { failed: 1, ..point(rate, 10.0) });
     assert_eq!((outcome.knee, outcome.reason), (None, Some(Reason::Errors)));
     assert_eq!(search(1000.0, |rate| point(rate, 1.0)).0.failing, None);
 }
 
 #[test]
-fn unlucky_rate_is_offered_again() {
+fn narrow_failure_is_retried() {
     let mut count = 0;
     let (outcome, _) = search(1000.0, |rate| {
         count += 1;
@@ -91,7 +91,7 @@ fn unlucky_rate_is_offered_again() {
 }
 
 #[test]
-fn pure_chance_ends_with_an_ordered_bracket() {
+fn random_results_yield_an_ordered_bracket() {
     for seed in 0..500 {
         let mut rng = Rng::with_seed(seed);
         let (Outcome { knee, failing, .. }, _) =
@@ -101,7 +101,7 @@ fn pure_chance_ends_with_an_ordered_bracket() {
 }
 
 #[test]
-fn each_way_to_fail_has_its_reason() {
+fn each_failure_mode_has_its_reason() {
     let knee = Knee::new(BOUND, 1000.0, 0.25, 0.05);
     let good = || point(1000.0, 5000.0);
     for (point, reason) in [

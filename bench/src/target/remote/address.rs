@@ -123,7 +123,7 @@ impl Readiness {
 
 /// The query options of a target URL.
 #[derive(Default)]
-struct Manner {
+struct UrlOptions {
     is_resp3: bool,
     consistency: Option<String>,
     wait: Option<u32>,
@@ -147,7 +147,7 @@ impl Address {
             Some((user, servers)) => (Some(user), servers),
             None => (None, servers),
         };
-        let manner = Manner::parse(url, query)?;
+        let url_options = UrlOptions::parse(url, query)?;
         let mut endpoints = Vec::new();
         for server in servers.split(',') {
             if scheme == "unix" {
@@ -157,14 +157,14 @@ impl Address {
             endpoints.push(Endpoint::at(server)?);
         }
         let is_tls = scheme == "resps";
-        if !is_tls && (manner.ca.is_some() || manner.is_insecure) {
+        if !is_tls && (url_options.ca.is_some() || url_options.is_insecure) {
             return Err(wrong("ca= and insecure= are options of resps://"));
         }
         if scheme == "memcached" && (user.is_some() || !query.is_empty()) {
             return Err(wrong("memcached:// takes no options"));
         }
-        let trust = match (manner.is_insecure, &manner.ca) {
-            (true, _) => Trust::Anything,
+        let trust = match (url_options.is_insecure, &url_options.ca) {
+            (true, _) => Trust::AnyCertificate,
             (false, Some(file)) => Trust::File(file.clone()),
             (false, None) => Trust::System,
         };
@@ -172,11 +172,11 @@ impl Address {
             protocol: if scheme == "memcached" { Protocol::Memcached } else { Protocol::Resp },
             endpoints,
             tls: is_tls.then(|| Tls::new(&trust)).transpose().map_err(|why| wrong(&why))?,
-            greeting: greeting(user, &manner),
-            peers: manner.peers,
-            wait: manner.wait,
+            greeting: greeting(user, &url_options),
+            peers: url_options.peers,
+            wait: url_options.wait,
             readiness: Readiness::default(),
-            follows_slots: manner.follows_slots,
+            follows_slots: url_options.follows_slots,
             owners: Vec::new(),
         })
     }
@@ -202,9 +202,9 @@ impl Address {
     }
 }
 
-impl Manner {
+impl UrlOptions {
     fn parse(url: &str, query: &str) -> Result<Self, Failure> {
-        let mut manner = Self::default();
+        let mut url_options = Self::default();
         for option in query.split('&').filter(|it| !it.is_empty()) {
             let wrong = || {
                 let known =
@@ -215,25 +215,25 @@ impl Manner {
             match (name, value) {
                 ("peers", _) => {
                     for peer in value.split(',') {
-                        manner.peers.push(resolve(peer)?);
+                        url_options.peers.push(resolve(peer)?);
                     }
                 }
-                ("wait", _) => manner.wait = Some(value.parse().map_err(|_| wrong())?),
-                ("consistency", _) => manner.consistency = Some(value.to_owned()),
-                ("resp", "2") => manner.is_resp3 = false,
-                ("resp", "3") => manner.is_resp3 = true,
-                ("slots", "yes" | "no") => manner.follows_slots = Some(value == "yes"),
-                ("ca", _) => manner.ca = Some(value.to_owned()),
-                ("insecure", "yes") => manner.is_insecure = true,
+                ("wait", _) => url_options.wait = Some(value.parse().map_err(|_| wrong())?),
+                ("consistency", _) => url_options.consistency = Some(value.to_owned()),
+                ("resp", "2") => url_options.is_resp3 = false,
+                ("resp", "3") => url_options.is_resp3 = true,
+                ("slots", "yes" | "no") => url_options.follows_slots = Some(value == "yes"),
+                ("ca", _) => url_options.ca = Some(value.to_owned()),
+                ("insecure", "yes") => url_options.is_insecure = true,
                 _ => return Err(wrong()),
             }
         }
-        Ok(manner)
+        Ok(url_options)
     }
 }
 
 /// Builds the commands that are sent first on each new connection.
-fn greeting(user: Option<&str>, manner: &Manner) -> Vec<Vec<u8>> {
+fn greeting(user: Option<&str>, url_options: &UrlOptions) -> Vec<Vec<u8>> {
     let (user, password) = match user {
         Some(user) => user.split_once(':').unwrap_or(("", user)),
         None => ("", ""),
@@ -242,7 +242,7 @@ fn greeting(user: Option<&str>, manner: &Manner) -> Vec<Vec<u8>> {
     let password = if password.is_empty() { from_environment() } else { password.to_owned() };
     let mut commands: Vec<Vec<&[u8]>> = Vec::new();
     let name = if user.is_empty() { "default" } else { user };
-    if manner.is_resp3 {
+    if url_options.is_resp3 {
         let mut hello: Vec<&[u8]> = vec![b"HELLO", b"3"];
         if !password.is_empty() {
             hello.extend([&b"AUTH"[..], name.as_bytes(), password.as_bytes()]);
@@ -256,7 +256,7 @@ fn greeting(user: Option<&str>, manner: &Manner) -> Vec<Vec<u8>> {
         };
         commands.push(words.to_vec());
     }
-    if let Some(level) = &manner.consistency {
+    if let Some(level) = &url_options.consistency {
         commands.push(vec![b"GRIDKV", b"CONSISTENCY", level.as_bytes()]);
     }
     let encode = |words: Vec<&[u8]>| {
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_begin_with_what_the_address_asks_for() {
+    fn greeting_reflects_the_address_options() {
         let none: [&str; 0] = [];
         assert_eq!(greetings("resp://127.0.0.1:1"), none);
         assert_eq!(greetings("resp://:secret@127.0.0.1:1"), ["AUTH secret"]);
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn passwords_are_in_no_message() {
+    fn errors_do_not_contain_passwords() {
         let failure = Address::parse("resp://me:secret@127.0.0.1:1?x=1").unwrap_err().to_string();
         assert!(!failure.contains("secret"), "{failure}");
     }

@@ -33,19 +33,19 @@ use crate::{interrupt, live};
 pub const TOKEN_VARIABLE: &str = "GRIDKV_BENCH_TOKEN";
 const TOKEN_BYTES_MIN: usize = 16;
 
-const ORDER_BYTES_MAX: u64 = 64 << 10;
-const SHARE_BYTES_MAX: u64 = 256 << 20;
+const JOB_BYTES_MAX: u64 = 64 << 10;
+const RESULT_BYTES_MAX: u64 = 256 << 20;
 const AGENT_COUNT_MAX: usize = 1_024;
 
 /// Timeout for receiving a job, which bounds how long an unauthenticated connection can occupy an
 /// agent. Also the timeout for results after a signal.
-const ORDER_TIMEOUT: Duration = Duration::from_secs(2);
+const JOB_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for all agents to read their files and connect to the target, and for results after the
 /// run.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Serialize, Deserialize)]
-struct Order {
+struct Job {
     token: String,
     version: String,
     url: String,
@@ -56,7 +56,7 @@ struct Order {
 
 /// The results of one agent.
 #[derive(Serialize, Deserialize)]
-struct Share {
+struct AgentResult {
     recorder: Recorder,
     buckets: Vec<SentBucket>,
     window: Duration,
@@ -87,8 +87,7 @@ fn receive<T: DeserializeOwned>(
     stream.set_read_timeout(Some(WATCH_INTERVAL * 20))?;
     while line.last() != Some(&b'\n') {
         interrupted_at = interrupted_at.or_else(|| interrupt::is_set().then(Instant::now));
-        if begun_at.elapsed() > time
-            || interrupted_at.is_some_and(|it| it.elapsed() > ORDER_TIMEOUT)
+        if begun_at.elapsed() > time || interrupted_at.is_some_and(|it| it.elapsed() > JOB_TIMEOUT)
         {
             return Err(io::Error::other("timed out waiting for a message"));
         }
@@ -129,7 +128,7 @@ pub fn serve(address: SocketAddr, on_listening: impl FnOnce(SocketAddr)) -> Resu
             thread::sleep(WATCH_INTERVAL);
             continue;
         };
-        if let Err(why) = obey(&stream, &token) {
+        if let Err(why) = run_job(&stream, &token) {
             crate::report::print_failure(&format!("{peer}: {}", why.escape_debug()));
             // The controller may have disconnected.
             let _ = send(&stream, &Err::<(), _>(why));
@@ -138,34 +137,34 @@ pub fn serve(address: SocketAddr, on_listening: impl FnOnce(SocketAddr)) -> Resu
     Ok(())
 }
 
-fn obey(stream: &TcpStream, token: &str) -> Result<(), String> {
+fn run_job(stream: &TcpStream, token: &str) -> Result<(), String> {
     let text = |error: io::Error| error.to_string();
     stream.set_write_timeout(Some(READY_TIMEOUT)).map_err(text)?;
-    let order: Order = receive(stream, ORDER_BYTES_MAX, ORDER_TIMEOUT)
-        .map_err(|_| "did not receive a valid job")?;
-    if !constant_time_eq::constant_time_eq(order.token.as_bytes(), token.as_bytes()) {
+    let job: Job =
+        receive(stream, JOB_BYTES_MAX, JOB_TIMEOUT).map_err(|_| "did not receive a valid job")?;
+    if !constant_time_eq::constant_time_eq(job.token.as_bytes(), token.as_bytes()) {
         return Err(format!("{TOKEN_VARIABLE} does not match"));
     }
-    if order.version != env!("CARGO_PKG_VERSION")
-        || order.index >= order.count
-        || order.count > AGENT_COUNT_MAX
+    if job.version != env!("CARGO_PKG_VERSION")
+        || job.index >= job.count
+        || job.count > AGENT_COUNT_MAX
     {
         return Err(format!(
             "incompatible job: this agent has version {} and supports up to {AGENT_COUNT_MAX} agents",
             env!("CARGO_PKG_VERSION")
         ));
     }
-    let options = MeasureOptions::from_arguments(&order.arguments)?;
+    let options = MeasureOptions::from_arguments(&job.arguments)?;
     let workload = options.workload.workload()?;
     let mut target =
-        RemoteTarget::open(&order.url, workload, options).map_err(|it| it.to_string())?;
-    target.machine = ThreadShare { thread: order.index, thread_count: order.count };
-    live::set_target(&crate::options::without_password(&order.url));
+        RemoteTarget::open(&job.url, workload, options).map_err(|it| it.to_string())?;
+    target.machine = ThreadShare { thread: job.index, thread_count: job.count };
+    live::set_target(&crate::options::without_password(&job.url));
     let is_cancelled = AtomicBool::new(false);
     let round = thread::scope(|scope| {
         let begin = || {
             send(stream, &Ok::<_, String>(()))?;
-            receive::<String>(stream, ORDER_BYTES_MAX, READY_TIMEOUT)?;
+            receive::<String>(stream, JOB_BYTES_MAX, READY_TIMEOUT)?;
             stream.set_read_timeout(None)?;
             scope.spawn(|| {
                 while stream.peek(&mut [0]).is_err_and(|it| it.kind() == io::ErrorKind::Interrupted)
@@ -184,8 +183,14 @@ fn obey(stream: &TcpStream, token: &str) -> Result<(), String> {
     let Round { recorder, timeline, window, failure, busy_share, starved_share, .. } =
         round.map_err(|it| it.to_string())?;
     let partial = failure.map(|it| it.to_string()).or_else(interrupt::reason);
-    let share =
-        Share { recorder, buckets: timeline.export(), window, partial, busy_share, starved_share };
+    let share = AgentResult {
+        recorder,
+        buckets: timeline.export(),
+        window,
+        partial,
+        busy_share,
+        starved_share,
+    };
     send(stream, &Ok::<_, String>(share)).map_err(text)
 }
 
@@ -195,25 +200,25 @@ pub(super) fn generate(target: &RemoteTarget) -> Result<Round, Failure> {
     let failed =
         |index: usize, why: String| Failure::Agent { agent: options.agents[index].clone(), why };
     let streams = (0..options.agents.len())
-        .map(|index| engage(target, index).map_err(|why| failed(index, why)));
+        .map(|index| submit_job(target, index).map_err(|why| failed(index, why)));
     let streams: Vec<TcpStream> = streams.collect::<Result<_, _>>()?;
     for (index, stream) in streams.iter().enumerate() {
         send(stream, &"go").map_err(|error| failed(index, error.to_string()))?;
     }
     let measure_at = Instant::now() + options.warmup;
     let duration = options.requests.is_none().then_some(options.duration);
-    let patience = duration
+    let result_timeout = duration
         .map_or(Duration::MAX, |it| options.warmup + it + options.reply_timeout + READY_TIMEOUT);
     let (shares, server) = thread::scope(|scope| {
         let share = |stream| {
-            receive::<Result<Share, String>>(stream, SHARE_BYTES_MAX, patience)
+            receive::<Result<AgentResult, String>>(stream, RESULT_BYTES_MAX, result_timeout)
                 .map_err(|it| it.to_string())?
         };
         let threads: Vec<_> = streams.iter().map(|it| scope.spawn(move || share(it))).collect();
-        let goes_on =
+        let is_running =
             || !interrupt::is_set() && !threads.iter().all(thread::ScopedJoinHandle::is_finished);
-        let server = target.observe(measure_at, duration, goes_on);
-        while goes_on() {
+        let server = target.observe(measure_at, duration, is_running);
+        while is_running() {
             thread::sleep(WATCH_INTERVAL);
         }
         // After a signal, this makes the agents send their partial results. Otherwise they have
@@ -248,11 +253,11 @@ pub(super) fn generate(target: &RemoteTarget) -> Result<Round, Failure> {
 }
 
 /// Sends the job to an agent, and returns the connection once the agent is ready to start.
-fn engage(target: &RemoteTarget, index: usize) -> Result<TcpStream, String> {
+fn submit_job(target: &RemoteTarget, index: usize) -> Result<TcpStream, String> {
     let text = |error: io::Error| error.to_string();
     let (agents, version) = (&target.options.agents, env!("CARGO_PKG_VERSION").to_owned());
     let (url, arguments) = (target.url.clone(), target.options.arguments());
-    let order = Order { token: token()?, version, url, arguments, index, count: agents.len() };
+    let job = Job { token: token()?, version, url, arguments, index, count: agents.len() };
     let address = agents[index]
         .to_socket_addrs()
         .map_err(text)?
@@ -267,8 +272,8 @@ fn engage(target: &RemoteTarget, index: usize) -> Result<TcpStream, String> {
             target.address.name()
         ));
     }
-    let stream = TcpStream::connect_timeout(&address, ORDER_TIMEOUT).map_err(text)?;
-    stream.set_nodelay(true).and_then(|()| send(&stream, &order)).map_err(text)?;
-    receive::<Result<(), String>>(&stream, ORDER_BYTES_MAX, READY_TIMEOUT).map_err(text)??;
+    let stream = TcpStream::connect_timeout(&address, JOB_TIMEOUT).map_err(text)?;
+    stream.set_nodelay(true).and_then(|()| send(&stream, &job)).map_err(text)?;
+    receive::<Result<(), String>>(&stream, JOB_BYTES_MAX, READY_TIMEOUT).map_err(text)??;
     Ok(stream)
 }

@@ -36,7 +36,7 @@ pub(super) enum Stage {
     /// The `ASKING` that precedes a request for a migrating slot.
     Asking,
     /// A request that needs a single command.
-    Whole,
+    Single,
     /// The read of a read-modify-write.
     Read,
     /// The write of a read-modify-write.
@@ -59,7 +59,7 @@ impl Sent {
     #[inline]
     pub(super) fn new(pick: Pick, started_at: Instant, sent_at: Instant) -> Self {
         let is_first_half = pick.operation == Operation::ReadModifyWrite;
-        let stage = if is_first_half { Stage::Read } else { Stage::Whole };
+        let stage = if is_first_half { Stage::Read } else { Stage::Single };
         Self { started_at, sent_at, pick, stage, redirect_count: 0 }
     }
 
@@ -72,7 +72,7 @@ impl Sent {
         match self.stage {
             Stage::Greeting | Stage::Asking | Stage::Read => false,
             Stage::Write => true,
-            Stage::Whole => !matches!(
+            Stage::Single => !matches!(
                 self.pick.operation,
                 Operation::Get | Operation::Scan | Operation::Exists | Operation::Command(_)
             ),
@@ -104,7 +104,7 @@ pub(super) struct Connection {
     /// True if the connection is in its lane's ready queue.
     pub(super) is_ready: bool,
     /// True if epoll is watching the socket for writability.
-    pub(super) awaits_room: bool,
+    pub(super) awaits_writable: bool,
     address: Arc<Address>,
     commands: Arc<[CommandTemplate]>,
     /// True if the reply to the oldest write has arrived, but the reply to its `WAIT` has not.
@@ -170,7 +170,7 @@ impl Connection {
             is_connecting: false,
             has_replied: false,
             is_ready: false,
-            awaits_room: false,
+            awaits_writable: false,
             address: Arc::clone(address),
             commands: Arc::clone(commands),
             is_front_written: false,
@@ -262,7 +262,7 @@ impl Connection {
     /// Performs one read from the socket.
     #[inline]
     pub(super) fn receive(&mut self) -> Received {
-        self.make_room();
+        self.reserve_input();
         match self.stream.read(&mut self.input[self.filled..]) {
             Ok(0) => Received::End("closed by the server".to_owned()),
             Ok(read) => {
@@ -282,7 +282,7 @@ impl Connection {
     }
 
     #[inline]
-    fn make_room(&mut self) {
+    fn reserve_input(&mut self) {
         if self.taken == self.filled {
             self.taken = 0;
             self.filled = 0;

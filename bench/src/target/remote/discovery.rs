@@ -24,10 +24,10 @@ const PROGRAMS: [(&str, &str); 4] = [
 /// Fails if no server is reachable. Individual members of a cluster may be down.
 pub(super) fn discover(url: &str) -> Result<(Address, Option<String>), Failure> {
     let mut address = Address::parse(url)?;
-    let mut answers: Vec<_> =
+    let mut probes: Vec<_> =
         (0..address.endpoints.len()).map(|it| Probe::open(&address, it)).collect();
-    let asked = answers.iter().position(Result::is_ok).unwrap_or(0);
-    let mut probe = answers.swap_remove(asked)?;
+    let probed = probes.iter().position(Result::is_ok).unwrap_or(0);
+    let mut probe = probes.swap_remove(probed)?;
     if address.protocol != Protocol::Resp {
         return Ok((address, None));
     }
@@ -39,7 +39,7 @@ pub(super) fn discover(url: &str) -> Result<(Address, Option<String>), Failure> 
     if address.follows_slots.unwrap_or(redirects) {
         let refused = |text| Failure::Refused { target: address.name(), text };
         let slots = probe.call("CLUSTER SLOTS").map_err(|error| refused(error.to_string()))?;
-        let found = primaries(&slots, &address.endpoints[asked].host);
+        let found = primaries(&slots, &address.endpoints[probed].host);
         let (servers, owners) =
             found.ok_or_else(|| refused("CLUSTER SLOTS returned no primary".to_owned()))?;
         address.endpoints = servers.iter().map(|it| Endpoint::at(it)).collect::<Result<_, _>>()?;
@@ -56,9 +56,9 @@ fn program(info: &Info) -> Option<String> {
 }
 
 /// Parses a `CLUSTER SLOTS` reply into the primaries, as `HOST:PORT`, and the primary index of each
-/// slot. A node without a known host name is assumed to be on `asked_host`. An unassigned slot maps
+/// slot. A node without a known host name is assumed to be on `probed_host`. An unassigned slot maps
 /// to the first primary, which will reject its requests.
-fn primaries(reply: &Value, asked_host: &str) -> Option<(Vec<String>, Vec<u16>)> {
+fn primaries(reply: &Value, probed_host: &str) -> Option<(Vec<String>, Vec<u16>)> {
     let Value::Array(ranges) = reply else { return None };
     let (mut servers, mut owners) = (Vec::new(), vec![0; SLOT_COUNT.into()]);
     for range in ranges {
@@ -70,7 +70,7 @@ fn primaries(reply: &Value, asked_host: &str) -> Option<(Vec<String>, Vec<u16>)>
         let [host, Value::Integer(port), ..] = &node[..] else { return None };
         let host = match host {
             Value::Bulk(host) if !matches!(&host[..], b"" | b"?") => str::from_utf8(host).ok()?,
-            _ => asked_host,
+            _ => probed_host,
         };
         let server =
             if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };

@@ -31,13 +31,13 @@ use rustix::event::Timespec;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
 use rustix::io::Errno;
 
-use self::reconnecting::Trouble;
+use self::reconnecting::RetryState;
 use super::address::Address;
 use super::connection::{Connection, Received, Sent, Stage};
 use super::lanes::Lanes;
 use crate::pace::Schedule;
 use crate::proc::thread_cpu_wait;
-use crate::record::{Answer, Recorder, Sample};
+use crate::record::{Recorder, RequestOutcome, Sample};
 use crate::target::{Failure, thread_cpu_time};
 use crate::workload::{CommandTemplate, Generator, Operation};
 
@@ -104,17 +104,17 @@ pub(super) struct Outcome {
 /// The attributes shared by requests that complete together, as in a pipeline. Recording such
 /// requests as a group is cheaper.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Alike {
+struct Completion {
     started_at: Instant,
     sent_at: Instant,
     operation: Operation,
-    answer: Answer,
+    answer: RequestOutcome,
 }
 
 pub(super) struct Driver<'a> {
     plan: Plan,
     /// The reconnection state of each connection.
-    troubles: Vec<Trouble>,
+    retry_states: Vec<RetryState>,
     /// How many times each connection has been replaced. Used to discard events for an earlier
     /// socket.
     generations: Vec<u32>,
@@ -131,9 +131,9 @@ pub(super) struct Driver<'a> {
     progress_at: Instant,
     finished_at: Instant,
     /// The time of the last check for connections that have timed out or need replacing.
-    looked_at: Instant,
+    checked_at: Instant,
     /// The latest group of completed requests and its size, not yet recorded.
-    ended: Option<(Alike, u32)>,
+    ended: Option<(Completion, u32)>,
     recorder: Recorder,
 }
 
@@ -150,8 +150,8 @@ impl<'a> Driver<'a> {
             polled: Duration::ZERO,
             progress_at: now,
             finished_at: now,
-            looked_at: now,
-            troubles: vec![Trouble::default(); plan.connections.len()],
+            checked_at: now,
+            retry_states: vec![RetryState::default(); plan.connections.len()],
             generations: vec![0; plan.connections.len()],
             recorder: std::mem::take(&mut plan.recorder),
             plan,
@@ -177,7 +177,7 @@ impl<'a> Driver<'a> {
             self.finished_at = now;
         }
         for index in 0..self.plan.connections.len() {
-            self.give_up(index, now);
+            self.abandon_requests(index, now);
         }
         self.count_unsent(now);
         self.recorder.flush();
@@ -207,7 +207,7 @@ impl<'a> Driver<'a> {
                 }
                 self.progress_at = now; // Nothing to wait for.
             } else if now - self.progress_at > self.plan.reply_timeout {
-                return Err(Failure::Silent {
+                return Err(Failure::Unresponsive {
                     target: self.plan.address.name(),
                     seconds: (now - self.progress_at).as_secs_f64(),
                     requests: self.in_flight,
@@ -225,9 +225,9 @@ impl<'a> Driver<'a> {
             for event in events.drain(..) {
                 self.on_event(event)?;
             }
-            if now - self.looked_at >= TICK {
-                self.looked_at = now;
-                self.look_after(now)?;
+            if now - self.checked_at >= TICK {
+                self.checked_at = now;
+                self.check_connections(now)?;
             }
         }
         Ok(())
@@ -240,8 +240,8 @@ impl<'a> Driver<'a> {
             (End::After(count), Some(_)) => self.measured < count || has_queued,
             (End::At(end), None) => now < end,
             (End::At(end), Some(schedule)) => {
-                let is_behind = has_queued || schedule.next_at() < end;
-                now < end || (is_behind && now < end + BACKLOG_DRAIN_MAX)
+                let has_backlog = has_queued || schedule.next_at() < end;
+                now < end || (has_backlog && now < end + BACKLOG_DRAIN_MAX)
             }
         }
     }
@@ -398,15 +398,15 @@ impl<'a> Driver<'a> {
     fn flush(&mut self, index: usize) -> Result<(), Failure> {
         let connection = &mut self.plan.connections[index];
         match connection.flush() {
-            Ok(is_done) if is_done == connection.awaits_room => {
-                connection.awaits_room = !is_done;
+            Ok(is_done) if is_done == connection.awaits_writable => {
+                connection.awaits_writable = !is_done;
                 let flags = if is_done { EventFlags::IN } else { EventFlags::IN | EventFlags::OUT };
                 let data = event_data(index, self.generations[index]);
                 epoll::modify(&self.epoll, &connection.stream.socket, data, flags)
                     .map_err(generator("epoll_ctl"))
             }
             Ok(_) => Ok(()),
-            Err(error) => self.lose(index, &error.to_string()),
+            Err(error) => self.on_connection_lost(index, &error.to_string()),
         }
     }
 
@@ -422,7 +422,7 @@ impl<'a> Driver<'a> {
                     self.offer(index);
                     self.flush(index)
                 }
-                Err(error) => self.lose(index, &error.to_string()),
+                Err(error) => self.on_connection_lost(index, &error.to_string()),
             };
         }
         if flags.contains(EventFlags::OUT) {
@@ -435,7 +435,7 @@ impl<'a> Driver<'a> {
             match self.plan.connections[index].receive() {
                 Received::Nothing => return Ok(()),
                 Received::Bytes => self.take_replies(index)?,
-                Received::End(cause) => return self.lose(index, &cause),
+                Received::End(cause) => return self.on_connection_lost(index, &cause),
             }
             // Epoll is level-triggered, so it reports the socket again if more data is available.
             if !self.plan.connections[index].stream.may_hold_more() {
@@ -455,9 +455,9 @@ impl<'a> Driver<'a> {
             };
             let answer = match reply.kind {
                 ReplyKind::Push => continue,
-                ReplyKind::Value => Answer::Done,
-                ReplyKind::Null => Answer::Missing,
-                ReplyKind::Error => Answer::Refused,
+                ReplyKind::Value => RequestOutcome::Done,
+                ReplyKind::Null => RequestOutcome::Missing,
+                ReplyKind::Error => RequestOutcome::Refused,
             };
             let Some(sent) = connection.in_flight.pop_front() else {
                 let cause = format!("unsolicited reply: {}", connection.reply_text(reply));
@@ -465,19 +465,19 @@ impl<'a> Driver<'a> {
             };
             if !connection.has_replied {
                 connection.has_replied = true;
-                self.troubles[index] = Trouble::default();
+                self.retry_states[index] = RetryState::default();
             }
-            if answer == Answer::Refused {
+            if answer == RequestOutcome::Refused {
                 let text = connection.reply_text(reply);
                 if sent.stage == Stage::Greeting {
                     return Err(Failure::Refused { target: self.plan.address.name(), text });
                 }
-                if self.follow(sent, &text) {
+                if self.follow_redirect(sent, &text) {
                     continue;
                 }
                 self.recorder.errors.first_error_reply.get_or_insert(text);
             }
-            self.on_answer(index, sent, answer, now);
+            self.on_reply(index, sent, answer, now);
         }
         self.record_ended(now);
         self.progress_at = now;
@@ -489,11 +489,11 @@ impl<'a> Driver<'a> {
 
     /// Resends a request to another node if `error` is a redirect. The request keeps its original
     /// start time.
-    fn follow(&mut self, sent: Sent, error: &str) -> bool {
+    fn follow_redirect(&mut self, sent: Sent, error: &str) -> bool {
         let Some(redirect) = self.lanes.redirect(error, &self.plan.address) else { return false };
-        let is_fit = |it: &Connection| it.endpoint == redirect.endpoint && it.is_usable();
-        let found = self.plan.connections.iter().position(is_fit);
-        let Some(index) = found.filter(|it| !self.is_resting(*it)) else { return false };
+        let is_eligible = |it: &Connection| it.endpoint == redirect.endpoint && it.is_usable();
+        let found = self.plan.connections.iter().position(is_eligible);
+        let Some(index) = found.filter(|it| !self.is_backing_off(*it)) else { return false };
         if sent.redirect_count == REDIRECT_COUNT_MAX {
             return false;
         }
@@ -505,34 +505,35 @@ impl<'a> Driver<'a> {
     }
 
     #[inline]
-    fn on_answer(&mut self, index: usize, sent: Sent, answer: Answer, now: Instant) {
+    fn on_reply(&mut self, index: usize, sent: Sent, answer: RequestOutcome, now: Instant) {
         match sent.stage {
             Stage::Greeting | Stage::Asking => return,
-            Stage::Read if answer != Answer::Refused => {
+            Stage::Read if answer != RequestOutcome::Refused => {
                 return self.push(index, Sent { stage: Stage::Write, ..sent });
             }
-            Stage::Whole | Stage::Read | Stage::Write => {}
+            Stage::Single | Stage::Read | Stage::Write => {}
         }
         self.end(&sent, answer, now);
     }
 
     #[inline]
-    fn end(&mut self, sent: &Sent, answer: Answer, now: Instant) {
+    fn end(&mut self, sent: &Sent, answer: RequestOutcome, now: Instant) {
         let Sent { started_at, sent_at, .. } = *sent;
-        let alike = Alike { started_at, sent_at, operation: sent.pick.operation, answer };
+        let completion = Completion { started_at, sent_at, operation: sent.pick.operation, answer };
         self.in_flight -= 1;
         match &mut self.ended {
-            Some((earlier, count)) if *earlier == alike => *count += 1,
+            Some((earlier, count)) if *earlier == completion => *count += 1,
             _ => {
                 self.record_ended(now);
-                self.ended = Some((alike, 1));
+                self.ended = Some((completion, 1));
             }
         }
     }
 
     /// Records the requests that [`Self::end`] has grouped as completed at `now`.
     fn record_ended(&mut self, now: Instant) {
-        let Some((Alike { started_at, sent_at, operation, answer }, count)) = self.ended.take()
+        let Some((Completion { started_at, sent_at, operation, answer }, count)) =
+            self.ended.take()
         else {
             return;
         };
@@ -540,7 +541,7 @@ impl<'a> Driver<'a> {
         let sample =
             Sample { ended_at: now, response: now.saturating_duration_since(started_at), service };
         if started_at < self.plan.measure_at {
-            return self.recorder.record_ends(sample, answer, count);
+            return self.recorder.record_completions(sample, answer, count);
         }
         self.recorder.record_samples(operation, sample, answer, count);
         self.finished_at = now;
@@ -548,13 +549,13 @@ impl<'a> Driver<'a> {
 
     /// Adds a connection to the ready queue if it can take more requests.
     fn offer(&mut self, index: usize) {
-        let is_welcome = self.is_welcome(index);
+        let is_server_ready = self.is_server_ready(index);
         let connection = &mut self.plan.connections[index];
-        let has_room = match self.plan.schedule {
+        let has_capacity = match self.plan.schedule {
             Some(_) => connection.in_flight.len() < self.plan.pipeline,
             None => connection.in_flight.is_empty(),
         };
-        if has_room && is_welcome && !connection.is_ready && connection.is_usable() {
+        if has_capacity && is_server_ready && !connection.is_ready && connection.is_usable() {
             connection.is_ready = true;
             self.lanes.ready(connection.endpoint).push_back(index);
         }
@@ -565,10 +566,10 @@ impl<'a> Driver<'a> {
     }
 
     /// Records the in-flight requests of a connection as unanswered.
-    fn give_up(&mut self, index: usize, now: Instant) {
+    fn abandon_requests(&mut self, index: usize, now: Instant) {
         let in_flight = std::mem::take(&mut self.plan.connections[index].in_flight);
         for sent in in_flight.iter().filter(|it| it.is_counted()) {
-            self.end(sent, Answer::Unanswered, now);
+            self.end(sent, RequestOutcome::Unanswered, now);
         }
         self.record_ended(now);
     }
@@ -577,9 +578,12 @@ impl<'a> Driver<'a> {
     fn watch(&mut self, index: usize) -> Result<(), Failure> {
         let connection = &mut self.plan.connections[index];
         // A connecting socket becomes writable when the connect completes.
-        connection.awaits_room = connection.is_connecting || !connection.is_flushed();
-        let flags =
-            if connection.awaits_room { EventFlags::IN | EventFlags::OUT } else { EventFlags::IN };
+        connection.awaits_writable = connection.is_connecting || !connection.is_flushed();
+        let flags = if connection.awaits_writable {
+            EventFlags::IN | EventFlags::OUT
+        } else {
+            EventFlags::IN
+        };
         self.generations[index] = self.generations[index].wrapping_add(1);
         let data = event_data(index, self.generations[index]);
         epoll::add(&self.epoll, &connection.stream.socket, data, flags)

@@ -16,7 +16,7 @@ pub(super) fn encode(out: &mut Vec<u8>, request: &Request<'_>, commands: &[Comma
         _ if !request.recorded.is_empty() => out.extend_from_slice(request.recorded),
         Operation::Get | Operation::ReadModifyWrite => {
             out.extend_from_slice(b"*2\r\n$3\r\nGET\r\n");
-            encode_word(out, request.key);
+            encode_argument(out, request.key);
         }
         Operation::Set | Operation::Insert => {
             encode_set(out, request.key, request.value, request.time_to_live);
@@ -49,8 +49,8 @@ pub(super) fn encode_set(
 ) {
     let Some(time) = time_to_live else {
         out.extend_from_slice(b"*3\r\n$3\r\nSET\r\n");
-        encode_word(out, key);
-        return encode_word(out, value);
+        encode_argument(out, key);
+        return encode_argument(out, value);
     };
     let mut millis = itoa::Buffer::new();
     let millis = millis.format(time.as_millis().max(1)).as_bytes();
@@ -59,7 +59,7 @@ pub(super) fn encode_set(
 
 /// Appends one argument as a bulk string, with a fast path for the common two-digit lengths.
 #[inline]
-fn encode_word(out: &mut Vec<u8>, word: &[u8]) {
+fn encode_argument(out: &mut Vec<u8>, word: &[u8]) {
     if let Ok(len @ 10..100) = u8::try_from(word.len()) {
         out.extend_from_slice(&[b'$', b'0' + len / 10, b'0' + len % 10, b'\r', b'\n']);
     } else {
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn short_cut_writes_the_same_bytes() {
+    fn fast_path_writes_the_same_bytes() {
         for word in (0..300).map(|len| vec![b'x'; len]) {
             let (mut short, mut long) = (Vec::new(), Vec::new());
             encode_set(&mut short, &word, &word, None);

@@ -51,7 +51,7 @@ const OVERHEAD: &str = "acl auth client cluster command config dbsize exec gridk
 
 /// A workload profile sampled from a server.
 #[derive(Debug, Default)]
-pub struct Likeness {
+pub struct WorkloadProfile {
     /// Call counts by command since the server started.
     calls: BTreeMap<String, f64>,
     client_count: u64,
@@ -60,7 +60,7 @@ pub struct Likeness {
     value_sizes: Vec<usize>,
 }
 
-impl Likeness {
+impl WorkloadProfile {
     /// Samples the server at `url`, or all primaries of its cluster.
     ///
     /// # Errors
@@ -68,22 +68,22 @@ impl Likeness {
     /// Fails if a server is unreachable or rejects a command.
     pub fn sample(url: &str) -> Result<Self, Failure> {
         let (address, _) = discover(url)?;
-        let mut likeness = Self::default();
+        let mut profile = Self::default();
         for (index, endpoint) in address.endpoints.iter().enumerate() {
-            let added = likeness.add(&mut Probe::open(&address, index)?, address.endpoints.len());
+            let added = profile.add(&mut Probe::open(&address, index)?, address.endpoints.len());
             added.map_err(|error| Failure::Refused {
                 target: endpoint.name(),
                 text: error.to_string(),
             })?;
         }
-        Ok(likeness)
+        Ok(profile)
     }
 
     fn add(&mut self, probe: &mut Probe, server_count: usize) -> io::Result<()> {
-        for (name, figures) in probe.info("INFO commandstats")? {
+        for (name, stats) in probe.info("INFO commandstats")? {
             let name = name.trim_start_matches("cmdstat_").split('|').next().unwrap_or_default();
             let calls =
-                figures.split(',').find_map(|it| it.strip_prefix("calls=")?.parse::<u64>().ok());
+                stats.split(',').find_map(|it| it.strip_prefix("calls=")?.parse::<u64>().ok());
             // Skip `STRLEN`, because the calls of an earlier sample would look like workload.
             if name != "strlen" && !OVERHEAD.split(' ').any(|it| it == name) {
                 *self.calls.entry(name.escape_debug().to_string()).or_default() +=
@@ -129,10 +129,11 @@ impl Likeness {
         let keys = keys
             .iter()
             .filter_map(|it| if let Value::Bulk(key) = it { Some(&key[..]) } else { None });
-        let questions: Vec<Vec<&[u8]>> = keys.map(|key| vec![b"STRLEN", key]).collect();
-        for (question, reply) in questions.iter().zip(probe.call_all(&questions)?) {
+        let strlen_commands: Vec<Vec<&[u8]>> = keys.map(|key| vec![b"STRLEN", key]).collect();
+        for (strlen_command, reply) in strlen_commands.iter().zip(probe.call_all(&strlen_commands)?)
+        {
             if let Value::Integer(len @ 1..=0x2000_0000) = reply {
-                self.key_sizes.push(question[1].len());
+                self.key_sizes.push(strlen_command[1].len());
                 self.value_sizes.push(len as usize);
             }
         }
@@ -235,17 +236,17 @@ mod tests {
     #[test]
     fn sample_becomes_options_and_names_its_gaps() {
         let calls = [("get", 600.0), ("mget", 100.0), ("hset", 100.0), ("xadd", 200.0)];
-        let likeness = Likeness {
+        let profile = WorkloadProfile {
             calls: calls.map(|(name, calls)| (name.to_owned(), calls)).into(),
             client_count: 7,
             key_count: 1 << 40,
             key_sizes: vec![3; 100],
             value_sizes: [vec![100; 90], vec![5_000; 10]].concat(),
         };
-        let arguments: Vec<String> = likeness.arguments().into_iter().flat_map(|it| it.1).collect();
+        let arguments: Vec<String> = profile.arguments().into_iter().flat_map(|it| it.1).collect();
         let expected = "--command=hset=HSET hash:{key} field {value} --mix=get=700,hset=100 --connections=7 \
                         --keys=1810694 --key-size=11 --value-size=100:90,5000:10";
         assert_eq!(arguments.join(" "), expected);
-        assert!(likeness.describe().ends_with("omitted: xadd 20 %"));
+        assert!(profile.describe().ends_with("omitted: xadd 20 %"));
     }
 }

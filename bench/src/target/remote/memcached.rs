@@ -145,14 +145,14 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_no_reply() {
+    fn malformed_replies_are_rejected() {
         for input in [&b"-ERR no\r\n"[..], b"VALUE k\r\n", b"\r\n", &[b'x'; 4096]] {
             assert!(scan(input).is_err());
         }
     }
 
     #[test]
-    fn requests_are_as_the_protocol_has_them() {
+    fn requests_follow_the_protocol() {
         let request = |operation| Request {
             operation,
             key_index: 1,

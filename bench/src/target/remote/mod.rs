@@ -40,7 +40,7 @@ use crate::timeline::Timeline;
 use crate::workload::{CommandTemplate, Generator, Operation, Part, Workload};
 
 pub use address::{PASSWORD_VARIABLE, Readiness};
-pub use like::Likeness;
+pub use like::WorkloadProfile;
 
 /// Pipeline depth of the load phase.
 const LOADING_PIPELINE: usize = 64;
@@ -283,7 +283,7 @@ impl RemoteTarget {
                 reply_timeout: self.options.reply_timeout,
                 request_timeout: self.options.request_timeout,
                 reconnect_for: self.options.reconnect_for,
-                recorder: Recorder::within(timeline.feed(), measure_at, end_at),
+                recorder: Recorder::within(timeline.writer(), measure_at, end_at),
             };
             drivers.push(Driver::new(plan, &stop)?);
         }
@@ -297,14 +297,14 @@ impl RemoteTarget {
             let pinned_to = |driver: Driver<'_>| pin(cpus).map(|()| driver.run());
             let threads: Vec<_> =
                 drivers.into_iter().map(|it| scope.spawn(move || pinned_to(it))).collect();
-            let mut goes_on = || {
+            let mut is_running = || {
                 progress.tick(&timeline);
                 self.tick(task, measure_at);
                 stop.fetch_or(is_ended(), Ordering::Relaxed);
                 !stop.load(Ordering::Relaxed)
                     && !threads.iter().all(thread::ScopedJoinHandle::is_finished)
             };
-            let server = self.observe(measure_at, task.duration, &mut goes_on);
+            let server = self.observe(measure_at, task.duration, &mut is_running);
             let outcomes: Result<Vec<Outcome>, Failure> = threads
                 .into_iter()
                 .map(|it| it.join().expect("a load thread does not panic"))
@@ -316,18 +316,18 @@ impl RemoteTarget {
         Ok(Round { server, ..Round::new(outcomes, timeline, duration) })
     }
 
-    /// Waits until the measurement window ends or `goes_on` returns false. Returns the server's CPU
+    /// Waits until the measurement window ends or `is_running` returns false. Returns the server's CPU
     /// time and run queue wait time within the window.
     fn observe(
         &self,
         measure_at: Instant,
         duration: Option<Duration>,
-        mut goes_on: impl FnMut() -> bool,
+        mut is_running: impl FnMut() -> bool,
     ) -> Option<(CpuTime, Duration)> {
         let mut read_at = |until: Option<Instant>| {
             let left =
                 || until.map_or(Duration::MAX, |it| it.saturating_duration_since(Instant::now()));
-            while !left().is_zero() && goes_on() {
+            while !left().is_zero() && is_running() {
                 thread::sleep(left().min(WATCH_INTERVAL));
             }
             let server = self.server.as_ref()?;
@@ -411,8 +411,8 @@ impl Target for RemoteTarget {
 
     fn measure(&mut self) -> Result<Measurement, Failure> {
         let options = &self.options;
-        let is_here = options.agents.is_empty();
-        let round = if is_here {
+        let is_local = options.agents.is_empty();
+        let round = if is_local {
             self.generate(interrupt::flag(), &|| Ok(()))?
         } else {
             agent::generate(self)?
@@ -434,7 +434,7 @@ impl Target for RemoteTarget {
             server,
             generator: Some(GeneratorCost {
                 threads: options.threads * options.agents.len().max(1),
-                cpus: if is_here { self.client_cpus.clone() } else { BTreeSet::new() },
+                cpus: if is_local { self.client_cpus.clone() } else { BTreeSet::new() },
                 busy_share: round.busy_share,
                 starved_share: round.starved_share,
             }),
@@ -446,23 +446,23 @@ impl Target for RemoteTarget {
 
 /// Checks that the servers support the workload.
 fn check(address: &Address, workload: &Workload) -> Result<(), Failure> {
-    let unfit = |why: String| Err(Failure::Unfit { target: address.name(), why });
+    let unsupported = |why: String| Err(Failure::Unsupported { target: address.name(), why });
     if !address.owners.is_empty() && workload.mix.has(Operation::Scan) {
-        return unfit("the keys of a scan span several slots".to_owned());
+        return unsupported("the keys of a scan span several slots".to_owned());
     }
     if address.wait.is_some() && !workload.commands.is_empty() {
-        return unfit("wait= cannot determine which custom commands are writes".to_owned());
+        return unsupported("wait= cannot determine which custom commands are writes".to_owned());
     }
     if address.protocol == Protocol::Resp {
         return Ok(());
     }
     let refused = workload.mix.parts().iter().find_map(|it| memcached::refusal(it.0));
     if let Some(why) = refused {
-        return unfit(why.to_owned());
+        return unsupported(why.to_owned());
     }
     let key_bytes = workload.key_sizes.max();
     if key_bytes > memcached::KEY_BYTES_MAX {
-        return unfit(format!("the maximum key size is {} B", memcached::KEY_BYTES_MAX));
+        return unsupported(format!("the maximum key size is {} B", memcached::KEY_BYTES_MAX));
     }
     Ok(())
 }

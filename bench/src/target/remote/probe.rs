@@ -36,12 +36,12 @@ impl Probe {
         let stream =
             Stream::new(socket, address.tls.as_ref(), &server.host).map_err(no_connection)?;
         let mut probe = Self { stream, protocol: address.protocol };
-        let question: &[u8] = match address.protocol {
+        let ping: &[u8] = match address.protocol {
             Protocol::Resp => b"PING\r\n",
             Protocol::Memcached => b"version\r\n",
         };
-        for command in address.greeting.iter().map(Vec::as_slice).chain([question]) {
-            let (kind, text) = probe.ask(command).map_err(|error| match error.kind() {
+        for command in address.greeting.iter().map(Vec::as_slice).chain([ping]) {
+            let (kind, text) = probe.round_trip(command).map_err(|error| match error.kind() {
                 _ if error.to_string().contains("peer certificate") => {
                     let hint = "add ?ca=FILE, or ?insecure=yes for a self-signed certificate";
                     no_connection(io::Error::other(format!("{error}; {hint}")))
@@ -72,7 +72,7 @@ impl Probe {
     pub(super) fn is_empty(&mut self) -> Option<bool> {
         match self.protocol {
             Protocol::Resp => {
-                let (_, text) = self.ask(b"DBSIZE\r\n").ok()?;
+                let (_, text) = self.round_trip(b"DBSIZE\r\n").ok()?;
                 text.starts_with(':').then(|| text == ":0")
             }
             Protocol::Memcached => None,
@@ -121,7 +121,7 @@ impl Probe {
     }
 
     /// Sends an encoded command and returns the kind and text of its reply.
-    fn ask(&mut self, command: &[u8]) -> io::Result<(ReplyKind, String)> {
+    fn round_trip(&mut self, command: &[u8]) -> io::Result<(ReplyKind, String)> {
         self.stream.write_all(command)?;
         let mut input = Vec::new();
         let mut scanner = ReplyScanner::new();

@@ -1,5 +1,5 @@
 mod clusters;
-mod manners;
+mod protocols;
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -120,14 +120,14 @@ fn every_request_is_answered_and_counted_once() {
 }
 
 #[test]
-fn missing_keys_are_told_from_values() {
+fn null_replies_count_as_missing_keys() {
     let responder = Responder::start(|_, _| Reaction::Reply(b"$-1\r\n"));
     let measurement = responder.target("-n 100 --reads 1 --warmup 0s").measure().unwrap();
     assert_eq!((measurement.recorder.completed, measurement.recorder.missing), (100, 100));
 }
 
 #[test]
-fn replies_larger_than_the_buffer_arrive_whole() {
+fn replies_larger_than_the_buffer_are_received() {
     let mut reply = b"$300000\r\n".to_vec();
     reply.resize(reply.len() + 300_000, b'x');
     reply.extend_from_slice(b"\r\n");
@@ -152,7 +152,7 @@ fn error_replies_are_counted_and_first_is_kept() {
 }
 
 #[test]
-fn stall_delays_every_request_that_was_due_within() {
+fn stall_delays_every_request_due_during_it() {
     const STALL: Duration = Duration::from_millis(100);
     let responder = Responder::start(|number, _| {
         if number == 1000 {
@@ -214,7 +214,7 @@ fn dying_server_leaves_a_partial_result() {
 }
 
 #[test]
-fn server_that_falls_silent_is_given_up() {
+fn unresponsive_server_times_out() {
     let responder = Responder::start(|_, _| Reaction::Reply(b""));
     let options = "-n 100 -c 2 --warmup 0s --reply-timeout 50ms";
     let measurement = responder.target(options).measure().unwrap();
@@ -283,7 +283,7 @@ fn open_loop_reports_no_impossible_rate() {
     });
     let measurement =
         responder.target("-c 1 --rate 1000 --duration 300ms --warmup 100ms").measure().unwrap();
-    let figures = crate::report::Figures::new(&measurement);
+    let figures = crate::report::RunMetrics::new(&measurement);
     assert!(figures.rate.unwrap() <= 505.0, "{:?}", figures.rate);
 }
 

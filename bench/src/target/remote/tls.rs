@@ -18,7 +18,7 @@ use socket2::Socket;
 pub(super) enum Trust {
     System,
     File(String),
-    Anything,
+    AnyCertificate,
 }
 
 #[derive(Clone)]
@@ -39,9 +39,9 @@ impl Tls {
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?;
         let config = match trust {
-            Trust::Anything => builder
+            Trust::AnyCertificate => builder
                 .dangerous()
-                .with_custom_certificate_verifier(Arc::new(Anything { provider }))
+                .with_custom_certificate_verifier(Arc::new(AnyCertificate { provider }))
                 .with_no_client_auth(),
             Trust::File(path) => {
                 builder.with_root_certificates(roots_of(path)?).with_no_client_auth()
@@ -79,11 +79,11 @@ fn roots_of(path: &str) -> Result<RootCertStore, String> {
 
 /// Accepts any certificate, but still verifies handshake signatures against it.
 #[derive(Debug)]
-struct Anything {
+struct AnyCertificate {
     provider: Arc<CryptoProvider>,
 }
 
-impl ServerCertVerifier for Anything {
+impl ServerCertVerifier for AnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

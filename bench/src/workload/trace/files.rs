@@ -32,14 +32,14 @@ fn invalid(line: u64, why: &str) -> io::Error {
 
 fn dump(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
     let mut entries = Entries::new(input)?;
-    while builder.has_room() {
+    while builder.has_capacity() {
         let Some(entry) = entries.next().transpose()? else {
             return append_only(entries.into_rest(), builder);
         };
         match entry.value {
             Value::String(value) => _ = builder.key(&entry.key, Some(len_of(&value)), true),
-            Value::Hash(_) => builder.leave_out("of type hash"),
-            Value::Other(kind) => builder.leave_out(&format!("of type {kind}")),
+            Value::Hash(_) => builder.record_skipped("of type hash"),
+            Value::Other(kind) => builder.record_skipped(&format!("of type {kind}")),
         }
     }
     Ok(())
@@ -48,7 +48,7 @@ fn dump(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
 fn append_only(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
     for words in Commands::new(input) {
         match words {
-            _ if !builder.has_room() => break,
+            _ if !builder.has_capacity() => break,
             Ok(words) => builder.command(&words.iter().map(Vec::as_slice).collect::<Vec<_>>()),
             // The file of a running server may end in the middle of a command.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => break,
@@ -65,7 +65,7 @@ fn monitor(mut input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
         line.clear();
         input.by_ref().take(BYTES_MAX as u64).read_until(b'\n', &mut line)?;
         // A recording is stopped by a signal, possibly in the middle of a line.
-        if line.last() != Some(&b'\n') || !builder.has_room() {
+        if line.last() != Some(&b'\n') || !builder.has_capacity() {
             break;
         }
         let line = line.trim_ascii();
@@ -137,7 +137,7 @@ fn table(input: impl Read, builder: &mut Builder) -> io::Result<()> {
                 (at, column(&["op", "operation", "command"]), column(&["size", "value_size"]));
             continue;
         }
-        if !builder.has_room() {
+        if !builder.has_capacity() {
             break;
         }
         let cell = |at| row.get(at).ok_or_else(|| invalid(line, "a column is missing"));
@@ -155,7 +155,7 @@ fn table(input: impl Read, builder: &mut Builder) -> io::Result<()> {
             Some("incr") => Some(Operation::Increment),
             Some("append") => Some(Operation::Append),
             Some(other) => {
-                builder.leave_out(
+                builder.record_skipped(
                     &other.chars().take(32).collect::<String>().escape_debug().to_string(),
                 );
                 continue;

@@ -31,7 +31,7 @@ const COMMAND_COUNT_MAX: usize = 200;
 
 /// Commands that are not replayed because they change or block a connection, or act on the whole
 /// server.
-const LEFT_OUT: &str = "acl asking auth bgrewriteaof bgsave blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax \
+const SKIPPED_COMMANDS: &str = "acl asking auth bgrewriteaof bgsave blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax \
     bzpopmin client cluster config debug discard exec failover flushall flushdb function gridkv hello migrate module \
     monitor multi psubscribe psync punsubscribe quit readonly readwrite replconf replicaof reset save script select \
     shutdown slaveof ssubscribe subscribe sunsubscribe swapdb sync unsubscribe unwatch wait waitaof watch xread xreadgroup";
@@ -47,9 +47,9 @@ pub struct Trace {
     /// The names of the commands that have no built-in [`Operation`].
     names: Vec<String>,
     /// Counts of skipped requests and keys, by command or type.
-    left_out: BTreeMap<String, u64>,
+    skipped: BTreeMap<String, u64>,
     value_bytes_max: usize,
-    is_cut: bool,
+    is_truncated: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,12 +119,12 @@ impl Trace {
         if self.has_steps() {
             text += &format!(" in {} requests", self.steps.len());
         }
-        if self.is_cut {
+        if self.is_truncated {
             text += ", truncated";
         }
-        let left_out = self.left_out.iter().map(|(name, count)| format!("{count} {name}"));
-        let left_out = left_out.collect::<Vec<_>>().join(", ");
-        if left_out.is_empty() { text } else { format!("{text}; skipped: {left_out}") }
+        let skipped = self.skipped.iter().map(|(name, count)| format!("{count} {name}"));
+        let skipped = skipped.collect::<Vec<_>>().join(", ");
+        if skipped.is_empty() { text } else { format!("{text}; skipped: {skipped}") }
     }
 
     pub(super) fn has_steps(&self) -> bool {
@@ -180,18 +180,18 @@ struct Builder {
 
 impl Builder {
     /// Returns true if the size limits allow more input. Otherwise marks the trace as truncated.
-    fn has_room(&mut self) -> bool {
+    fn has_capacity(&mut self) -> bool {
         let Trace { bytes, steps, keys, .. } = &self.trace;
-        self.trace.is_cut =
+        self.trace.is_truncated =
             bytes.len() >= BYTES_MAX || steps.len().max(keys.len()) >= STEP_COUNT_MAX;
-        !self.trace.is_cut
+        !self.trace.is_truncated
     }
 
-    fn leave_out(&mut self, what: &str) {
-        let is_listed = self.trace.left_out.len() < COMMAND_COUNT_MAX;
+    fn record_skipped(&mut self, what: &str) {
+        let is_listed = self.trace.skipped.len() < COMMAND_COUNT_MAX;
         *self
             .trace
-            .left_out
+            .skipped
             .entry(if is_listed { what } else { "others" }.to_owned())
             .or_default() += 1;
     }
@@ -226,10 +226,10 @@ impl Builder {
             String::from_utf8_lossy(words.first().copied().unwrap_or_default()).to_lowercase();
         let is_name = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
         if !(1..=32).contains(&name.len()) || !name.chars().all(is_name) {
-            return self.leave_out("unreadable");
+            return self.record_skipped("unreadable");
         }
         let operation = self.operation(&name, words.len());
-        let Some(operation) = operation else { return self.leave_out(&name) };
+        let Some(operation) = operation else { return self.record_skipped(&name) };
         let value_len =
             matches!(operation, Operation::Set | Operation::Append).then(|| len_of(words[2]));
         let is_script = name.starts_with("eval") || name.starts_with("fcall");
@@ -258,7 +258,7 @@ impl Builder {
             ("exists", 2..) => Operation::Exists,
             ("incr", 2) => Operation::Increment,
             ("append", 3) => Operation::Append,
-            _ if LEFT_OUT.split(' ').any(|it| it == name) => return None,
+            _ if SKIPPED_COMMANDS.split(' ').any(|it| it == name) => return None,
             _ => {
                 if !names.iter().any(|it| it == name) && names.len() < COMMAND_COUNT_MAX {
                     names.push(name.to_owned());

@@ -50,7 +50,7 @@ const MONITOR: &str = r#"OK
 1766710000.000009 [0 127.0.0.1:1] "GET" "cu"#;
 
 #[test]
-fn monitor_is_replayed_in_order_and_again() {
+fn monitor_output_is_replayed_cyclically() {
     let workload = workload(MONITOR.as_bytes(), "").unwrap();
     let set = r#"set a x\x00\"\n"#;
     assert_eq!(
@@ -69,7 +69,7 @@ fn threads_share_the_requests() {
 }
 
 #[test]
-fn later_run_begins_elsewhere() {
+fn later_run_starts_at_another_step() {
     let workload = Workload { run_number: 1, ..workload(b"a\nb\nc\nd\n", "--reads 1").unwrap() };
     assert_eq!(requests(&workload, 1), ["get c 0"]);
 }
@@ -83,7 +83,7 @@ fn header_names_operations_and_sizes() {
 }
 
 #[test]
-fn dump_gives_keys_and_its_log_requests() {
+fn dump_provides_keys_and_aof_provides_requests() {
     let (mut writer, mut file) = (Writer::default(), Vec::new());
     writer.begin(&mut file);
     let record = gridkv::Versioned::new(b"12345".to_vec(), gridkv::Version::ZERO, None);

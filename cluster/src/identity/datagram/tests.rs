@@ -67,7 +67,7 @@ fn first_heard(receiver: &Local, bytes: &[u8]) -> Result<Sender, DatagramError> 
 }
 
 #[test]
-fn datagram_tells_its_sender_and_its_payload() {
+fn datagram_carries_sender_and_payload() {
     let overheads = [32, 128, 192];
     for ((sender, receiver), overhead) in pairs().into_iter().zip(overheads) {
         for payload in [&b""[..], PAYLOAD, &[7; PAYLOAD_BYTES_MAX]] {
@@ -82,7 +82,7 @@ fn datagram_tells_its_sender_and_its_payload() {
 }
 
 #[test]
-fn any_byte_changed_is_found_and_not_remembered() {
+fn modified_datagram_is_rejected_without_state() {
     for (sender, receiver) in pairs() {
         let (bytes, mut receiving) = (sent(&sender), DatagramSeal::new(RUN));
         for at in 0..bytes.len() {
@@ -127,7 +127,7 @@ fn datagram_cut_or_too_long_is_dropped() {
 }
 
 #[test]
-fn datagram_is_taken_once() {
+fn datagram_is_accepted_once() {
     let [_, signed @ ..] = pairs();
     for (sender, receiver) in signed {
         let (mut sending, mut receiving) = (DatagramSeal::new(RUN), DatagramSeal::new(RUN));
@@ -170,7 +170,7 @@ fn replay_window_survives_restarts_and_clock_resets() {
 }
 
 #[test]
-fn clocks_may_differ_by_so_much() {
+fn clock_offset_limit_is_enforced() {
     let (sender, receiver) = (listed(1, &[2]), listed(2, &[1]));
     let bytes = sent(&sender);
     let (edge, over) = (CLOCK_DIFFERENCE_MAX, CLOCK_DIFFERENCE_MAX + Duration::from_millis(1));
@@ -183,7 +183,7 @@ fn clocks_may_differ_by_so_much() {
 }
 
 #[test]
-fn strangers_other_clusters_and_other_securities_are_dropped() {
+fn untrusted_foreign_and_mismatched_datagrams_are_dropped() {
     let receiver = listed(2, &[1]);
     let dropped = |sender: &Local| first_heard(&receiver, &sent(sender)).unwrap_err();
     assert_eq!(dropped(&listed(3, &[2])), DatagramError::Untrusted);
@@ -200,7 +200,7 @@ fn strangers_other_clusters_and_other_securities_are_dropped() {
 }
 
 #[test]
-fn copy_of_the_data_directory_is_heard() {
+fn datagram_with_own_key_is_accepted() {
     for own in [listed(2, &[1]), local(2, Security::Off), certified(2, 999, "blue")] {
         let heard = first_heard(&own, &sent(&own));
         assert_eq!(heard, Ok(proven(&own)));
@@ -211,8 +211,8 @@ fn copy_of_the_data_directory_is_heard() {
 #[test]
 fn certificate_must_match_cluster_and_cluster_key() {
     let receiver = certified(2, 999, "blue");
-    for stranger in [certified(1, 998, "blue"), certified(1, 999, "red"), listed(1, &[2])] {
-        assert_eq!(first_heard(&receiver, &sent(&stranger)), Err(DatagramError::Untrusted));
+    for untrusted in [certified(1, 998, "blue"), certified(1, 999, "red"), listed(1, &[2])] {
+        assert_eq!(first_heard(&receiver, &sent(&untrusted)), Err(DatagramError::Untrusted));
     }
     // Certificates are public but invalid for any other node.
     let mut thief = certified(1, 999, "blue");
@@ -235,7 +235,7 @@ fn certificate_is_verified_once() {
 }
 
 #[test]
-fn flood_is_not_verified_and_silences_nobody() {
+fn flood_is_throttled_without_starving_others() {
     let receiver = listed(2, &[1, 3, 4]);
     let mut receiving = DatagramSeal::new(RUN);
     let (known, mut sending) = (listed(1, &[2]), DatagramSeal::new(RUN));
@@ -325,9 +325,9 @@ fn senders_address_is_that_of_its_last_datagram() {
         assert!(receiving.open(&receiver, arrival, &bytes).is_ok());
     }
     // Both were charged to the budget for unknown sources.
-    assert!(receiving.budget_of_strangers.spend(WALL, 3));
-    assert!(!receiving.budget_of_strangers.spend(WALL, 3));
+    assert!(receiving.budget_of_unknown.spend(WALL, 3));
+    assert!(!receiving.budget_of_unknown.spend(WALL, 3));
     let bytes = sending.seal(&sender, WALL, PAYLOAD);
     assert!(receiving.open(&receiver, from_elsewhere(WALL), &bytes).is_ok());
-    assert!(!receiving.budget_of_strangers.spend(WALL, 3));
+    assert!(!receiving.budget_of_unknown.spend(WALL, 3));
 }

@@ -64,11 +64,11 @@ fn finished(step: Step) -> (Option<Vec<u8>>, Peer) {
 }
 
 impl Ends<'_> {
-    fn tell_responder(&mut self, bytes: &[u8]) -> Result<Step, Refusal> {
+    fn send_to_responder(&mut self, bytes: &[u8]) -> Result<Step, Refusal> {
         self.responder.1.on_message(self.responder.0, bytes)
     }
 
-    fn tell_initiator(&mut self, bytes: &[u8]) -> Result<Step, Refusal> {
+    fn send_to_initiator(&mut self, bytes: &[u8]) -> Result<Step, Refusal> {
         self.initiator.1.on_message(self.initiator.0, bytes)
     }
 }
@@ -82,12 +82,12 @@ fn run(
 ) -> Result<(Peer, Peer), Refusal> {
     let (mut ends, mut first) = start(initiator, responder);
     change(0, &mut first);
-    let mut second = send(ends.tell_responder(&first)?);
+    let mut second = send(ends.send_to_responder(&first)?);
     change(1, &mut second);
-    let (third, responder_seen) = finished(ends.tell_initiator(&second)?);
+    let (third, responder_seen) = finished(ends.send_to_initiator(&second)?);
     let mut third = third.unwrap();
     change(2, &mut third);
-    let (last, initiator_seen) = finished(ends.tell_responder(&third)?);
+    let (last, initiator_seen) = finished(ends.send_to_responder(&third)?);
     assert_eq!(last, None);
     Ok((responder_seen, initiator_seen))
 }
@@ -141,14 +141,14 @@ proptest! {
     fn arbitrary_bytes_are_refused_without_a_panic(bytes: Vec<u8>) {
         for (initiator, responder) in pairs() {
             let (mut ends, _) = start(&initiator, &responder);
-            prop_assert!(ends.tell_responder(&bytes).is_err());
-            prop_assert!(ends.tell_initiator(&bytes).is_err());
+            prop_assert!(ends.send_to_responder(&bytes).is_err());
+            prop_assert!(ends.send_to_initiator(&bytes).is_err());
         }
     }
 }
 
 #[test]
-fn any_byte_changed_on_way_ends_signed_handshake() {
+fn modified_byte_fails_signed_handshake() {
     for (initiator, responder) in &pairs()[1..] {
         let mut lens = [0; 3];
         run(initiator, responder, |number, message| lens[number] = message.len()).unwrap();
@@ -205,18 +205,18 @@ fn replayed_introduction_finishes_nothing() {
 fn messages_sent_back_to_their_sender_are_refused() {
     for (initiator, responder) in pairs() {
         let (mut ends, first) = start(&initiator, &responder);
-        assert_eq!(ends.tell_initiator(&first).unwrap_err(), Refusal::Malformed);
+        assert_eq!(ends.send_to_initiator(&first).unwrap_err(), Refusal::Malformed);
         // Reflect the message to the same node on another connection, where it is the responder.
         let mut same = Handshake::respond(&initiator, hello(1), [44; 32], TARGET);
         assert_eq!(same.on_message(&initiator, &first).unwrap_err(), Refusal::Own);
         // The responder's own signature is not a valid proof for the initiator.
-        let second = send(ends.tell_responder(&first).unwrap());
+        let second = send(ends.send_to_responder(&first).unwrap());
         let signature = &second[second.len() - 64..];
         if let Ok(signature) = signature.try_into()
             && initiator.security.is_signing()
         {
             let proof = encode_proof(initiator.security.mode(), Some(signature));
-            assert_eq!(ends.tell_responder(&proof).unwrap_err(), Refusal::BadSignature);
+            assert_eq!(ends.send_to_responder(&proof).unwrap_err(), Refusal::BadSignature);
         }
     }
 }
@@ -225,8 +225,8 @@ fn messages_sent_back_to_their_sender_are_refused() {
 fn ended_handshake_takes_no_input() {
     let (initiator, responder) = (listed(1, &[2]), listed(2, &[1]));
     let (mut ends, first) = start(&initiator, &responder);
-    assert_eq!(ends.tell_responder(&[]).unwrap_err(), Refusal::Malformed);
-    assert_eq!(ends.tell_responder(&first).unwrap_err(), Refusal::Malformed);
+    assert_eq!(ends.send_to_responder(&[]).unwrap_err(), Refusal::Malformed);
+    assert_eq!(ends.send_to_responder(&first).unwrap_err(), Refusal::Malformed);
 }
 
 /// A node that enables signing during a handshake rejects the unsigned peer.
@@ -234,8 +234,8 @@ fn ended_handshake_takes_no_input() {
 fn signing_begun_midway_admits_nobody_unsigned() {
     let (initiator, responder) = (local(1, Security::Off), local(2, Security::Off));
     let (mut ends, first) = start(&initiator, &responder);
-    let second = send(ends.tell_responder(&first).unwrap());
-    let (proof, _) = finished(ends.tell_initiator(&second).unwrap());
+    let second = send(ends.send_to_responder(&first).unwrap());
+    let (proof, _) = finished(ends.send_to_initiator(&second).unwrap());
     let signing = listed(2, &[1]);
     let (_, mut answering) = ends.responder;
     let refused = answering.on_message(&signing, &proof.unwrap()).unwrap_err();
@@ -243,15 +243,15 @@ fn signing_begun_midway_admits_nobody_unsigned() {
 }
 
 #[test]
-fn strangers_are_refused_before_signature_is_looked_at() {
-    let stranger = listed(3, &[1, 2]);
-    let expected = Refusal::Untrusted(stranger.identity.public());
-    assert_eq!(refusal(&stranger, &listed(2, &[1, 2])), expected);
+fn untrusted_key_is_refused_before_verification() {
+    let untrusted = listed(3, &[1, 2]);
+    let expected = Refusal::Untrusted(untrusted.identity.public());
+    assert_eq!(refusal(&untrusted, &listed(2, &[1, 2])), expected);
     // The responder trusts the initiator, which does not trust the responder.
     let (initiator, responder) = (listed(1, &[2]), listed(3, &[1]));
     let (mut ends, first) = start(&initiator, &responder);
-    let second = send(ends.tell_responder(&first).unwrap());
-    assert_eq!(ends.tell_initiator(&second).unwrap_err(), expected);
+    let second = send(ends.send_to_responder(&first).unwrap());
+    assert_eq!(ends.send_to_initiator(&second).unwrap_err(), expected);
 }
 
 /// A certificate must be signed by this cluster key and issued for this cluster.
@@ -269,10 +269,10 @@ fn certificate_must_match_cluster_and_cluster_key() {
 fn node_with_certificate_can_be_on_list() {
     let (initiator, responder) = (certified(1, 9, "blue"), listed(2, &[1]));
     let (mut ends, first) = start(&initiator, &responder);
-    let second = send(ends.tell_responder(&first).unwrap());
+    let second = send(ends.send_to_responder(&first).unwrap());
     // In the other direction a certificate is needed.
     let expected = Refusal::NoCertificate(responder.identity.public());
-    assert_eq!(ends.tell_initiator(&second).unwrap_err(), expected);
+    assert_eq!(ends.send_to_initiator(&second).unwrap_err(), expected);
 }
 
 #[test]
@@ -325,7 +325,7 @@ fn connection_to_self_or_clone_is_noticed() {
 }
 
 #[test]
-fn part_of_key_that_fixes_secret_is_refused() {
+fn low_order_ephemeral_key_is_refused() {
     let (initiator, responder) = (listed(1, &[2]), listed(2, &[1]));
     // A trusted but misbehaving node signs the modified message that it sent.
     let mut one = [0; 32];
@@ -338,19 +338,19 @@ fn part_of_key_that_fixes_secret_is_refused() {
             panic!("it has introduced itself")
         };
         introduction.clone_from(&first);
-        let second = send(ends.tell_responder(&first).unwrap());
-        let (proof, _) = finished(ends.tell_initiator(&second).unwrap());
-        assert_eq!(ends.tell_responder(&proof.unwrap()).unwrap_err(), Refusal::WeakKey);
+        let second = send(ends.send_to_responder(&first).unwrap());
+        let (proof, _) = finished(ends.send_to_initiator(&second).unwrap());
+        assert_eq!(ends.send_to_responder(&proof.unwrap()).unwrap_err(), Refusal::WeakKey);
     }
 }
 
 #[test]
-fn refused_peer_hears_why() {
-    let stranger = listed(3, &[1, 2]);
+fn refused_peer_receives_the_reason() {
+    let untrusted = listed(3, &[1, 2]);
     let responder = listed(2, &[1]);
-    let (mut ends, first) = start(&stranger, &responder);
-    let refusal = ends.tell_responder(&first).unwrap_err();
-    let heard = ends.tell_initiator(&refusal.encode().unwrap()).unwrap_err();
+    let (mut ends, first) = start(&untrusted, &responder);
+    let refusal = ends.send_to_responder(&first).unwrap_err();
+    let heard = ends.send_to_initiator(&refusal.encode().unwrap()).unwrap_err();
     assert_eq!(heard, Refusal::ByPeer(Reason::Untrusted));
     assert_eq!(heard.encode(), None);
     assert!(heard.to_string().starts_with("the peer refused the connection: it does not trust"));

@@ -14,7 +14,7 @@ use super::super::op::{
 };
 use super::super::quorum::Quorum;
 use super::super::round::{Phase, Round, RoundProgress};
-use super::AGAIN;
+use super::RETRY_DELAY;
 use super::ops::{Entry, Waiting};
 use super::settle::charge_for;
 use super::{Archive, Coordinator, CoordinatorOutput, reachable, request_of, status_of};
@@ -25,7 +25,7 @@ use crate::probe;
 use crate::time::{Now, WallTime};
 use crate::topology::replica_set::ReplicaSet;
 use crate::wire::VERSION_HASHES;
-use crate::wire::message::{Ask, AskKind, Reply, ReplyKind, encode_key};
+use crate::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKind, encode_key};
 
 /// The longest pause before a retry.
 const PAUSE_MAX: Duration = Duration::from_millis(64);
@@ -89,7 +89,7 @@ impl Coordinator {
         if !self.has_heard_clocks(now) {
             return self.wait_for_clocks(now, id, common, Waiting::Change(kind));
         }
-        if let Some(why) = self.clock_trouble(now) {
+        if let Some(why) = self.clock_error(now) {
             return self.done(id, Outcome::NotApplied(why));
         }
         if let Some((_, queue)) = self.keys.get_mut(&common.key) {
@@ -177,16 +177,16 @@ impl Coordinator {
         let Some(round) = self.rounds.get_mut(&id) else { return };
         let request = request_of(id, round.attempt);
         let kind = match round.phase {
-            Phase::Preparing => AskKind::Prepare,
-            Phase::Accepting => AskKind::Accept,
+            Phase::Preparing => PeerRequestKind::Prepare,
+            Phase::Accepting => PeerRequestKind::Accept,
             Phase::Pausing | Phase::Computing | Phase::Confirming | Phase::Ended => return,
         };
         let mut targets = std::mem::take(&mut round.targets);
-        let ask = Ask { request, epoch: targets.since(), kind };
+        let ask = PeerRequest { request, epoch: targets.since(), kind };
         let brief = self.brief_form(id, kind, &targets, &mutation);
         self.send_to(&mut targets, ask, mutation, brief);
-        if targets.wants_again() {
-            self.retries.add(now.at + AGAIN, id);
+        if targets.needs_retry() {
+            self.retries.add(now.at + RETRY_DELAY, id);
         }
         self.rounds.get_mut(&id).expect("the round is open").targets = targets;
     }
@@ -195,20 +195,20 @@ impl Coordinator {
     fn brief_form(
         &self,
         id: OpId,
-        kind: AskKind,
+        kind: PeerRequestKind,
         targets: &Targets,
         whole: &Archive,
-    ) -> Option<(AskKind, Archive)> {
+    ) -> Option<(PeerRequestKind, Archive)> {
         let view = self.view.as_ref().filter(|view| view.topology.version >= VERSION_HASHES)?;
         let round = &self.rounds[&id];
-        if kind == AskKind::Prepare {
+        if kind == PeerRequestKind::Prepare {
             let has_copy = view.serves && targets.status(view.own?).is_some();
             return (has_copy && round.tries == 1)
-                .then(|| (AskKind::PrepareBrief, Rc::clone(whole)));
+                .then(|| (PeerRequestKind::PrepareBrief, Rc::clone(whole)));
         }
         let [base, new] = [round.base_record()?, whole]
             .map(|it| mutation::access(it).expect("a local archive is valid"));
-        Some((AskKind::AcceptDelta, delta::between(&base, &new)?))
+        Some((PeerRequestKind::AcceptDelta, delta::between(&base, &new)?))
     }
 
     pub(super) fn on_round_answer(
@@ -221,7 +221,7 @@ impl Coordinator {
         mutation: Option<&Mutation<'_>>,
     ) {
         let status = match reply.kind {
-            ReplyKind::Outbid { by } => Some(self.outbid(now, by.into())),
+            ReplyKind::Preempted { by } => Some(self.preempted(now, by.into())),
             ReplyKind::Refused { reason, .. } => Some(status_of(reason)),
             _ => None,
         };
@@ -230,16 +230,22 @@ impl Coordinator {
             return;
         }
         let progress = match reply.kind {
-            ReplyKind::Promised { is_sure } => {
+            ReplyKind::Promised { is_in_order } => {
                 let rank = expiry::rank_of(mutation);
                 let record = mutation.filter(|_| round.wants(rank));
                 let record = record.map(|record| Rc::new(mutation::encode(record)));
                 let charge = charge_for(&self.account, record.as_ref());
-                round.on_promise(ReplicaCopy { from, rank, is_sure, record, charge })
+                round.on_promise(ReplicaCopy { from, rank, is_in_order, record, charge })
             }
-            ReplyKind::PromisedBrief { is_sure } => {
+            ReplyKind::PromisedBrief { is_in_order } => {
                 let rank = Rank { has_value: true, ..expiry::rank_of(mutation) };
-                round.on_promise(ReplicaCopy { from, rank, is_sure, record: None, charge: None })
+                round.on_promise(ReplicaCopy {
+                    from,
+                    rank,
+                    is_in_order,
+                    record: None,
+                    charge: None,
+                })
             }
             ReplyKind::BaseMissing => {
                 let Some(mutation) =
@@ -247,10 +253,10 @@ impl Coordinator {
                 else {
                     return;
                 };
-                let ask = Ask {
+                let ask = PeerRequest {
                     request: reply.request,
                     epoch: round.targets.since(),
-                    kind: AskKind::Accept,
+                    kind: PeerRequestKind::Accept,
                 };
                 let to = smallvec::smallvec![from];
                 return self.outputs.push_back(CoordinatorOutput::Send {
@@ -266,8 +272,8 @@ impl Coordinator {
                 None => return,
             },
         };
-        if matches!(status, Some(Status::Again(_))) {
-            self.retries.add(now.at + AGAIN, id);
+        if matches!(status, Some(Status::RetryPending(_))) {
+            self.retries.add(now.at + RETRY_DELAY, id);
         }
         self.on_round(now, id, progress);
     }
@@ -276,11 +282,11 @@ impl Coordinator {
         match progress {
             RoundProgress::Pending => {}
             RoundProgress::Compute(record, version) => self.compute(now, id, record, version),
-            RoundProgress::LacksValue => {
+            RoundProgress::ValueMissing => {
                 // This node's own replica mostly has it, and is about to answer.
                 let own = self.view.as_ref().and_then(|view| view.own);
                 if own.and_then(|own| self.rounds[&id].targets.status(own)) == Some(Status::Asked) {
-                    self.retries.add(now.at + AGAIN, id);
+                    self.retries.add(now.at + RETRY_DELAY, id);
                 } else {
                     self.retry_round(now, id);
                 }
@@ -290,7 +296,7 @@ impl Coordinator {
                 self.propose(now, id, Draft::from(record).stamp(ballot));
             }
             RoundProgress::Done => self.end_round(now, id),
-            RoundProgress::Outbid => {
+            RoundProgress::Preempted => {
                 let round = self.rounds.get_mut(&id).expect("the round is open");
                 // The pause doubles and is random, so that two proposers do not collide again and again.
                 let bound = 1_u64 << round.tries.min(6);
@@ -316,7 +322,7 @@ impl Coordinator {
         let round = self.rounds.get_mut(&id).expect("the round is open");
         match round.phase {
             Phase::Pausing => self.try_round(now, id),
-            Phase::Preparing if round.lacks_value => {
+            Phase::Preparing if round.is_value_missing => {
                 probe!(true, "newest value was left out");
                 round.start_over();
                 self.try_round(now, id);
@@ -463,7 +469,7 @@ impl Coordinator {
                 let record = record.unwrap_or_else(|| expiry::tombstone(&round.common.key, ballot));
                 let progress = round.confirm(record);
                 if matches!(progress, RoundProgress::Pending) {
-                    self.retries.add(now.at + AGAIN, id);
+                    self.retries.add(now.at + RETRY_DELAY, id);
                 }
                 return self.on_round(now, id, progress);
             }

@@ -29,7 +29,7 @@ use super::{Coordinator, CoordinatorOutput, View, request_of};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::time::{Instant, Now, WallTime};
 use crate::topology::Member;
-use crate::wire::message::{Ask, AskKind, encode_key};
+use crate::wire::message::{PeerRequest, PeerRequestKind, encode_key};
 
 /// Interval between clock requests. A reply stays valid for twice as long.
 const ASK_EVERY: Duration = Duration::from_secs(5);
@@ -71,7 +71,7 @@ impl Coordinator {
     /// Returns the reason why clock problems reject or delay writes, or `None` if writes are
     /// accepted.
     #[must_use]
-    pub fn clock_trouble(&self, now: Now) -> Option<Why> {
+    pub fn clock_error(&self, now: Now) -> Option<Why> {
         let has_cluster = self.view.as_ref().is_some_and(|view| view.own.is_some());
         let was_heard = self.clocks.were_heard || self.has_most_clocks();
         if has_cluster && !(was_heard && self.is_past_quiet(now)) {
@@ -130,7 +130,7 @@ impl Coordinator {
     }
 
     /// Starts the queued operations once versions may be issued.
-    pub(super) fn go_on_if_heard(&mut self, now: Now) {
+    pub(super) fn start_if_clocks_known(&mut self, now: Now) {
         if !self.has_heard_clocks(now) {
             return;
         }
@@ -179,7 +179,11 @@ impl Coordinator {
         // The request ID identifies the send time.
         let id = self.ops.add();
         self.skew.mark(id, now.at);
-        let ask = Ask { request: request_of(id, 0), epoch: view.epoch(), kind: AskKind::Clock };
+        let ask = PeerRequest {
+            request: request_of(id, 0),
+            epoch: view.epoch(),
+            kind: PeerRequestKind::Clock,
+        };
         let mutation = Rc::new(encode_key(&[], Version::ZERO));
         self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation, brief: None });
     }

@@ -22,7 +22,7 @@ use crate::model::{NodeId, Version};
 use crate::mutation::{self, Mutation};
 use crate::probe;
 use crate::time::{Instant, Now};
-use crate::wire::message::{Ask, AskKind, Lease, Reply, ReplyKind, RequestId};
+use crate::wire::message::{Lease, PeerRequest, PeerRequestKind, Reply, ReplyKind, RequestId};
 
 /// The number of the try in the repair of a holder; other repairs have 0.
 const REPAIR_ATTEMPT: u8 = 1;
@@ -104,7 +104,7 @@ impl Coordinator {
         let view = self.view.as_ref().expect("the view is set");
         let Common { token, key, .. } = &read.common;
         let may_hold = |own: &NodeId| lease::may_hold(view, *own, *token);
-        let Some(own) = view.own_copy(*token).filter(may_hold) else { return };
+        let Some(own) = view.local_replica(*token).filter(may_hold) else { return };
         let set = view.placement.set(*token);
         if let Some(version) = self.leases.held.version(now, *token, key, set.since()) {
             (read.targets, read.quorum) = (Targets::only(own, set), Quorum::of(1));
@@ -118,7 +118,7 @@ impl Coordinator {
         // After a restart the own answers are parked, and all who wait for this node would wait with them.
         if read.quorum.present > 1 && self.is_past_quiet(now) && self.leases.held.make_room(now.at)
         {
-            read.leasing = Leasing::Asks { sent: now, term: self.config.drift_max };
+            read.leasing = Leasing::Requesting { sent: now, term: self.config.drift_max };
         }
     }
 
@@ -138,7 +138,7 @@ impl Coordinator {
         }
         probe!(true, "read under a lease");
         self.stats.lease_reads += 1;
-        if self.tell_record(now, id, mutation.map(|it| Rc::new(mutation::encode(it)))) {
+        if self.report_record(now, id, mutation.map(|it| Rc::new(mutation::encode(it)))) {
             self.ops.take(id);
         }
     }
@@ -160,7 +160,7 @@ impl Coordinator {
     /// Keeps the lease of a read on which a majority has agreed.
     pub(super) fn keep_lease(&mut self, id: OpId, record: Option<&Archive>) {
         let Some(Entry::Read(read)) = self.ops.get(id) else { return };
-        let Leasing::Asks { sent, term } = read.leasing else { return };
+        let Leasing::Requesting { sent, term } = read.leasing else { return };
         let record = record.map(|it| mutation::access(it).expect("a local archive is valid"));
         let version = rank_of(record.as_ref()).version;
         let key = (read.common.token, Rc::clone(&read.common.key));
@@ -219,11 +219,11 @@ impl Coordinator {
             let kind = match self.status_of(request, holder) {
                 None | Some(Some(Status::Yes)) => kind,
                 // Another try is faster than the end of the lease.
-                Some(Some(Status::Outbid)) if is_promise => {
-                    ReplyKind::Outbid { by: Version::ZERO.into() }
+                Some(Some(Status::Preempted)) if is_promise => {
+                    ReplyKind::Preempted { by: Version::ZERO.into() }
                 }
                 status => {
-                    if status == Some(Some(Status::Outbid)) {
+                    if status == Some(Some(Status::Preempted)) {
                         self.repair_holder(request, at);
                     }
                     at += 1;
@@ -255,7 +255,7 @@ impl Coordinator {
         let repair = request_of(self.ops.add(), REPAIR_ATTEMPT);
         parked.repair = Some(repair);
         self.leases.repairs.insert(repair, request);
-        let ask = Ask { request: repair, epoch, kind: AskKind::Repair };
+        let ask = PeerRequest { request: repair, epoch, kind: PeerRequestKind::Repair };
         self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation, brief: None });
     }
 
@@ -273,7 +273,7 @@ impl Coordinator {
     /// decided, or promises nothing to linearizable reads.
     fn status_of(&self, request: RequestId, node: NodeId) -> Option<Option<Status>> {
         let (id, attempt) = op_of(request);
-        let (targets, present, respects) = match (self.rounds.get(&id), self.ops.look(id)) {
+        let (targets, present, respects) = match (self.rounds.get(&id), self.ops.get_ref(id)) {
             (Some(round), _) => {
                 let is_asking = matches!(round.phase, Phase::Preparing | Phase::Accepting);
                 (&round.targets, round.attempt, is_asking)

@@ -24,7 +24,7 @@
 
 mod changes;
 mod clocks;
-mod feeding;
+mod hinted_handoff;
 mod leases;
 mod ops;
 mod pipelines;
@@ -43,7 +43,7 @@ use smallvec::SmallVec;
 
 use self::changes::{ChangeKind, Computing};
 use self::clocks::Clocks;
-pub use self::feeding::LogSlice;
+pub use self::hinted_handoff::LogSlice;
 use self::leases::Leases;
 use self::ops::{Entry, Ops, Waiting};
 use self::retries::Retries;
@@ -64,10 +64,10 @@ use crate::mutation::Mutation;
 use crate::time::{Instant, Now, WallTime};
 use crate::token::Token;
 use crate::topology::replica_set::ReplicaSet;
-use crate::wire::message::{Ask, AskKind, Reason, Reply, ReplyKind};
+use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind};
 
 /// Delay before retrying a replica that has a different topology.
-const AGAIN: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Settings of a coordinator.
 #[derive(Clone, Copy, Debug)]
@@ -96,11 +96,11 @@ pub enum CoordinatorOutput {
         /// The receivers, possibly including this node.
         to: SmallVec<[NodeId; 5]>,
         /// The request header, with the ID that replies will carry.
-        ask: Ask,
+        ask: PeerRequest,
         /// The serialized mutation of the request.
         mutation: Archive,
         /// A variant of the request to send to remote nodes instead.
-        brief: Option<(AskKind, Archive)>,
+        brief: Option<(PeerRequestKind, Archive)>,
     },
     /// A read completed with this record.
     Record {
@@ -291,11 +291,11 @@ impl Coordinator {
     /// free the value. Returns `None` unless a majority of the members has recently confirmed that
     /// this node's clock is not ahead.
     #[must_use]
-    pub fn ended_until(&self, now: Now) -> Option<WallTime> {
+    pub fn expired_until(&self, now: Now) -> Option<WallTime> {
         let member_count = self.view.as_ref()?.topology.present_members().count();
-        let vouchers = self.skew.vouchers(now, self.config.drift_max);
+        let confirming_peer_count = self.skew.confirming_peer_count(now, self.config.drift_max);
         // This node counts towards the majority.
-        ((vouchers + 1) * 2 > member_count).then(|| now.wall - self.config.drift_max)
+        ((confirming_peer_count + 1) * 2 > member_count).then(|| now.wall - self.config.drift_max)
     }
 
     /// Returns how far each peer's clock was ahead of this node's at the last sample, in
@@ -441,26 +441,28 @@ impl Coordinator {
     /// Sends an operation or a round to the replicas that have not received it yet.
     fn send(&mut self, now: Now, id: OpId, mutation: Archive) {
         let entry = if self.rounds.contains_key(&id) { None } else { self.ops.get(id) };
-        let asks_for_lease =
-            matches!(&entry, Some(Entry::Read(it)) if matches!(it.leasing, Leasing::Asks { .. }));
+        let asks_for_lease = matches!(&entry, Some(Entry::Read(it)) if matches!(it.leasing, Leasing::Requesting { .. }));
         let (targets, attempt, kind) = match entry {
-            Some(Entry::Write(write)) => (&mut write.targets, write.attempt, AskKind::Write),
-            Some(Entry::Read(read)) => (&mut read.targets, read.attempt, AskKind::Read),
+            Some(Entry::Write(write)) => {
+                (&mut write.targets, write.attempt, PeerRequestKind::Write)
+            }
+            Some(Entry::Read(read)) => (&mut read.targets, read.attempt, PeerRequestKind::Read),
             Some(_) => return,
             None => return self.send_round(now, id, mutation),
         };
         let mut targets = std::mem::take(targets);
-        let ask = Ask { request: request_of(id, attempt), epoch: targets.since(), kind };
-        let for_others = asks_for_lease.then(|| (AskKind::ReadForLease, Rc::clone(&mutation)));
+        let ask = PeerRequest { request: request_of(id, attempt), epoch: targets.since(), kind };
+        let for_others =
+            asks_for_lease.then(|| (PeerRequestKind::ReadForLease, Rc::clone(&mutation)));
         self.send_to(&mut targets, ask, mutation, for_others);
-        let again = targets.wants_again();
+        let again = targets.needs_retry();
         match self.ops.get(id) {
             Some(Entry::Write(write)) => write.targets = targets,
             Some(Entry::Read(read)) => read.targets = targets,
             _ => unreachable!("the operation is open"),
         }
         if again {
-            self.retries.add(now.at + AGAIN, id);
+            self.retries.add(now.at + RETRY_DELAY, id);
         }
     }
 
@@ -468,15 +470,15 @@ impl Coordinator {
     fn send_to(
         &mut self,
         targets: &mut Targets,
-        ask: Ask,
+        ask: PeerRequest,
         mutation: Archive,
-        brief: Option<(AskKind, Archive)>,
+        brief: Option<(PeerRequestKind, Archive)>,
     ) {
         let mut to = SmallVec::new();
         for (node, status) in &mut targets.nodes {
             let is_reachable = self.view.as_ref().is_some_and(|view| view.reachable.contains(node));
             match status {
-                Status::Unsent | Status::Again(_) if is_reachable => {
+                Status::Unsent | Status::RetryPending(_) if is_reachable => {
                     *status = Status::Asked;
                     to.push(*node);
                 }
@@ -498,7 +500,7 @@ impl Coordinator {
     ) {
         self.assert_drained();
         self.skew.note_answer(now.at, from, op_of(reply.request).0);
-        self.go_on_if_heard(now);
+        self.start_if_clocks_known(now);
         if reply.lease.is_some() || self.leases.has_parked() {
             self.on_answer_with_leases(now, from, reply, mutation);
         } else {
@@ -529,8 +531,10 @@ impl Coordinator {
                 Some(Entry::Repair(peer, _)) if *peer == from => {
                     // A preempted write is obsolete: a newer version was promised or accepted and
                     // will reach the peer.
-                    let is_confirmed =
-                        matches!(reply.kind, ReplyKind::Written { .. } | ReplyKind::Outbid { .. });
+                    let is_confirmed = matches!(
+                        reply.kind,
+                        ReplyKind::Written { .. } | ReplyKind::Preempted { .. }
+                    );
                     self.end_repair(now, id, is_confirmed);
                 }
                 Some(_) => {}
@@ -565,9 +569,9 @@ impl Coordinator {
             self.catch_up.missed(peer, sequence);
         }
         self.late.expire(now.at);
-        self.feed_due(now);
+        self.start_due_catch_up(now);
         self.ask_clocks(now);
-        self.go_on_if_heard(now);
+        self.start_if_clocks_known(now);
         self.end_event();
     }
 
@@ -637,11 +641,11 @@ impl Coordinator {
         for (key, (id, queue)) in &self.keys {
             let round = self.rounds.get(id).expect("the round of a key is in flight");
             assert_eq!(*key, round.common.key);
-            assert!(matches!(self.ops.look(*id), Some(Entry::Round)));
+            assert!(matches!(self.ops.get_ref(*id), Some(Entry::Round)));
             assert!(!round.ops.is_empty(), "a round without changes has ended");
-            let is_change = |op: &OpId| matches!(self.ops.look(*op), Some(Entry::Change(..)));
+            let is_change = |op: &OpId| matches!(self.ops.get_ref(*op), Some(Entry::Change(..)));
             assert!(round.ops.iter().all(is_change));
-            let waits = |op: &OpId| matches!(self.ops.look(*op), Some(Entry::Waiting(..)));
+            let waits = |op: &OpId| matches!(self.ops.get_ref(*op), Some(Entry::Waiting(..)));
             assert!(queue.iter().all(waits));
         }
     }
@@ -692,7 +696,7 @@ fn reachable(view: &View, set: &ReplicaSet, quorum: Quorum) -> Result<(Targets, 
     for (node, status) in &mut asked.nodes {
         *status = if view.reachable.contains(node) { Status::Asked } else { Status::Unsent };
     }
-    match asked.lack(quorum, |it| it == Status::Asked) {
+    match asked.shortfall(quorum, |it| it == Status::Asked) {
         None => Ok((Targets::new(set), quorum)),
         Some((reachable, needed)) => Err(Why::TooFew { reachable, needed }),
     }
@@ -701,7 +705,7 @@ fn reachable(view: &View, set: &ReplicaSet, quorum: Quorum) -> Result<(Targets, 
 /// Maps a rejection to the replica's status.
 const fn status_of(reason: Reason) -> Status {
     match reason {
-        Reason::Epoch | Reason::Frozen | Reason::NotMine => Status::Again(reason),
+        Reason::Epoch | Reason::Frozen | Reason::NotMine => Status::RetryPending(reason),
         _ => Status::No(reason),
     }
 }

@@ -87,7 +87,7 @@ impl Ops {
     }
 
     /// Like [`Ops::get`], but returns a shared reference.
-    pub(super) fn look(&self, id: OpId) -> Option<&Entry> {
+    pub(super) fn get_ref(&self, id: OpId) -> Option<&Entry> {
         self.places[self.index(id)?].as_deref()
     }
 

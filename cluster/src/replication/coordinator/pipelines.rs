@@ -41,7 +41,7 @@ impl Coordinator {
     /// Resends the first write of a pipeline with a higher version, followed by all later
     /// operations.
     pub(super) fn retry_pipeline(&mut self, now: Now, first: OpId) {
-        let Some(Entry::Write(write)) = self.ops.look(first) else {
+        let Some(Entry::Write(write)) = self.ops.get_ref(first) else {
             unreachable!("the operation is a write")
         };
         let ops = self.pipelines.of(&write.common);

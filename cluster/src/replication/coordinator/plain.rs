@@ -10,7 +10,9 @@ use super::super::write::{QuorumWrite, WriteProgress};
 use super::changes::ChangeKind;
 use super::ops::{Entry, Waiting};
 use super::settle::charge_for;
-use super::{AGAIN, Archive, Coordinator, CoordinatorOutput, leases, op_of, request_of, status_of};
+use super::{
+    Archive, Coordinator, CoordinatorOutput, RETRY_DELAY, leases, op_of, request_of, status_of,
+};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
 use crate::time::Now;
@@ -37,7 +39,7 @@ impl Coordinator {
         let (mut targets, quorum) = self.targets(id, common.token, quorum_of)?;
         let view = self.view.as_ref().expect("the view is set");
         if quorum == Quorum::of(1)
-            && let Some(own) = view.own_copy(common.token)
+            && let Some(own) = view.local_replica(common.token)
         {
             targets = Targets::only(own, view.placement.set(common.token));
         }
@@ -58,7 +60,7 @@ impl Coordinator {
         if !self.has_heard_clocks(now) {
             return self.wait_for_clocks(now, id, common, Waiting::Write(draft));
         }
-        if let Some(why) = self.clock_trouble(now) {
+        if let Some(why) = self.clock_error(now) {
             return self.done(id, Outcome::NotApplied(why));
         }
         let version = self.clock.tick_plain(now.timestamp());
@@ -82,11 +84,11 @@ impl Coordinator {
         let newer = newer.map(|record| record.version);
         let (status, replaced) = match (reply.kind, newer) {
             (ReplyKind::Written { replaced }, None) => (Status::Yes, replaced),
-            (ReplyKind::Written { .. }, Some(newer)) => match self.outbid(now, newer) {
-                Status::Outbid => (Status::Superseded, false),
+            (ReplyKind::Written { .. }, Some(newer)) => match self.preempted(now, newer) {
+                Status::Preempted => (Status::Superseded, false),
                 too_far_ahead => (too_far_ahead, false),
             },
-            (ReplyKind::Outbid { by }, _) => (self.outbid(now, by.into()), false),
+            (ReplyKind::Preempted { by }, _) => (self.preempted(now, by.into()), false),
             (ReplyKind::Refused { reason, .. }, _) => (status_of(reason), false),
             _ => return,
         };
@@ -100,8 +102,8 @@ impl Coordinator {
             }
             (_, false) => return,
         };
-        if matches!(status, Status::Again(_)) {
-            self.retries.add(now.at + AGAIN, id);
+        if matches!(status, Status::RetryPending(_)) {
+            self.retries.add(now.at + RETRY_DELAY, id);
         }
         self.on_writing(now, id, progress);
     }
@@ -115,8 +117,8 @@ impl Coordinator {
         }
         match progress {
             WriteProgress::Pending | WriteProgress::Decided(_) => {}
-            WriteProgress::Contended => self.retries.add(now.at + AGAIN, id),
-            WriteProgress::Outbid => self.retry_pipeline(now, id),
+            WriteProgress::Contended => self.retries.add(now.at + RETRY_DELAY, id),
+            WriteProgress::Preempted => self.retry_pipeline(now, id),
         }
     }
 
@@ -148,9 +150,9 @@ impl Coordinator {
             return self.on_own_copy(now, id, version, reply, mutation);
         }
         let progress = match reply.kind {
-            ReplyKind::Found { is_sure } => {
+            ReplyKind::Found { is_in_order } => {
                 let own = || self.view.as_ref().and_then(|view| view.own);
-                if let Leasing::Asks { term, .. } = &mut read.leasing
+                if let Leasing::Requesting { term, .. } = &mut read.leasing
                     && own() != Some(from)
                 {
                     match reply.lease.filter(|lease| own() == Some(lease.holder)) {
@@ -166,13 +168,13 @@ impl Coordinator {
                 let record = mutation.filter(|_| read.wants(rank));
                 let record = record.map(|record| Rc::new(mutation::encode(record)));
                 let charge = charge_for(&self.account, record.as_ref());
-                read.on_told(ReplicaCopy { from, rank, is_sure, record, charge })
+                read.on_replica_record(ReplicaCopy { from, rank, is_in_order, record, charge })
             }
             ReplyKind::Refused { reason, .. } => {
                 let status = status_of(reason);
                 let progress = read.on_failure(from, status);
-                if matches!(status, Status::Again(_)) {
-                    self.retries.add(now.at + AGAIN, id);
+                if matches!(status, Status::RetryPending(_)) {
+                    self.retries.add(now.at + RETRY_DELAY, id);
                 }
                 progress
             }
@@ -188,7 +190,7 @@ impl Coordinator {
                 if self.config.has_read_leases {
                     self.keep_lease(id, record.as_ref());
                 }
-                if !self.tell_record(now, id, record) {
+                if !self.report_record(now, id, record) {
                     return;
                 }
             }
@@ -207,7 +209,7 @@ impl Coordinator {
 
     /// Applies expiry to the record that a read found and reports it. Returns false if the read
     /// continues, because the first linearizable read of an expired record needs a consensus round.
-    pub(super) fn tell_record(&mut self, now: Now, id: OpId, record: Option<Archive>) -> bool {
+    pub(super) fn report_record(&mut self, now: Now, id: OpId, record: Option<Archive>) -> bool {
         let Some(Entry::Read(read)) = self.ops.get(id) else {
             unreachable!("the operation is a read")
         };
@@ -245,9 +247,9 @@ impl Coordinator {
 
     /// Handles preemption by a higher version: advances the clock past it if the drift limit
     /// allows.
-    pub(super) fn outbid(&mut self, now: Now, by: Version) -> Status {
+    pub(super) fn preempted(&mut self, now: Now, by: Version) -> Status {
         match self.clock.observe(by.timestamp, now.wall) {
-            Ok(()) => Status::Outbid,
+            Ok(()) => Status::Preempted,
             Err(_) => Status::No(Reason::Drift),
         }
     }

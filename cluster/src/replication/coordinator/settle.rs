@@ -17,7 +17,7 @@ use super::{Coordinator, CoordinatorOutput, status_of};
 use crate::model::NodeId;
 use crate::mutation::{self, Mutation};
 use crate::time::{Instant, Now};
-use crate::wire::message::{Ask, AskKind, Reply, ReplyKind, RequestId};
+use crate::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKind, RequestId};
 
 /// Limits on the number of decided reads waiting for replies, and on the bytes of their records.
 const LATE_COUNT_MAX: usize = 1_024;
@@ -102,7 +102,7 @@ impl Coordinator {
     ) {
         match reply.kind {
             ReplyKind::Written { .. } | ReplyKind::Accepted => return,
-            ReplyKind::Outbid { by } => drop(self.outbid(now, by.into())),
+            ReplyKind::Preempted { by } => drop(self.preempted(now, by.into())),
             _ => {}
         }
         self.catch_up.missed(from, sequence);
@@ -110,7 +110,7 @@ impl Coordinator {
 
     /// Repairs stale replicas, and retains the read while more replies may arrive.
     pub(super) fn settle_read(&mut self, now: Now, id: OpId, mut read: QuorumRead) {
-        self.mend(&mut read);
+        self.read_repair(&mut read);
         let has_found = read.record_bytes() > 0;
         if has_found && !read.targets.is_settled() && read.common.until > now.at {
             read.release_charges();
@@ -128,27 +128,34 @@ impl Coordinator {
     ) {
         let Some(mut read) = self.late.take(id) else { return };
         let progress = match reply.kind {
-            ReplyKind::Found { is_sure } => {
+            ReplyKind::Found { is_in_order } => {
                 let rank = expiry::rank_of(mutation);
                 let record = mutation.filter(|_| read.wants(rank));
                 let record = record.map(|record| Rc::new(mutation::encode(record)));
-                read.on_told(ReplicaCopy { from, rank, is_sure, record, charge: None })
+                read.on_replica_record(ReplicaCopy {
+                    from,
+                    rank,
+                    is_in_order,
+                    record,
+                    charge: None,
+                })
             }
             ReplyKind::Refused { reason, .. } => read.on_failure(from, status_of(reason)),
             _ => ReadProgress::Pending,
         };
         assert!(matches!(progress, ReadProgress::Pending), "a read is decided once");
-        self.mend(&mut read);
+        self.read_repair(&mut read);
         if !read.targets.is_settled() {
             self.late.insert(id, read);
         }
     }
 
     /// Read repair: sends the newest record found to the replicas that returned an older one.
-    fn mend(&mut self, read: &mut QuorumRead) {
+    fn read_repair(&mut self, read: &mut QuorumRead) {
         let Some((mutation, to)) = read.take_stale() else { return };
         self.stats.repairs += to.len() as u64;
-        let ask = Ask { request: 0, epoch: read.targets.since(), kind: AskKind::Repair };
+        let ask =
+            PeerRequest { request: 0, epoch: read.targets.since(), kind: PeerRequestKind::Repair };
         self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation, brief: None });
     }
 }

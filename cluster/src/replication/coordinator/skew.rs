@@ -134,7 +134,7 @@ impl Skew {
 
     /// Returns the number of peers whose recent readings prove that they are at most `drift_max`
     /// behind this node.
-    pub(super) fn vouchers(&self, now: Now, drift_max: Duration) -> usize {
+    pub(super) fn confirming_peer_count(&self, now: Now, drift_max: Duration) -> usize {
         let bound = offset(now.wall - drift_max, now.at);
         let of_late = |heard: &&Heard| now.at.saturating_since(heard.half_from) <= MEMORY;
         let heard = self.heard.values().filter(of_late);
@@ -214,8 +214,8 @@ mod tests {
         ask(&mut skew, 2, 1, 0, 1, 0);
         assert!(!skew.is_ahead(now(5, 0), DRIFT_MAX));
         assert!(skew.is_ahead(now(5, 3_600_000), DRIFT_MAX));
-        assert_eq!(skew.vouchers(now(5, 0), DRIFT_MAX), 1);
-        assert_eq!(skew.vouchers(now(5, 3_600_000), DRIFT_MAX), 0);
+        assert_eq!(skew.confirming_peer_count(now(5, 0), DRIFT_MAX), 1);
+        assert_eq!(skew.confirming_peer_count(now(5, 3_600_000), DRIFT_MAX), 0);
     }
 
     /// A clock is behind with respect to a time that most other clocks have reached.
@@ -251,14 +251,14 @@ mod tests {
         }
         assert!(!skew.is_ahead(now(3_200, 0), DRIFT_MAX));
         assert_eq!(
-            skew.vouchers(now(3_200, 0), DRIFT_MAX),
+            skew.confirming_peer_count(now(3_200, 0), DRIFT_MAX),
             0,
             "nobody says that it is right, either"
         );
         skew.note(now(3_201, 0), NodeId(2), now(3_200, 0).wall);
         skew.note(now(3_300, 0), NodeId(2), now(1_000, 0).wall);
-        assert_eq!(skew.vouchers(now(3_300, 0), DRIFT_MAX), 1, "the largest counts");
-        assert_eq!(skew.vouchers(now(30_000, 0), DRIFT_MAX), 0, "that was long ago");
+        assert_eq!(skew.confirming_peer_count(now(3_300, 0), DRIFT_MAX), 1, "the largest counts");
+        assert_eq!(skew.confirming_peer_count(now(30_000, 0), DRIFT_MAX), 0, "that was long ago");
     }
 
     /// A reply to a very old request does not produce an overly tight bound.

@@ -47,9 +47,9 @@ impl Coordinator {
                 self.find(now, node);
             }
         }
-        self.feed_due(now);
+        self.start_due_catch_up(now);
         self.ask_clocks(now);
-        self.go_on_if_heard(now);
+        self.start_if_clocks_known(now);
         self.end_event();
     }
 
@@ -131,7 +131,7 @@ impl Coordinator {
                 }
                 let set = view.placement.set(read.common.token);
                 read.quorum = Quorum::to_read(read.common.level, set, rule);
-                let own = view.own_copy(read.common.token);
+                let own = view.local_replica(read.common.token);
                 match own.filter(|_| read.quorum == Quorum::of(1)) {
                     Some(own) => {
                         read.targets = Targets::only(own, set);
@@ -150,7 +150,8 @@ impl Coordinator {
     pub(super) fn retry(&mut self, now: Now, id: OpId) {
         if self.rounds.contains_key(&id) {
             self.retry_round(now, id);
-        } else if matches!(self.ops.look(id), Some(Entry::Write(write)) if write.is_contended()) {
+        } else if matches!(self.ops.get_ref(id), Some(Entry::Write(write)) if write.is_contended())
+        {
             self.retry_pipeline(now, id);
         } else {
             self.ask_again(now, id);

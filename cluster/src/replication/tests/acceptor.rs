@@ -11,7 +11,7 @@ use crate::model::{Timestamp, Version};
 use crate::mutation::Mutation;
 use crate::time::WallTime;
 use crate::topology::tests::topology;
-use crate::wire::message::{Ask, AskKind, Reason, ReplyKind};
+use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, ReplyKind};
 
 const ACCEPTED: ReplyKind = ReplyKind::Accepted;
 const MERGED: ReplyKind = ReplyKind::Written { replaced: false };
@@ -37,7 +37,7 @@ impl Acceptor {
     }
 
     /// Sends the replica a request in the given epoch.
-    fn ask_of(&mut self, epoch: u64, kind: AskKind, mutation: &Mutation<'_>) -> ReplyKind {
+    fn ask_of(&mut self, epoch: u64, kind: PeerRequestKind, mutation: &Mutation<'_>) -> ReplyKind {
         let token = self.view.placement.token(mutation.key);
         let wall = WallTime::from_millis(10_000);
         let context = Context {
@@ -47,13 +47,13 @@ impl Acceptor {
             is_whole: &|_| false,
             wall,
         };
-        let ask = Ask { request: 1, epoch, kind };
+        let ask = PeerRequest { request: 1, epoch, kind };
         let (store, clock) = (&mut self.store, &mut self.clock);
         let answer = self.replica.handle(store, clock, &context, ask, token, mutation);
         answer.unwrap().reply.unwrap().kind
     }
 
-    fn ask(&mut self, kind: AskKind, version: u64) -> ReplyKind {
+    fn ask(&mut self, kind: PeerRequestKind, version: u64) -> ReplyKind {
         let epoch = self.view.epoch();
         self.ask_of(epoch, kind, &record(b"k", &version.to_be_bytes(), version))
     }
@@ -63,81 +63,85 @@ fn version(number: u64) -> Version {
     record(b"k", b"", number).version
 }
 
-fn outbid(by: u64) -> ReplyKind {
-    ReplyKind::Outbid { by: version(by).into() }
+fn preempted(by: u64) -> ReplyKind {
+    ReplyKind::Preempted { by: version(by).into() }
 }
 
-fn found(is_sure: bool) -> ReplyKind {
-    ReplyKind::Found { is_sure }
+fn found(is_in_order: bool) -> ReplyKind {
+    ReplyKind::Found { is_in_order }
 }
 
-fn promised(is_sure: bool) -> ReplyKind {
-    ReplyKind::Promised { is_sure }
+fn promised(is_in_order: bool) -> ReplyKind {
+    ReplyKind::Promised { is_in_order }
 }
 
 /// A record merged below a promise is returned, but not as accepted.
 #[test]
 fn merge_below_a_promise_is_reported_unsure() {
     let mut acceptor = Acceptor::new();
-    assert_eq!(acceptor.ask(AskKind::Accept, 5), ACCEPTED);
-    assert_eq!(acceptor.ask(AskKind::Read, 0), found(true));
-    assert_eq!(acceptor.ask(AskKind::Prepare, 9), promised(true));
-    assert_eq!(acceptor.ask(AskKind::Repair, 7), MERGED);
-    assert_eq!(acceptor.ask(AskKind::Read, 0), found(false));
-    assert_eq!(acceptor.ask(AskKind::Prepare, 11), promised(false), "the first may still go on");
-    assert_eq!(acceptor.ask(AskKind::Accept, 11), ACCEPTED);
-    assert_eq!(acceptor.ask(AskKind::Read, 0), found(true));
+    assert_eq!(acceptor.ask(PeerRequestKind::Accept, 5), ACCEPTED);
+    assert_eq!(acceptor.ask(PeerRequestKind::Read, 0), found(true));
+    assert_eq!(acceptor.ask(PeerRequestKind::Prepare, 9), promised(true));
+    assert_eq!(acceptor.ask(PeerRequestKind::Repair, 7), MERGED);
+    assert_eq!(acceptor.ask(PeerRequestKind::Read, 0), found(false));
+    assert_eq!(
+        acceptor.ask(PeerRequestKind::Prepare, 11),
+        promised(false),
+        "the first may still go on"
+    );
+    assert_eq!(acceptor.ask(PeerRequestKind::Accept, 11), ACCEPTED);
+    assert_eq!(acceptor.ask(PeerRequestKind::Read, 0), found(true));
 }
 
 #[test]
 fn merge_below_a_promise_is_not_accepted() {
     let mut acceptor = Acceptor::new();
-    assert_eq!(acceptor.ask(AskKind::Prepare, 9), promised(true));
-    assert_eq!(acceptor.ask(AskKind::Repair, 7), MERGED);
+    assert_eq!(acceptor.ask(PeerRequestKind::Prepare, 9), promised(true));
+    assert_eq!(acceptor.ask(PeerRequestKind::Repair, 7), MERGED);
     // The promised proposer continues from an empty key.
-    assert_eq!(acceptor.ask(AskKind::Accept, 7), outbid(9));
-    assert_eq!(acceptor.ask(AskKind::Accept, 9), ACCEPTED);
-    assert_eq!(acceptor.ask(AskKind::Accept, 9), ACCEPTED, "as often as it is asked");
+    assert_eq!(acceptor.ask(PeerRequestKind::Accept, 7), preempted(9));
+    assert_eq!(acceptor.ask(PeerRequestKind::Accept, 9), ACCEPTED);
+    assert_eq!(acceptor.ask(PeerRequestKind::Accept, 9), ACCEPTED, "as often as it is asked");
 }
 
 #[test]
-fn below_floor_nothing_is_sure_and_nothing_accepted() {
+fn ballots_below_floor_are_never_accepted() {
     let mut acceptor = Acceptor::new();
-    assert_eq!(acceptor.ask(AskKind::Accept, 5), ACCEPTED);
-    assert_eq!(acceptor.ask(AskKind::Prepare, 9), promised(true));
+    assert_eq!(acceptor.ask(PeerRequestKind::Accept, 5), ACCEPTED);
+    assert_eq!(acceptor.ask(PeerRequestKind::Prepare, 9), promised(true));
     acceptor.restart();
-    assert_eq!(acceptor.ask(AskKind::Read, 0), found(false), "a promise may be forgotten");
-    let bound = ReplyKind::Outbid { by: acceptor.store.promised.into() };
+    assert_eq!(acceptor.ask(PeerRequestKind::Read, 0), found(false), "a promise may be forgotten");
+    let bound = ReplyKind::Preempted { by: acceptor.store.promised.into() };
     for number in [5, 9] {
-        assert_eq!(acceptor.ask(AskKind::Accept, number), bound);
-        assert_eq!(acceptor.ask(AskKind::Write, number), bound);
+        assert_eq!(acceptor.ask(PeerRequestKind::Accept, number), bound);
+        assert_eq!(acceptor.ask(PeerRequestKind::Write, number), bound);
     }
     let through = acceptor.store.promised.timestamp.0;
-    assert_eq!(acceptor.ask(AskKind::Accept, through + 1), ACCEPTED);
-    assert_eq!(acceptor.ask(AskKind::Read, 0), found(true));
+    assert_eq!(acceptor.ask(PeerRequestKind::Accept, through + 1), ACCEPTED);
+    assert_eq!(acceptor.ask(PeerRequestKind::Read, 0), found(true));
 }
 
 /// The floor is the highest promise that was evicted.
 #[test]
-fn ballot_equal_to_the_bound_is_outbid() {
+fn ballot_equal_to_the_bound_is_preempted() {
     let mut acceptor = Acceptor::new();
     acceptor.replica = Replica::new(version(9));
-    for kind in [AskKind::Write, AskKind::Accept, AskKind::Prepare] {
-        assert_eq!(acceptor.ask(kind, 9), outbid(9), "{kind:?}");
+    for kind in [PeerRequestKind::Write, PeerRequestKind::Accept, PeerRequestKind::Prepare] {
+        assert_eq!(acceptor.ask(kind, 9), preempted(9), "{kind:?}");
     }
-    assert_eq!(acceptor.ask(AskKind::Accept, 10), ACCEPTED);
+    assert_eq!(acceptor.ask(PeerRequestKind::Accept, 10), ACCEPTED);
 }
 
 #[test]
 fn proposal_below_a_flush_is_not_accepted() {
     let mut acceptor = Acceptor::new();
     acceptor.store.floor = version(9);
-    for kind in [AskKind::Write, AskKind::Accept, AskKind::Prepare] {
+    for kind in [PeerRequestKind::Write, PeerRequestKind::Accept, PeerRequestKind::Prepare] {
         for number in [8, 9] {
-            assert_eq!(acceptor.ask(kind, number), outbid(9), "{kind:?}");
+            assert_eq!(acceptor.ask(kind, number), preempted(9), "{kind:?}");
         }
     }
-    assert_eq!(acceptor.ask(AskKind::Accept, 10), ACCEPTED);
+    assert_eq!(acceptor.ask(PeerRequestKind::Accept, 10), ACCEPTED);
 }
 
 #[test]
@@ -145,7 +149,13 @@ fn another_epoch_is_not_served() {
     let mut acceptor = Acceptor::new();
     let epoch = acceptor.view.epoch();
     let refused = ReplyKind::Refused { epoch, reason: Reason::Epoch };
-    let kinds = [AskKind::Read, AskKind::Write, AskKind::Prepare, AskKind::Accept, AskKind::Repair];
+    let kinds = [
+        PeerRequestKind::Read,
+        PeerRequestKind::Write,
+        PeerRequestKind::Prepare,
+        PeerRequestKind::Accept,
+        PeerRequestKind::Repair,
+    ];
     for kind in kinds {
         for other in [epoch - 1, epoch + 1] {
             let record = record(b"k", b"v", 5);

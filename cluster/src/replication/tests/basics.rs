@@ -8,7 +8,7 @@ use crate::model::{Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
 use crate::time::Instant;
 use crate::topology::tests::topology;
-use crate::wire::message::{Ask, AskKind, Reason, ReplyKind};
+use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, ReplyKind};
 
 /// A write on one node is readable from every other node.
 #[test]
@@ -62,7 +62,7 @@ fn missing_quorum_fails_without_sending() {
 }
 
 #[test]
-fn silent_replica_makes_a_write_unknown_not_failed() {
+fn unresponsive_replica_makes_write_unknown() {
     let mut cluster = Cluster::new(3);
     // Nodes 2 and 3 are down, but node 1 has not detected it.
     cluster.down.extend([NodeId(2), NodeId(3)]);
@@ -89,7 +89,7 @@ fn returning_peer_gets_missed_writes() {
 }
 
 #[test]
-fn read_mends_replica_that_has_older_value() {
+fn read_repairs_stale_replica() {
     let mut cluster = Cluster::new(3);
     cluster.write(1, b"k", b"old", Level::All);
     cluster.down.insert(NodeId(3));
@@ -131,13 +131,13 @@ fn abandoned_promise_does_not_block_repair() {
     let Node { coordinator, replica, store, .. } = cluster.nodes.get_mut(&NodeId(3)).unwrap();
     let mut ask = |kind| {
         let (mutation, epoch) = (mutation::access(&newer).unwrap(), topology.epoch());
-        let (clock, ask) = (coordinator.clock_mut(), Ask { request: 5, epoch, kind });
+        let (clock, ask) = (coordinator.clock_mut(), PeerRequest { request: 5, epoch, kind });
         let token = topology.placement.token(mutation.key);
         let answer = replica.handle(store, clock, &context, ask, token, &mutation).unwrap();
         answer.reply.unwrap().kind
     };
-    assert_eq!(ask(AskKind::Repair), ReplyKind::Written { replaced: false });
-    assert_eq!(ask(AskKind::Read), ReplyKind::Found { is_sure: false });
+    assert_eq!(ask(PeerRequestKind::Repair), ReplyKind::Written { replaced: false });
+    assert_eq!(ask(PeerRequestKind::Read), ReplyKind::Found { is_in_order: false });
     cluster.down.clear();
     assert_eq!(cluster.read(1, b"n", Level::Linearizable), text("7"));
     assert_eq!(cluster.read(1, b"n", Level::Linearizable), text("7"));
@@ -168,7 +168,7 @@ fn unapplied_write_never_spreads() {
 }
 
 #[test]
-fn first_answering_replica_is_the_preferred_proposer() {
+fn first_reachable_replica_is_the_preferred_proposer() {
     let topology = Arc::new(topology(3, 3));
     let placement = Arc::new(Placement::new(&topology));
     let mut view = View::new(topology, placement, Some(NodeId(1)));
@@ -186,7 +186,7 @@ fn first_answering_replica_is_the_preferred_proposer() {
 }
 
 #[test]
-fn write_below_promise_is_made_again_above_it() {
+fn write_below_promise_is_retried_above_it() {
     let mut cluster = Cluster::new(3);
     let change = cluster.begin(1, b"k", Level::Linearizable, Work::Change);
     // The replicas have promised but not yet accepted.
@@ -220,7 +220,7 @@ fn change_starts_at_once_and_successors_wait() {
 }
 
 #[test]
-fn clock_that_most_find_ahead_writes_nothing() {
+fn node_with_fast_clock_rejects_writes() {
     let mut cluster = Cluster::new(3);
     cluster.ahead_ms.insert(NodeId(1), 3_600_000);
     assert_eq!(cluster.read(1, b"k", Level::All), End::Value(None));

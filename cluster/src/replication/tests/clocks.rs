@@ -9,7 +9,7 @@ use crate::model::{NodeId, Timestamp};
 use crate::mutation::{self, Draft};
 use crate::time::WallTime;
 use crate::topology::Change;
-use crate::wire::message::{AskKind, ReplyKind};
+use crate::wire::message::{PeerRequestKind, ReplyKind};
 
 fn put() -> Work {
     Work::Write(Draft::new(b"k", Some(b"v"), None))
@@ -33,8 +33,12 @@ fn versions_wait_for_a_majority_of_clocks() {
     script.show_clock(asked[0].0, asked[0].1, wall);
     assert!(script.asked.is_empty(), "two of five");
     script.show_clock(asked[1].0, asked[1].1, wall);
-    let kinds: Vec<AskKind> = script.asked.iter().map(|(_, ask, _)| ask.kind).collect();
-    assert_eq!(kinds, [AskKind::Write, AskKind::Prepare], "the read waits behind the change");
+    let kinds: Vec<PeerRequestKind> = script.asked.iter().map(|(_, ask, _)| ask.kind).collect();
+    assert_eq!(
+        kinds,
+        [PeerRequestKind::Write, PeerRequestKind::Prepare],
+        "the read waits behind the change"
+    );
     assert!([write, change, read].iter().all(|op| !script.ends.contains_key(op)));
 }
 
@@ -53,7 +57,7 @@ fn timeout_waiting_for_clocks_is_not_applied() {
     assert!(clocks_asked(&mut script).len() > 10, "it asks again and again");
     // A read needs no version.
     script.begin(b"k", Level::Quorum, Work::Read);
-    assert_eq!(script.last().1.kind, AskKind::Read);
+    assert_eq!(script.last().1.kind, PeerRequestKind::Read);
 }
 
 /// The clock was set wrong while the node was down. No replica may see a version from it.
@@ -68,14 +72,14 @@ fn clock_ahead_from_start_gives_no_version() {
     }
     assert_eq!(script.ends[&write], End::Done(Outcome::NotApplied(Why::ClockAhead)));
     let read = script.begin(b"k", Level::One, Work::Read);
-    script.reply(1, ReplyKind::Found { is_sure: true }, None);
+    script.reply(1, ReplyKind::Found { is_in_order: true }, None);
     assert_eq!(script.ends[&read], End::Value(None));
     assert!(script.coordinator.clock_mut().latest().wall() < script.now().wall - ahead);
 }
 
 /// Clocks are requested again after a period without replies.
 #[test]
-fn silence_makes_clocks_be_asked_again() {
+fn clocks_are_resampled_when_idle() {
     let mut script = Script::new(3);
     script.clocks_are_silent = true;
     script.run_for(Duration::from_secs(4));
@@ -107,11 +111,11 @@ fn versions_far_ahead_are_withheld() {
 }
 
 #[test]
-fn one_that_is_alone_waits_for_nobody() {
+fn single_node_skips_the_clock_check() {
     let mut script = Script::of_silent_clocks(1);
     script.begin(b"k", Level::One, put());
     let (to, ask, archive) = script.last();
-    assert_eq!((&to[..], ask.kind), (&[NodeId(1)][..], AskKind::Write));
+    assert_eq!((&to[..], ask.kind), (&[NodeId(1)][..], PeerRequestKind::Write));
     let version = mutation::access(archive).unwrap().version;
     assert!(version.timestamp >= Timestamp::from_wall(WallTime::from_millis(1_000_000)));
 }
@@ -131,15 +135,15 @@ fn versions_are_not_reused_after_restart() {
     assert!(script.asked.is_empty());
     script.run_for(CONFIG.drift_max * 2 - Duration::from_millis(100));
     let (_, ask, archive) = &script.asked[0];
-    assert_eq!(ask.kind, AskKind::Write);
+    assert_eq!(ask.kind, PeerRequestKind::Write);
     let version = mutation::access(archive).unwrap().version;
     assert!(version.timestamp >= Timestamp::from_wall(given_before), "{version:?}");
-    assert_eq!(script.asked[1].1.kind, AskKind::Read);
+    assert_eq!(script.asked[1].1.kind, PeerRequestKind::Read);
     assert!([write, read].iter().all(|op| !script.ends.contains_key(op)));
 }
 
 #[test]
-fn clock_that_is_behind_gives_out_no_version() {
+fn slow_clock_issues_no_version() {
     let mut script = Script::of_silent_clocks(3);
     let write = script.begin(b"k", Level::Quorum, put());
     for (node, request) in clocks_asked(&mut script) {
@@ -167,8 +171,8 @@ fn only_unheard_clocks_are_asked_again() {
 }
 
 #[test]
-fn why_nothing_is_written_is_told() {
-    let trouble = |script: &Script| script.coordinator.clock_trouble(script.now());
+fn clock_problem_is_reported() {
+    let trouble = |script: &Script| script.coordinator.clock_error(script.now());
     let mut script = Script::of_silent_clocks(3);
     assert_eq!(trouble(&script), Some(Why::ClocksUnheard));
     let (node, request) = clocks_asked(&mut script)[0];
@@ -186,7 +190,7 @@ fn why_nothing_is_written_is_told() {
 
 #[test]
 fn versions_may_lead_by_the_allowed_drift() {
-    let trouble = |script: &Script| script.coordinator.clock_trouble(script.now());
+    let trouble = |script: &Script| script.coordinator.clock_error(script.now());
     let mut script = Script::new(3);
     let far = script.now().wall + CONFIG.drift_max;
     script.coordinator.clock_mut().pass(Timestamp::from_wall(far));
@@ -207,7 +211,7 @@ fn removed_members_clock_is_not_awaited() {
     let topology = script.coordinator.view().unwrap().topology.clone();
     let fourth = Change::Remove(topology.members[3].id);
     script.view(topology.after(&fourth).unwrap().unwrap());
-    assert_eq!(script.last().1.kind, AskKind::Write, "two of three");
+    assert_eq!(script.last().1.kind, PeerRequestKind::Write, "two of three");
     assert!(!script.ends.contains_key(&write));
 }
 
@@ -218,7 +222,7 @@ fn restart_with_empty_stores_is_quiet_too() {
     let mut script = Script::empty();
     script.coordinator.on_view(script.now(), View { has_restarted: true, ..view });
     script.drain();
-    let trouble = |script: &Script| script.coordinator.clock_trouble(script.now());
+    let trouble = |script: &Script| script.coordinator.clock_error(script.now());
     assert_eq!(trouble(&script), Some(Why::ClocksUnheard));
     script.run_for(CONFIG.drift_max * 2);
     assert_eq!(trouble(&script), None);

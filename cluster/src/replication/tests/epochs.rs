@@ -7,7 +7,7 @@ use crate::mutation::Draft;
 use crate::token::Slot;
 use crate::topology::tests::{member, topology};
 use crate::topology::{Change, Topology};
-use crate::wire::message::{AskKind, Reason, ReplyKind};
+use crate::wire::message::{PeerRequestKind, Reason, ReplyKind};
 
 /// Returns a topology with a fourth node, and a key for which that node replaces node 2.
 fn joined() -> (Topology, Vec<u8>) {
@@ -30,24 +30,24 @@ fn readdressed() -> Topology {
 }
 
 #[test]
-fn promises_of_former_replicas_lead_to_nothing() {
+fn promises_of_former_replicas_are_ignored() {
     let (after, key) = joined();
     let mut script = Script::new(3);
     let op = script.begin(&key, Level::Linearizable, Work::Change);
     script.reply(1, promised(), None);
-    assert_eq!(script.last().1.kind, AskKind::Prepare);
+    assert_eq!(script.last().1.kind, PeerRequestKind::Prepare);
     let before = proposed(&script.last().2).version;
     script.view(after);
     let (to, ask, ballot) = script.last().clone();
-    assert_eq!(ask.kind, AskKind::Prepare, "it begins anew");
+    assert_eq!(ask.kind, PeerRequestKind::Prepare, "it begins anew");
     assert!(to.contains(&NodeId(4)) && !to.contains(&NodeId(2)));
     assert!(proposed(&ballot).version > before);
     // A promise from a former replica does not count, whether it arrives early or late.
     script.reply(2, promised(), None);
     script.reply(1, promised(), None);
-    assert_eq!(script.last().1.kind, AskKind::Prepare);
+    assert_eq!(script.last().1.kind, PeerRequestKind::Prepare);
     script.reply(4, promised(), Some(&record(&key, b"x", 5)));
-    assert_eq!(script.last().1.kind, AskKind::Accept);
+    assert_eq!(script.last().1.kind, PeerRequestKind::Accept);
     assert_eq!(
         proposed(&script.last().2).value,
         Some(&b"xa"[..]),
@@ -59,18 +59,18 @@ fn promises_of_former_replicas_lead_to_nothing() {
 }
 
 #[test]
-fn accept_that_was_sent_before_is_uncertain_after() {
+fn accept_before_migration_is_uncertain() {
     let (after, key) = joined();
     let mut script = Script::new(3);
     let op = script.begin(&key, Level::Linearizable, Work::Change);
     let base = record(&key, b"x", 5);
     script.reply(1, promised(), Some(&base));
     script.reply(2, promised(), Some(&base));
-    assert_eq!(script.last().1.kind, AskKind::Accept);
+    assert_eq!(script.last().1.kind, PeerRequestKind::Accept);
     // One replica accepts the proposal and then leaves the replica set.
     script.reply(2, ReplyKind::Accepted, None);
     script.view(after);
-    assert_eq!(script.last().1.kind, AskKind::Prepare);
+    assert_eq!(script.last().1.kind, PeerRequestKind::Prepare);
     // Another write has intervened, possibly based on this one.
     let other = record(&key, b"y", 70_000_000_000);
     script.reply(4, promised(), Some(&other));
@@ -88,7 +88,7 @@ fn unrelated_topology_change_leaves_the_round_alone() {
     script.refuse(3, Reason::Epoch);
     script.view(readdressed());
     assert_eq!(script.last().1.request, request);
-    script.run_until_asked(AskKind::Prepare);
+    script.run_until_asked(PeerRequestKind::Prepare);
     assert_eq!(script.last().1.request, request, "it goes on");
     script.reply(3, promised(), None);
     script.reply(1, ReplyKind::Accepted, None);
@@ -107,7 +107,7 @@ fn replica_change_restarts_the_round() {
     later.slots.iter_mut().for_each(|run| run.since = later.epoch);
     script.view(later);
     assert_ne!(script.last().1.request, request);
-    assert_eq!(script.last().1.kind, AskKind::Prepare);
+    assert_eq!(script.last().1.kind, PeerRequestKind::Prepare);
 }
 
 /// Acknowledgements from former replicas no longer count, but still make a failure's outcome

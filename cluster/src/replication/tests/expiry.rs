@@ -138,7 +138,7 @@ fn value_beats_absence_at_equal_versions() {
 }
 
 #[test]
-fn value_that_most_replicas_have_freed_has_ended() {
+fn freed_value_counts_as_expired() {
     let mut cluster = Cluster::new(3);
     write(&mut cluster, 1, Duration::from_secs(60), Level::All);
     for node in cluster.nodes.values_mut() {
@@ -173,7 +173,7 @@ fn expired_values_are_freed_after_clocks_agree() {
     let mut cluster = Cluster::new(3);
     let ended = |cluster: &Cluster, at: u16| {
         let coordinator = &cluster.nodes[&NodeId(at)].coordinator;
-        coordinator.ended_until(cluster.now(NodeId(at)))
+        coordinator.expired_until(cluster.now(NodeId(at)))
     };
     cluster.now = cluster.now + Duration::from_secs(60);
     assert_eq!(ended(&cluster, 1), None, "it has heard of nobody for long");

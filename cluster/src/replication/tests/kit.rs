@@ -14,7 +14,7 @@ use crate::mutation::{self, Draft, Mutation};
 use crate::time::{Instant, Now, WallTime};
 use crate::token::Slot;
 use crate::topology::tests::topology;
-use crate::wire::message::{Ask, AskKind, Reason, Reply};
+use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply};
 
 pub(super) const CONFIG: Config = Config {
     request_timeout: Duration::from_secs(1),
@@ -94,7 +94,7 @@ pub(super) enum End {
 
 /// A message in flight.
 pub(super) enum Sent {
-    Ask(Ask, Archive),
+    PeerRequest(PeerRequest, Archive),
     Reply(Reply, Option<AlignedVec>),
 }
 
@@ -190,7 +190,7 @@ impl Cluster {
             match output {
                 CoordinatorOutput::Send { to, ask, mutation, .. } => {
                     for to in to {
-                        let sent = Sent::Ask(ask, Rc::clone(&mutation));
+                        let sent = Sent::PeerRequest(ask, Rc::clone(&mutation));
                         self.wire.push_back((at, to, sent));
                     }
                 }
@@ -244,7 +244,7 @@ impl Cluster {
             node.coordinator.on_heard(now, from, remote);
         }
         let (ask, mutation) = match sent {
-            Sent::Ask(ask, mutation) => (ask, mutation),
+            Sent::PeerRequest(ask, mutation) => (ask, mutation),
             Sent::Reply(reply, record) => {
                 let record = record.as_ref().map(|bytes| mutation::access(bytes).unwrap());
                 node.coordinator.on_answer(now, from, reply, record.as_ref());
@@ -253,7 +253,7 @@ impl Cluster {
             }
         };
         let view = node.coordinator.view().unwrap().clone();
-        let is_frozen = self.is_frozen && ask.kind == AskKind::Accept;
+        let is_frozen = self.is_frozen && ask.kind == PeerRequestKind::Accept;
         let replica_state = if is_frozen { ReplicaState::Frozen } else { ReplicaState::Serving };
         let context = Context {
             started: WallTime::EPOCH,

@@ -10,7 +10,7 @@ use crate::time::{Instant, Now};
 use crate::token::Slot;
 use crate::topology::Change;
 use crate::topology::tests::{member, topology};
-use crate::wire::message::{AskKind, Lease, Reason, Reply, ReplyKind};
+use crate::wire::message::{Lease, PeerRequestKind, Reason, Reply, ReplyKind};
 
 const LEASING: Config = Config { has_read_leases: true, ..CONFIG };
 const WRITTEN: ReplyKind = ReplyKind::Written { replaced: false };
@@ -58,7 +58,7 @@ fn asked_count(script: &mut Script, key: &[u8]) -> usize {
 }
 
 #[test]
-fn holder_reads_its_own_copy_alone() {
+fn holder_reads_only_its_local_replica() {
     let key = key_of(1);
     let mut script = holder(&key);
     let read = script.begin(&key, Level::Linearizable, Work::Read);
@@ -215,10 +215,13 @@ fn parked_answer_of_lost_replica_is_dropped() {
 }
 
 #[test]
-fn holder_that_outbids_a_write_is_repaired() {
+fn holder_that_preempts_a_write_is_repaired() {
     let (mut script, op) = waiting(Level::Quorum, write(), WRITTEN);
-    script.outbid(3);
-    assert_eq!((&script.last().0[..], script.last().1.kind), (&[NodeId(3)][..], AskKind::Repair));
+    script.preempted(3);
+    assert_eq!(
+        (&script.last().0[..], script.last().1.kind),
+        (&[NodeId(3)][..], PeerRequestKind::Repair)
+    );
     assert!(!script.ends.contains_key(&op));
     script.reply(3, WRITTEN, None);
     assert!(matches!(script.ends[&op], End::Done(Outcome::Acknowledged { .. })));
@@ -228,7 +231,7 @@ fn holder_that_outbids_a_write_is_repaired() {
 #[test]
 fn repaired_holder_counts_for_no_quorum() {
     let (mut script, op) = waiting(Level::Quorum, write(), WRITTEN);
-    script.outbid(3);
+    script.preempted(3);
     let repair = script.last().1.request;
     script.lose(2);
     script.answer(3, repair, WRITTEN, None);
@@ -236,10 +239,10 @@ fn repaired_holder_counts_for_no_quorum() {
 }
 
 #[test]
-fn holder_that_outbids_a_promise_causes_retry() {
+fn holder_that_preempts_a_promise_causes_retry() {
     let (mut script, _) = waiting(Level::Linearizable, Work::Change, promised());
-    script.outbid(3);
-    script.run_until_asked(AskKind::Prepare);
+    script.preempted(3);
+    script.run_until_asked(PeerRequestKind::Prepare);
     assert!(script.now < Instant::ZERO + ms(100));
 }
 
@@ -249,7 +252,8 @@ fn replica_names_the_holder_until_lease_ends() {
     let at = |count: u64| Instant::ZERO + ms(1_000 + count);
     let mut grants = Grants::new(Some(CONFIG.drift_max));
     grants.on_view(Instant::ZERO, &view);
-    let mut ask = |from| grants.admit(at(100), &view, NodeId(from), AskKind::ReadForLease, token);
+    let mut ask =
+        |from| grants.admit(at(100), &view, NodeId(from), PeerRequestKind::ReadForLease, token);
     assert_eq!((ask(3), ask(2)), (Err(Reason::Frozen), Ok(())));
     let lease = Lease { holder: NodeId(2), left_ms: 1 };
     assert_eq!(grants.lease_for(at(599), token, ReplyKind::Accepted), Some(lease));
@@ -258,8 +262,8 @@ fn replica_names_the_holder_until_lease_ends() {
 
     let moving = view_of(topology(3, 3).after(&Change::Join(member(4))).unwrap().unwrap());
     let mut admits = |time, kind| grants.admit(at(time), &moving, NodeId(2), kind, token).is_ok();
-    assert!(!admits(200, AskKind::ReadForLease));
-    assert!(!admits(599, AskKind::Compare) && admits(600, AskKind::Compare));
+    assert!(!admits(200, PeerRequestKind::ReadForLease));
+    assert!(!admits(599, PeerRequestKind::Compare) && admits(600, PeerRequestKind::Compare));
 }
 
 #[test]
@@ -270,6 +274,6 @@ fn started_replica_assumes_a_lease() {
     grants.on_view(at(100), &view);
     let lease = Lease { holder: NodeId(0), left_ms: 400 };
     assert_eq!(grants.lease_for(at(200), token, WRITTEN), Some(lease));
-    assert!(grants.admit(at(200), &view, NodeId(2), AskKind::ReadForLease, token).is_err());
+    assert!(grants.admit(at(200), &view, NodeId(2), PeerRequestKind::ReadForLease, token).is_err());
     assert_eq!(grants.lease_for(at(600), token, WRITTEN), None);
 }

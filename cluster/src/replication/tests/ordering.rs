@@ -187,7 +187,7 @@ fn unconfirmed_write_is_not_replayed() {
     cluster.wait(Duration::from_secs(1));
     cluster.nodes.values_mut().for_each(|node| node.store.records.clear());
     let write = cluster.begin(other, KEY, Level::Quorum, set("token"));
-    cluster.wire.retain(|(.., sent)| !matches!(sent, Sent::Ask(..)));
+    cluster.wire.retain(|(.., sent)| !matches!(sent, Sent::PeerRequest(..)));
     assert!(matches!(cluster.end(write), End::Done(Outcome::Unknown(_))));
     assert_eq!(cluster.read(other, KEY, Level::All), End::Value(None));
 }

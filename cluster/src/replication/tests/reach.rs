@@ -10,7 +10,7 @@ use crate::mutation::Draft;
 use crate::time::Instant;
 use crate::topology::Change;
 use crate::topology::tests::topology;
-use crate::wire::message::{AskKind, Reason, ReplyKind};
+use crate::wire::message::{PeerRequestKind, Reason, ReplyKind};
 
 const WRITTEN: ReplyKind = ReplyKind::Written { replaced: false };
 
@@ -96,13 +96,13 @@ fn busy_replicas_are_asked_again_together() {
 }
 
 #[test]
-fn change_is_made_with_no_more_than_majority() {
+fn round_succeeds_with_bare_majority() {
     let mut script = Script::new(3);
     script.reach(&[1, 2]);
     let op = script.begin(b"k", Level::Linearizable, Work::Change);
     assert_eq!(
         (&script.last().0[..], script.last().1.kind),
-        (&[NodeId(1), NodeId(2)][..], AskKind::Prepare)
+        (&[NodeId(1), NodeId(2)][..], PeerRequestKind::Prepare)
     );
     script.reply(1, promised(), None);
     script.reply(2, promised(), None);
@@ -119,7 +119,10 @@ fn catch_up_waits_until_peer_is_reachable() {
     script.run_for(Duration::from_secs(5));
     assert_eq!(script.asked.len(), asked);
     script.reach(&[1, 2, 3]);
-    assert_eq!((&script.last().0[..], script.last().1.kind), (&[NodeId(3)][..], AskKind::Repair));
+    assert_eq!(
+        (&script.last().0[..], script.last().1.kind),
+        (&[NodeId(3)][..], PeerRequestKind::Repair)
+    );
     assert_eq!(proposed(&script.last().2).value, Some(&b"v"[..]));
     script.reply(3, WRITTEN, None);
     assert_eq!((lag(&script), script.coordinator.stats().caught_up), (None, 1));
@@ -139,7 +142,7 @@ fn catch_up_pauses_only_for_its_peer() {
     script.lose(3);
     script.reply(3, WRITTEN, None);
     assert_eq!(lag(&script), Some(1), "it was given up");
-    script.run_until_asked(AskKind::Repair);
+    script.run_until_asked(PeerRequestKind::Repair);
     script.reply(2, WRITTEN, None);
     assert_eq!(lag(&script), Some(1), "that was another");
     script.reply(3, WRITTEN, None);
@@ -148,13 +151,13 @@ fn catch_up_pauses_only_for_its_peer() {
 
 /// A catch-up write that is not confirmed in time is resent.
 #[test]
-fn unconfirmed_copy_is_sent_again() {
+fn unconfirmed_catch_up_write_is_resent() {
     let mut script = missed_by_the_third();
     script.reach(&[1, 2, 3]);
     let first = script.last().1.request;
     script.run_for(CONFIG.request_timeout - Duration::from_millis(1));
     assert_eq!(script.last().1.request, first);
-    script.run_until_asked(AskKind::Repair);
+    script.run_until_asked(PeerRequestKind::Repair);
     assert_ne!(script.last().1.request, first);
     script.reply(3, WRITTEN, None);
     assert_eq!(lag(&script), None);
@@ -167,14 +170,14 @@ fn only_unready_replicas_are_asked_again() {
     let alone = script.begin(b"k", Level::One, Work::Read);
     assert_eq!(script.last().0, [NodeId(1)], "its own replica is enough");
     script.refuse(1, Reason::Epoch);
-    script.run_until_asked(AskKind::Read);
+    script.run_until_asked(PeerRequestKind::Read);
     assert_eq!(script.last().0, [NodeId(1)]);
     script.reply(1, found(), Some(&record(b"k", b"v", 5)));
     assert_eq!(script.ends[&alone], text("v"));
 
     let most = script.begin(b"k", Level::Quorum, Work::Read);
     script.refuse(3, Reason::Epoch);
-    script.run_until_asked(AskKind::Read);
+    script.run_until_asked(PeerRequestKind::Read);
     assert_eq!(script.last().0, [NodeId(3)]);
     script.reply(3, found(), Some(&record(b"k", b"v", 5)));
     script.reply(2, found(), None);
@@ -182,7 +185,7 @@ fn only_unready_replicas_are_asked_again() {
 
     let kept = write(&mut script, Level::Quorum);
     script.refuse(2, Reason::Frozen);
-    script.run_until_asked(AskKind::Write);
+    script.run_until_asked(PeerRequestKind::Write);
     assert_eq!(script.last().0, [NodeId(2)]);
     script.reply(2, WRITTEN, None);
     script.reply(1, WRITTEN, None);
@@ -191,16 +194,16 @@ fn only_unready_replicas_are_asked_again() {
 
 /// A preempted write is retried with a higher version.
 #[test]
-fn outbid_write_is_retried_above() {
+fn preempted_write_is_retried_above() {
     let mut script = Script::new(3);
     let op = write(&mut script, Level::Quorum);
     let first = script.last().1.request;
     let larger = Timestamp::from_wall(script.now().wall + CONFIG.drift_max);
     let by = Version { timestamp: larger, node: NodeId(9) };
-    script.reply(1, ReplyKind::Outbid { by: by.into() }, None);
-    script.reply(2, ReplyKind::Outbid { by: by.into() }, None);
+    script.reply(1, ReplyKind::Preempted { by: by.into() }, None);
+    script.reply(2, ReplyKind::Preempted { by: by.into() }, None);
     let (to, ask, archive) = script.last().clone();
-    assert_eq!((to.len(), ask.kind), (3, AskKind::Write));
+    assert_eq!((to.len(), ask.kind), (3, PeerRequestKind::Write));
     assert!(proposed(&archive).version > by);
     for replica in [1, 2] {
         script.answer(replica, first, WRITTEN, None);
@@ -225,7 +228,7 @@ fn flush_voids_earlier_promises() {
     let cleared = topology(3, 3).after(&Change::Clear(at.0, 2));
     script.view(cleared.unwrap().unwrap());
     assert_ne!(script.last().1.request, before);
-    assert_eq!(script.last().1.kind, AskKind::Prepare);
+    assert_eq!(script.last().1.kind, PeerRequestKind::Prepare);
     assert!(proposed(&script.last().2).version.timestamp > at, "else it would be removed, too");
 }
 
@@ -238,10 +241,10 @@ fn flush_voids_possibly_accepted_values() {
         script.reply(1, promised(), None);
         script.reply(2, promised(), None);
         if is_accepted {
-            assert_eq!(script.last().1.kind, AskKind::Accept);
+            assert_eq!(script.last().1.kind, PeerRequestKind::Accept);
             script.reply(1, ReplyKind::Accepted, None);
         } else {
-            (1..=3).for_each(|replica| script.outbid(replica));
+            (1..=3).for_each(|replica| script.preempted(replica));
         }
         let at = Timestamp::from_wall(script.now().wall + CONFIG.drift_max);
         let cleared = topology(3, 3).after(&Change::Clear(at.0, 2));
@@ -259,7 +262,7 @@ fn read_that_proposes(script: &mut Script) -> OpId {
         script.reply(1, kind, None);
         script.reply(2, kind, Some(&newer));
     }
-    assert_eq!(script.last().1.kind, AskKind::Accept);
+    assert_eq!(script.last().1.kind, PeerRequestKind::Accept);
     op
 }
 
@@ -273,10 +276,10 @@ fn failed_read_is_never_unknown() {
 
     let mut script = Script::new(3);
     let op = read_that_proposes(&mut script);
-    script.outbid(1);
-    script.outbid(2);
+    script.preempted(1);
+    script.preempted(2);
     script.reply(3, ReplyKind::Accepted, None);
-    script.run_until_asked(AskKind::Prepare);
+    script.run_until_asked(PeerRequestKind::Prepare);
     let other = record(b"k", b"y", 70_000_000_000);
     script.reply(1, promised(), Some(&other));
     script.reply(2, promised(), Some(&other));
@@ -289,7 +292,7 @@ fn change_deferred_by_all_is_not_applied() {
     let op = script.begin(b"k", Level::Linearizable, Work::Change);
     script.reply(1, promised(), None);
     script.reply(2, promised(), None);
-    assert_eq!(script.last().1.kind, AskKind::Accept);
+    assert_eq!(script.last().1.kind, PeerRequestKind::Accept);
     // The next retry comes after the deadline.
     script.now = Instant::ZERO + (CONFIG.request_timeout - Duration::from_millis(5));
     for replica in 1..=3 {
@@ -314,16 +317,16 @@ fn sent_change_times_out_as_unknown() {
 
 /// A repeatedly preempted round backs off exponentially, up to a limit.
 #[test]
-fn outbid_round_backs_off_up_to_bound() {
+fn preempted_round_backs_off_up_to_bound() {
     let mut script = Script::new(3);
     script.begin(b"k", Level::Linearizable, Work::Change);
     let mut pauses = Vec::new();
     for _ in 0..12 {
         for replica in 1..=3 {
-            script.outbid(replica);
+            script.preempted(replica);
         }
         let before = script.now;
-        script.run_until_asked(AskKind::Prepare);
+        script.run_until_asked(PeerRequestKind::Prepare);
         pauses.push(script.now.saturating_since(before));
     }
     let millis = Duration::from_millis;

@@ -11,7 +11,7 @@ use crate::mutation::Mutation;
 use crate::time::WallTime;
 use crate::token::Slot;
 use crate::topology::tests::topology;
-use crate::wire::message::{Ask, AskKind, Reason, Reply, ReplyKind};
+use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind};
 
 const REQUEST: u64 = 77;
 const WALL: WallTime = WallTime::from_millis(1_000_000);
@@ -47,7 +47,7 @@ impl One {
         self.replica = Replica::new(self.store.promised);
     }
 
-    fn handle(&mut self, ask: Ask, mutation: &Mutation<'_>) -> Result<Answer, Busy> {
+    fn handle(&mut self, ask: PeerRequest, mutation: &Mutation<'_>) -> Result<Response, Busy> {
         let context = Context {
             started: WallTime::EPOCH,
             view: &self.view,
@@ -65,25 +65,25 @@ impl One {
         )
     }
 
-    fn answer(&mut self, kind: AskKind, mutation: &Mutation<'_>) -> Answer {
-        let ask = Ask { request: REQUEST, epoch: self.view.epoch(), kind };
+    fn answer(&mut self, kind: PeerRequestKind, mutation: &Mutation<'_>) -> Response {
+        let ask = PeerRequest { request: REQUEST, epoch: self.view.epoch(), kind };
         self.handle(ask, mutation).unwrap()
     }
 
     /// Returns the reply to a request and the data that must be durable before it is sent.
-    fn ask(&mut self, kind: AskKind, mutation: &Mutation<'_>) -> (ReplyKind, Hold) {
+    fn ask(&mut self, kind: PeerRequestKind, mutation: &Mutation<'_>) -> (ReplyKind, Hold) {
         let answer = self.answer(kind, mutation);
         let Reply { request, kind, .. } = answer.reply.expect("somebody has asked");
         assert_eq!(request, REQUEST);
         (kind, answer.hold)
     }
 
-    fn say(&mut self, kind: AskKind, mutation: &Mutation<'_>) -> ReplyKind {
+    fn say(&mut self, kind: PeerRequestKind, mutation: &Mutation<'_>) -> ReplyKind {
         self.ask(kind, mutation).0
     }
 
     fn read(&mut self) -> (ReplyKind, Option<Vec<u8>>) {
-        let answer = self.answer(AskKind::Read, &ballot(0));
+        let answer = self.answer(PeerRequestKind::Read, &ballot(0));
         assert_eq!(answer.hold, Hold::Record);
         (answer.reply.unwrap().kind, answer.record.and_then(|it| value(&it)))
     }
@@ -105,23 +105,23 @@ fn ballot(number: u64) -> Mutation<'static> {
     Mutation::new(b"k", None, version(number))
 }
 
-fn outbid(number: u64) -> ReplyKind {
-    ReplyKind::Outbid { by: version(number).into() }
+fn preempted(number: u64) -> ReplyKind {
+    ReplyKind::Preempted { by: version(number).into() }
 }
 
 const WRITTEN: ReplyKind = ReplyKind::Written { replaced: false };
-const SURE: ReplyKind = ReplyKind::Found { is_sure: true };
-const UNSURE: ReplyKind = ReplyKind::Found { is_sure: false };
-const PROMISED: ReplyKind = ReplyKind::Promised { is_sure: true };
+const SURE: ReplyKind = ReplyKind::Found { is_in_order: true };
+const UNSURE: ReplyKind = ReplyKind::Found { is_in_order: false };
+const PROMISED: ReplyKind = ReplyKind::Promised { is_in_order: true };
 
 /// The reply to a write waits for the appended record, or for the newer record that superseded it.
 #[test]
 fn write_waits_for_its_own_or_newer_record() {
     let mut one = One::new();
-    assert_eq!(one.ask(AskKind::Write, &put(b"a", 5)), (WRITTEN, Hold::Appended));
+    assert_eq!(one.ask(PeerRequestKind::Write, &put(b"a", 5)), (WRITTEN, Hold::Appended));
     let replaced = ReplyKind::Written { replaced: true };
-    assert_eq!(one.ask(AskKind::Write, &put(b"b", 7)), (replaced, Hold::Appended));
-    assert_eq!(one.ask(AskKind::Write, &put(b"c", 6)), (WRITTEN, Hold::Record));
+    assert_eq!(one.ask(PeerRequestKind::Write, &put(b"b", 7)), (replaced, Hold::Appended));
+    assert_eq!(one.ask(PeerRequestKind::Write, &put(b"c", 6)), (WRITTEN, Hold::Record));
     assert_eq!(one.read(), (SURE, Some(b"b".to_vec())));
 }
 
@@ -135,29 +135,32 @@ fn write_losing_to_future_record_is_refused() {
     let ahead = Mutation { version: Version { timestamp, node: NodeId(3) }, ..put(b"ahead", 1) };
     let place = Slot::of(ahead.key).first();
     assert!(matches!(one.store.apply(place, &ahead), Ok(Applied::Won { .. })));
-    let by = ReplyKind::Outbid { by: ahead.version.into() };
-    assert_eq!(one.ask(AskKind::Write, &put(b"a", 5)), (by, Hold::Nothing));
+    let by = ReplyKind::Preempted { by: ahead.version.into() };
+    assert_eq!(one.ask(PeerRequestKind::Write, &put(b"a", 5)), (by, Hold::Nothing));
     // A record within the drift limit counts as a concurrent write.
     let mut one = One::new();
     let timestamp = Timestamp::from_wall(WALL + CONFIG.drift_max);
     let ahead = Mutation { version: Version { timestamp, node: NodeId(3) }, ..put(b"ahead", 1) };
     assert!(matches!(one.store.apply(place, &ahead), Ok(Applied::Won { .. })));
-    assert_eq!(one.ask(AskKind::Write, &put(b"a", 5)), (WRITTEN, Hold::Record));
+    assert_eq!(one.ask(PeerRequestKind::Write, &put(b"a", 5)), (WRITTEN, Hold::Record));
 }
 
 /// A plain write must exceed both the promise and the last flush.
 #[test]
 fn plain_write_must_exceed_promise_and_flush() {
     let mut one = One::new();
-    assert_eq!(one.say(AskKind::Prepare, &ballot(5)), PROMISED);
+    assert_eq!(one.say(PeerRequestKind::Prepare, &ballot(5)), PROMISED);
     for number in [4, 5] {
-        let answer = one.ask(AskKind::Write, &put(b"a", number));
-        assert_eq!(answer, (outbid(5), Hold::Nothing), "{number}");
+        let answer = one.ask(PeerRequestKind::Write, &put(b"a", number));
+        assert_eq!(answer, (preempted(5), Hold::Nothing), "{number}");
     }
-    assert_eq!(one.say(AskKind::Write, &put(b"b", 6)), WRITTEN);
+    assert_eq!(one.say(PeerRequestKind::Write, &put(b"b", 6)), WRITTEN);
     one.store.floor = version(8);
-    assert_eq!(one.say(AskKind::Write, &put(b"c", 8)), outbid(8));
-    assert_eq!(one.say(AskKind::Write, &put(b"d", 9)), ReplyKind::Written { replaced: true });
+    assert_eq!(one.say(PeerRequestKind::Write, &put(b"c", 8)), preempted(8));
+    assert_eq!(
+        one.say(PeerRequestKind::Write, &put(b"d", 9)),
+        ReplyKind::Written { replaced: true }
+    );
     assert_eq!(one.read(), (SURE, Some(b"d".to_vec())));
 }
 
@@ -165,15 +168,15 @@ fn plain_write_must_exceed_promise_and_flush() {
 #[test]
 fn promise_needs_the_highest_ballot() {
     let mut one = One::new();
-    assert_eq!(one.ask(AskKind::Prepare, &ballot(5)), (PROMISED, Hold::Promise));
+    assert_eq!(one.ask(PeerRequestKind::Prepare, &ballot(5)), (PROMISED, Hold::Promise));
     for number in [4, 5] {
-        let answer = one.ask(AskKind::Prepare, &ballot(number));
-        assert_eq!(answer, (outbid(5), Hold::Nothing), "{number}");
+        let answer = one.ask(PeerRequestKind::Prepare, &ballot(number));
+        assert_eq!(answer, (preempted(5), Hold::Nothing), "{number}");
     }
-    assert_eq!(one.say(AskKind::Prepare, &ballot(6)), PROMISED);
-    one.say(AskKind::Write, &put(b"a", 7));
-    assert_eq!(one.say(AskKind::Prepare, &ballot(7)), outbid(7));
-    let answer = one.answer(AskKind::Prepare, &ballot(8));
+    assert_eq!(one.say(PeerRequestKind::Prepare, &ballot(6)), PROMISED);
+    one.say(PeerRequestKind::Write, &put(b"a", 7));
+    assert_eq!(one.say(PeerRequestKind::Prepare, &ballot(7)), preempted(7));
+    let answer = one.answer(PeerRequestKind::Prepare, &ballot(8));
     assert_eq!(answer.reply.unwrap().kind, PROMISED);
     assert_eq!(
         answer.record.and_then(|it| value(&it)),
@@ -181,24 +184,24 @@ fn promise_needs_the_highest_ballot() {
         "it tells what it has"
     );
     one.store.floor = version(9);
-    assert_eq!(one.say(AskKind::Prepare, &ballot(9)), outbid(9));
-    assert_eq!(one.say(AskKind::Prepare, &ballot(10)), PROMISED);
+    assert_eq!(one.say(PeerRequestKind::Prepare, &ballot(9)), preempted(9));
+    assert_eq!(one.say(PeerRequestKind::Prepare, &ballot(10)), PROMISED);
 }
 
 /// The promise bound is persisted one lease period ahead before the first promise is made.
 #[test]
 fn promise_bound_is_durable_before_first_promise() {
     let mut one = One::new();
-    one.say(AskKind::Prepare, &ballot(5));
+    one.say(PeerRequestKind::Prepare, &ballot(5));
     let bound = one.store.promised;
-    assert_eq!(bound.timestamp, Timestamp::last_of(WALL + LEASE));
+    assert_eq!(bound.timestamp, Timestamp::last_of(WALL + PROMISE_BOUND_MARGIN));
     assert_eq!(bound.node, NodeId(u16::MAX), "whoever else asks in that time");
     assert_eq!(one.store.promise_count, 1);
-    one.say(AskKind::Prepare, &ballot(6));
-    one.say(AskKind::Prepare, &Mutation { version: bound, ..ballot(0) });
+    one.say(PeerRequestKind::Prepare, &ballot(6));
+    one.say(PeerRequestKind::Prepare, &Mutation { version: bound, ..ballot(0) });
     assert_eq!(one.store.promise_count, 1, "the lease covers its last version");
     let beyond = Version { timestamp: Timestamp(bound.timestamp.0 + 1), node: NodeId(1) };
-    one.say(AskKind::Prepare, &Mutation { version: beyond, ..ballot(0) });
+    one.say(PeerRequestKind::Prepare, &Mutation { version: beyond, ..ballot(0) });
     assert_eq!(one.store.promise_count, 2);
     assert!(one.store.promised > beyond);
 }
@@ -207,32 +210,32 @@ fn promise_bound_is_durable_before_first_promise() {
 #[test]
 fn restart_treats_the_bound_as_promised() {
     let mut one = One::new();
-    one.say(AskKind::Write, &put(b"a", 4));
-    one.say(AskKind::Prepare, &ballot(5));
+    one.say(PeerRequestKind::Write, &put(b"a", 4));
+    one.say(PeerRequestKind::Prepare, &ballot(5));
     let bound = one.store.promised;
     one.restart();
     assert_eq!(one.replica.promise_count(), 0);
-    let by_bound = ReplyKind::Outbid { by: bound.into() };
+    let by_bound = ReplyKind::Preempted { by: bound.into() };
     let at_bound = Mutation { version: bound, ..put(b"b", 0) };
     for asked in [put(b"b", 5), put(b"b", 9), at_bound] {
-        for kind in [AskKind::Write, AskKind::Prepare, AskKind::Accept] {
+        for kind in [PeerRequestKind::Write, PeerRequestKind::Prepare, PeerRequestKind::Accept] {
             assert_eq!(one.say(kind, &asked), by_bound, "{kind:?}");
         }
     }
     assert_eq!(one.read(), (UNSURE, Some(b"a".to_vec())), "a promise for it may be forgotten");
     let beyond = Version { timestamp: Timestamp(bound.timestamp.0 + 1), node: NodeId(2) };
     assert_eq!(
-        one.say(AskKind::Accept, &Mutation { version: beyond, ..put(b"c", 0) }),
+        one.say(PeerRequestKind::Accept, &Mutation { version: beyond, ..put(b"c", 0) }),
         ReplyKind::Accepted
     );
     assert_eq!(one.read(), (SURE, Some(b"c".to_vec())));
 }
 
 #[test]
-fn having_nothing_is_sure() {
+fn absent_record_is_always_certain() {
     let mut one = One::new();
     assert_eq!(one.read(), (SURE, None));
-    one.say(AskKind::Prepare, &ballot(5));
+    one.say(PeerRequestKind::Prepare, &ballot(5));
     one.restart();
     assert_eq!(one.read(), (SURE, None));
 }
@@ -241,74 +244,80 @@ fn having_nothing_is_sure() {
 #[test]
 fn accept_needs_at_least_the_promised_ballot() {
     let mut one = One::new();
-    one.say(AskKind::Prepare, &ballot(5));
-    assert_eq!(one.ask(AskKind::Accept, &put(b"a", 4)), (outbid(5), Hold::Nothing));
-    assert_eq!(one.ask(AskKind::Accept, &put(b"b", 5)), (ReplyKind::Accepted, Hold::Appended));
+    one.say(PeerRequestKind::Prepare, &ballot(5));
+    assert_eq!(one.ask(PeerRequestKind::Accept, &put(b"a", 4)), (preempted(5), Hold::Nothing));
+    assert_eq!(
+        one.ask(PeerRequestKind::Accept, &put(b"b", 5)),
+        (ReplyKind::Accepted, Hold::Appended)
+    );
     assert_eq!(one.read(), (SURE, Some(b"b".to_vec())));
     // Other replicas promised this ballot, and it is above all versions known here.
-    assert_eq!(one.say(AskKind::Accept, &put(b"c", 6)), ReplyKind::Accepted);
-    assert_eq!(one.say(AskKind::Accept, &put(b"b", 5)), outbid(6), "it comes too late");
-    one.say(AskKind::Prepare, &ballot(7));
-    assert_eq!(one.say(AskKind::Accept, &put(b"d", 8)), ReplyKind::Accepted);
+    assert_eq!(one.say(PeerRequestKind::Accept, &put(b"c", 6)), ReplyKind::Accepted);
+    assert_eq!(one.say(PeerRequestKind::Accept, &put(b"b", 5)), preempted(6), "it comes too late");
+    one.say(PeerRequestKind::Prepare, &ballot(7));
+    assert_eq!(one.say(PeerRequestKind::Accept, &put(b"d", 8)), ReplyKind::Accepted);
     assert_eq!(one.read(), (SURE, Some(b"d".to_vec())));
 }
 
 #[test]
 fn accept_is_idempotent() {
     let mut one = One::new();
-    one.say(AskKind::Prepare, &ballot(5));
-    one.say(AskKind::Accept, &put(b"a", 5));
-    assert_eq!(one.ask(AskKind::Accept, &put(b"a", 5)), (ReplyKind::Accepted, Hold::Appended));
+    one.say(PeerRequestKind::Prepare, &ballot(5));
+    one.say(PeerRequestKind::Accept, &put(b"a", 5));
+    assert_eq!(
+        one.ask(PeerRequestKind::Accept, &put(b"a", 5)),
+        (ReplyKind::Accepted, Hold::Appended)
+    );
     // The ballot was already accepted, so a higher promise to another proposer is irrelevant.
-    one.say(AskKind::Prepare, &ballot(9));
-    assert_eq!(one.say(AskKind::Accept, &put(b"a", 5)), ReplyKind::Accepted);
-    assert_eq!(one.say(AskKind::Prepare, &ballot(9)), outbid(9), "which holds");
+    one.say(PeerRequestKind::Prepare, &ballot(9));
+    assert_eq!(one.say(PeerRequestKind::Accept, &put(b"a", 5)), ReplyKind::Accepted);
+    assert_eq!(one.say(PeerRequestKind::Prepare, &ballot(9)), preempted(9), "which holds");
     one.restart();
-    let bound = ReplyKind::Outbid { by: one.store.promised.into() };
-    assert_eq!(one.say(AskKind::Accept, &put(b"a", 5)), bound, "who can tell how it came");
+    let bound = ReplyKind::Preempted { by: one.store.promised.into() };
+    assert_eq!(one.say(PeerRequestKind::Accept, &put(b"a", 5)), bound, "who can tell how it came");
 }
 
 /// A record that reached the store another way is neither overwritten nor treated as accepted.
 #[test]
 fn merged_record_is_neither_overwritten_nor_accepted() {
     let mut one = One::new();
-    one.say(AskKind::Prepare, &ballot(5));
+    one.say(PeerRequestKind::Prepare, &ballot(5));
     one.store.apply(Slot::of(b"k").first(), &put(b"a", 9)).unwrap();
-    assert_eq!(one.say(AskKind::Accept, &put(b"b", 5)), outbid(9));
+    assert_eq!(one.say(PeerRequestKind::Accept, &put(b"b", 5)), preempted(9));
     // At the floor, the record may have come from a merge that is no longer tracked.
     one.replica = Replica::new(version(9));
-    assert_eq!(one.say(AskKind::Accept, &put(b"a", 9)), outbid(9));
+    assert_eq!(one.say(PeerRequestKind::Accept, &put(b"a", 9)), preempted(9));
     assert_eq!(one.read(), (UNSURE, Some(b"a".to_vec())));
 }
 
 /// A repair that changes nothing leaves the record marked as accepted.
 #[test]
-fn redundant_copy_keeps_acceptance_sure() {
+fn redundant_repair_keeps_record_accepted() {
     let mut one = One::new();
-    one.say(AskKind::Write, &put(b"b", 5));
-    one.say(AskKind::Prepare, &ballot(9));
-    assert_eq!(one.say(AskKind::Repair, &put(b"a", 4)), WRITTEN);
-    assert_eq!(one.say(AskKind::Repair, &put(b"b", 5)), WRITTEN);
+    one.say(PeerRequestKind::Write, &put(b"b", 5));
+    one.say(PeerRequestKind::Prepare, &ballot(9));
+    assert_eq!(one.say(PeerRequestKind::Repair, &put(b"a", 4)), WRITTEN);
+    assert_eq!(one.say(PeerRequestKind::Repair, &put(b"b", 5)), WRITTEN);
     assert_eq!(one.read(), (SURE, Some(b"b".to_vec())));
     // Once a repair has changed the record, later repairs do not restore that mark.
-    one.say(AskKind::Repair, &put(b"c", 6));
-    one.say(AskKind::Repair, &put(b"c", 6));
-    one.say(AskKind::Repair, &put(b"d", 7));
+    one.say(PeerRequestKind::Repair, &put(b"c", 6));
+    one.say(PeerRequestKind::Repair, &put(b"c", 6));
+    one.say(PeerRequestKind::Repair, &put(b"d", 7));
     assert_eq!(one.read(), (UNSURE, Some(b"d".to_vec())));
 }
 
 #[test]
-fn copy_that_is_not_below_promise_ends_it() {
+fn repair_at_or_above_promise_releases_it() {
     for number in [5, 6] {
         let mut one = One::new();
-        one.say(AskKind::Prepare, &ballot(5));
+        one.say(PeerRequestKind::Prepare, &ballot(5));
         assert_eq!(one.replica.promise_count(), 1);
-        assert_eq!(one.ask(AskKind::Repair, &put(b"a", number)), (WRITTEN, Hold::Appended));
+        assert_eq!(one.ask(PeerRequestKind::Repair, &put(b"a", number)), (WRITTEN, Hold::Appended));
         assert_eq!(one.replica.promise_count(), 0, "{number}");
         assert_eq!(one.read(), (SURE, Some(b"a".to_vec())));
-        let answer = one.say(AskKind::Accept, &put(b"b", 5));
+        let answer = one.say(PeerRequestKind::Accept, &put(b"b", 5));
         if number == 6 {
-            assert_eq!(answer, outbid(6));
+            assert_eq!(answer, preempted(6));
         }
     }
 }
@@ -317,7 +326,7 @@ fn copy_that_is_not_below_promise_ends_it() {
 #[test]
 fn unnumbered_repair_gets_no_answer() {
     let mut one = One::new();
-    let ask = Ask { request: 0, epoch: one.view.epoch(), kind: AskKind::Repair };
+    let ask = PeerRequest { request: 0, epoch: one.view.epoch(), kind: PeerRequestKind::Repair };
     assert_eq!(one.handle(ask, &put(b"a", 5)).unwrap().reply, None);
     assert_eq!(one.read(), (SURE, Some(b"a".to_vec())));
 }
@@ -326,30 +335,34 @@ fn unnumbered_repair_gets_no_answer() {
 #[test]
 fn flushed_ballots_are_refused() {
     let mut one = One::new();
-    one.say(AskKind::Prepare, &ballot(5));
+    one.say(PeerRequestKind::Prepare, &ballot(5));
     one.store.floor = version(5);
-    assert_eq!(one.say(AskKind::Accept, &put(b"a", 5)), outbid(5), "though it was promised");
-    assert_eq!(one.say(AskKind::Accept, &put(b"a", 6)), ReplyKind::Accepted);
+    assert_eq!(
+        one.say(PeerRequestKind::Accept, &put(b"a", 5)),
+        preempted(5),
+        "though it was promised"
+    );
+    assert_eq!(one.say(PeerRequestKind::Accept, &put(b"a", 6)), ReplyKind::Accepted);
     // A version at the flush floor is rejected even without a promise.
     let mut one = One::new();
     one.store.floor = version(8);
-    assert_eq!(one.say(AskKind::Accept, &put(b"a", 8)), outbid(8));
+    assert_eq!(one.say(PeerRequestKind::Accept, &put(b"a", 8)), preempted(8));
 }
 
 /// A promise is dropped exactly when the key's version reaches it.
 #[test]
 fn promise_lasts_until_a_version_reaches_it() {
     let mut one = One::new();
-    one.say(AskKind::Prepare, &ballot(5));
-    one.say(AskKind::Accept, &put(b"a", 4));
-    one.say(AskKind::Write, &put(b"a", 4));
+    one.say(PeerRequestKind::Prepare, &ballot(5));
+    one.say(PeerRequestKind::Accept, &put(b"a", 4));
+    one.say(PeerRequestKind::Write, &put(b"a", 4));
     assert_eq!(one.replica.promise_count(), 1);
-    one.say(AskKind::Accept, &put(b"a", 5));
+    one.say(PeerRequestKind::Accept, &put(b"a", 5));
     assert_eq!(one.replica.promise_count(), 0);
-    one.say(AskKind::Prepare, &ballot(6));
-    one.say(AskKind::Prepare, &ballot(7));
+    one.say(PeerRequestKind::Prepare, &ballot(6));
+    one.say(PeerRequestKind::Prepare, &ballot(7));
     assert_eq!(one.replica.promise_count(), 1, "a key has one");
-    one.say(AskKind::Write, &put(b"b", 8));
+    one.say(PeerRequestKind::Write, &put(b"b", 8));
     assert_eq!(one.replica.promise_count(), 0);
 }
 
@@ -359,21 +372,24 @@ fn excess_promises_fold_into_the_floor() {
     let mut one = One::new();
     let keys: Vec<String> = (0..=PROMISE_COUNT_MAX).map(|it| format!("k{it}")).collect();
     let at = |index: usize| Mutation { key: keys[index].as_bytes(), ..ballot(index as u64 + 10) };
-    one.say(AskKind::Write, &Mutation { version: version(1), ..put(b"v", 0) });
+    one.say(PeerRequestKind::Write, &Mutation { version: version(1), ..put(b"v", 0) });
     for index in 0..PROMISE_COUNT_MAX {
-        assert_eq!(one.say(AskKind::Prepare, &at(index)), PROMISED);
+        assert_eq!(one.say(PeerRequestKind::Prepare, &at(index)), PROMISED);
     }
     assert_eq!(one.read(), (SURE, Some(b"v".to_vec())));
-    assert_eq!(one.say(AskKind::Write, &put(b"w", 2)), ReplyKind::Written { replaced: true });
-    assert_eq!(one.say(AskKind::Prepare, &at(PROMISE_COUNT_MAX)), PROMISED);
+    assert_eq!(
+        one.say(PeerRequestKind::Write, &put(b"w", 2)),
+        ReplyKind::Written { replaced: true }
+    );
+    assert_eq!(one.say(PeerRequestKind::Prepare, &at(PROMISE_COUNT_MAX)), PROMISED);
     assert_eq!(one.replica.promise_count(), PROMISE_COUNT_MAX);
     // The first promise was dropped, and all versions up to it count as promised.
     let first = Mutation { value: Some(b"v"), ..at(0) };
-    assert_eq!(one.say(AskKind::Write, &first), outbid(10));
-    assert_eq!(one.say(AskKind::Write, &put(b"x", 10)), outbid(10));
+    assert_eq!(one.say(PeerRequestKind::Write, &first), preempted(10));
+    assert_eq!(one.say(PeerRequestKind::Write, &put(b"x", 10)), preempted(10));
     assert_eq!(one.read(), (UNSURE, Some(b"w".to_vec())));
     assert_eq!(
-        one.say(AskKind::Accept, &Mutation { value: Some(b"v"), ..at(1) }),
+        one.say(PeerRequestKind::Accept, &Mutation { value: Some(b"v"), ..at(1) }),
         ReplyKind::Accepted
     );
 }
@@ -381,7 +397,13 @@ fn excess_promises_fold_into_the_floor() {
 /// A replica serves requests only in a serving state and in its own epoch.
 #[test]
 fn replica_serves_only_its_slots_and_epoch() {
-    let kinds = [AskKind::Read, AskKind::Write, AskKind::Repair, AskKind::Prepare, AskKind::Accept];
+    let kinds = [
+        PeerRequestKind::Read,
+        PeerRequestKind::Write,
+        PeerRequestKind::Repair,
+        PeerRequestKind::Prepare,
+        PeerRequestKind::Accept,
+    ];
     let (epoch, mutation) = (One::new().view.epoch(), put(b"a", 5));
     let refused = |reason| ReplyKind::Refused { epoch, reason };
     for kind in kinds {
@@ -391,13 +413,13 @@ fn replica_serves_only_its_slots_and_epoch() {
             let reason = match replica_state {
                 ReplicaState::Frozen => Reason::Frozen,
                 ReplicaState::Empty => Reason::Empty,
-                _ if matches!(kind, AskKind::Write | AskKind::Repair) => continue,
+                _ if matches!(kind, PeerRequestKind::Write | PeerRequestKind::Repair) => continue,
                 _ => Reason::Behind,
             };
             let answer = one.ask(kind, &mutation);
             assert_eq!(answer, (refused(reason), Hold::Nothing), "{kind:?}");
         }
-        let ask = Ask { request: REQUEST, epoch: epoch + 1, kind };
+        let ask = PeerRequest { request: REQUEST, epoch: epoch + 1, kind };
         let other = one.handle(ask, &mutation).unwrap().reply.unwrap().kind;
         assert_eq!(other, refused(Reason::Epoch), "{kind:?}");
         assert!(one.store.records.is_empty());
@@ -405,12 +427,12 @@ fn replica_serves_only_its_slots_and_epoch() {
     }
     let mut one = One::new();
     one.replica_state = ReplicaState::Behind;
-    assert_eq!(one.say(AskKind::Write, &mutation), WRITTEN, "it takes what is new");
-    assert_eq!(one.say(AskKind::Repair, &put(b"b", 6)), WRITTEN);
+    assert_eq!(one.say(PeerRequestKind::Write, &mutation), WRITTEN, "it takes what is new");
+    assert_eq!(one.say(PeerRequestKind::Repair, &put(b"b", 6)), WRITTEN);
 }
 
 #[test]
-fn node_answers_for_keys_of_its_own_only() {
+fn replica_rejects_keys_it_does_not_own() {
     let mut one = One::in_cluster_of(4);
     let epoch = one.view.epoch();
     let is_foreign = |it: &Vec<u8>| !one.view.is_mine(Slot::of(it).first());
@@ -418,16 +440,19 @@ fn node_answers_for_keys_of_its_own_only() {
     for replica_state in [ReplicaState::Serving, ReplicaState::Behind] {
         one.replica_state = replica_state;
         let refused = ReplyKind::Refused { epoch, reason: Reason::NotMine };
-        assert_eq!(one.say(AskKind::Write, &Mutation { key: &key, ..put(b"a", 5) }), refused);
+        assert_eq!(
+            one.say(PeerRequestKind::Write, &Mutation { key: &key, ..put(b"a", 5) }),
+            refused
+        );
     }
     assert!(one.store.records.is_empty());
 }
 
 #[test]
-fn clock_is_shown_to_whoever_asks() {
+fn clock_request_is_always_served() {
     let mut one = One::new();
     one.replica_state = ReplicaState::Empty;
-    let ask = Ask { request: REQUEST, epoch: 0, kind: AskKind::Clock };
+    let ask = PeerRequest { request: REQUEST, epoch: 0, kind: PeerRequestKind::Clock };
     let answer = one.handle(ask, &ballot(0)).unwrap();
     assert_eq!(answer.reply, Some(Reply::new(REQUEST, ReplyKind::Clock)));
     assert_eq!((answer.record.is_none(), answer.hold), (true, Hold::Nothing));
@@ -438,7 +463,12 @@ fn clock_is_shown_to_whoever_asks() {
 fn versions_advance_the_clock_unless_too_far() {
     let far = Timestamp::from_wall(WALL + CONFIG.drift_max + Duration::from_millis(1));
     let far = Version { timestamp: far, node: NodeId(2) };
-    for kind in [AskKind::Write, AskKind::Repair, AskKind::Prepare, AskKind::Accept] {
+    for kind in [
+        PeerRequestKind::Write,
+        PeerRequestKind::Repair,
+        PeerRequestKind::Prepare,
+        PeerRequestKind::Accept,
+    ] {
         let mut one = One::new();
         let drift = ReplyKind::Refused { epoch: one.view.epoch(), reason: Reason::Drift };
         assert_eq!(one.say(kind, &Mutation { version: far, ..put(b"a", 0) }), drift, "{kind:?}");
@@ -447,27 +477,32 @@ fn versions_advance_the_clock_unless_too_far() {
         assert_eq!(one.clock.latest(), version(5).timestamp, "{kind:?}");
     }
     let mut one = One::new();
-    assert_eq!(one.say(AskKind::Read, &Mutation { version: far, ..ballot(0) }), SURE);
+    assert_eq!(one.say(PeerRequestKind::Read, &Mutation { version: far, ..ballot(0) }), SURE);
     assert_eq!(one.clock.latest(), Timestamp::ZERO, "what is read has no version yet");
 }
 
 /// A store error causes a rejection, and a busy store causes a retry.
 #[test]
 fn store_errors_refuse_and_busy_stores_retry() {
-    for kind in [AskKind::Write, AskKind::Repair, AskKind::Accept] {
+    for kind in [PeerRequestKind::Write, PeerRequestKind::Repair, PeerRequestKind::Accept] {
         let mut one = One::new();
-        one.say(AskKind::Prepare, &ballot(5));
+        one.say(PeerRequestKind::Prepare, &ballot(5));
         one.store.is_full = true;
         let full = ReplyKind::Refused { epoch: one.view.epoch(), reason: Reason::DiskFull };
         assert_eq!(one.ask(kind, &put(b"a", 6)), (full, Hold::Nothing), "{kind:?}");
         assert_eq!(one.replica.promise_count(), 1, "{kind:?}");
         assert_eq!(one.read(), (SURE, None));
     }
-    for kind in [AskKind::Write, AskKind::Repair, AskKind::Accept, AskKind::Prepare, AskKind::Read]
-    {
+    for kind in [
+        PeerRequestKind::Write,
+        PeerRequestKind::Repair,
+        PeerRequestKind::Accept,
+        PeerRequestKind::Prepare,
+        PeerRequestKind::Read,
+    ] {
         let mut one = One::new();
         one.store.is_busy = true;
-        let ask = Ask { request: REQUEST, epoch: one.view.epoch(), kind };
+        let ask = PeerRequest { request: REQUEST, epoch: one.view.epoch(), kind };
         assert_eq!(one.handle(ask, &put(b"a", 5)).unwrap_err(), Busy, "{kind:?}");
         assert_eq!((one.replica.promise_count(), one.store.promised), (0, Version::ZERO));
     }

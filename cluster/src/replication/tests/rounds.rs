@@ -5,7 +5,7 @@ use super::script::{Script, promised, proposed, record};
 use super::*;
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::Mutation;
-use crate::wire::message::{AskKind, ReplyKind};
+use crate::wire::message::{PeerRequestKind, ReplyKind};
 
 /// Starts two appends that share a round. The first has the earlier deadline.
 fn two_in_a_round(script: &mut Script) -> (OpId, OpId) {
@@ -14,7 +14,7 @@ fn two_in_a_round(script: &mut Script) -> (OpId, OpId) {
     // behind it.
     script.reply(1, script::found(), None);
     script.reply(2, script::found(), Some(&record(b"k", b"x", 5)));
-    assert_eq!(script.last().1.kind, AskKind::Prepare);
+    assert_eq!(script.last().1.kind, PeerRequestKind::Prepare);
     let early = script.begin(b"k", Level::Linearizable, Work::Change);
     script.run_for(CONFIG.request_timeout / 2);
     let late = script.begin(b"k", Level::Linearizable, Work::Change);
@@ -23,7 +23,7 @@ fn two_in_a_round(script: &mut Script) -> (OpId, OpId) {
     script.reply(1, ReplyKind::Accepted, None);
     script.reply(2, ReplyKind::Accepted, None);
     assert!(script.ends.contains_key(&before));
-    assert_eq!(script.last().1.kind, AskKind::Prepare, "the two begin");
+    assert_eq!(script.last().1.kind, PeerRequestKind::Prepare, "the two begin");
     (early, late)
 }
 
@@ -40,25 +40,25 @@ fn possibly_accepted_round_keeps_all_its_changes() {
     let first = script.last().2.clone();
     let both = letters(&script);
     assert_eq!(proposed(&first).value, Some(&both[..]));
-    script.outbid(1);
-    script.outbid(2);
+    script.preempted(1);
+    script.preempted(2);
     script.reply(3, ReplyKind::Accepted, None);
     // The first operation's deadline passes.
     script.now = script.now + CONFIG.request_timeout / 2;
-    script.run_until_asked(AskKind::Prepare);
+    script.run_until_asked(PeerRequestKind::Prepare);
     assert!(matches!(script.ends[&early], End::Done(Outcome::Unknown(_))), "{:?}", script.ends);
     // The second attempt's majority has not seen the first, and no replica accepts the second.
     script.reply(1, promised(), Some(&base));
     script.reply(2, promised(), Some(&base));
-    assert_eq!(script.last().1.kind, AskKind::Accept);
+    assert_eq!(script.last().1.kind, PeerRequestKind::Accept);
     let second = script.last().2.clone();
     assert_eq!(proposed(&second).value, Some(&both[..]), "the same again");
     assert!(proposed(&second).version > proposed(&first).version);
-    script.outbid(1);
-    script.outbid(2);
-    script.outbid(3);
+    script.preempted(1);
+    script.preempted(2);
+    script.preempted(3);
     // The third majority finds the first attempt.
-    script.run_until_asked(AskKind::Prepare);
+    script.run_until_asked(PeerRequestKind::Prepare);
     script.reply(1, promised(), Some(&base));
     let found = Mutation { ..proposed(&first) };
     script.reply(3, promised(), Some(&found));
@@ -77,11 +77,11 @@ fn unapplied_change_is_in_no_later_try() {
     let mut script = Script::new(3);
     let (early, late) = two_in_a_round(&mut script);
     // No replica promises before the first operation's deadline.
-    script.outbid(1);
-    script.outbid(2);
-    script.outbid(3);
+    script.preempted(1);
+    script.preempted(2);
+    script.preempted(3);
     script.now = script.now + CONFIG.request_timeout / 2;
-    script.run_until_asked(AskKind::Prepare);
+    script.run_until_asked(PeerRequestKind::Prepare);
     assert!(matches!(script.ends[&early], End::Done(Outcome::NotApplied(_))), "{:?}", script.ends);
     let base = record(b"k", b"x", 5);
     script.reply(1, promised(), Some(&base));
@@ -128,7 +128,7 @@ fn results_of_one_round_have_rising_versions() {
 
 /// Another node's record lies among the versions that the round reserved for its results.
 #[test]
-fn round_without_room_for_versions_tries_again() {
+fn round_retries_when_reserved_versions_overlap() {
     let mut script = Script::new(3);
     two_in_a_round(&mut script);
     let ballot = proposed(&script.last().2).version;
@@ -137,7 +137,7 @@ fn round_without_room_for_versions_tries_again() {
     script.reply(1, promised(), Some(&base));
     script.reply(2, promised(), Some(&base));
     assert!(script.made.is_empty());
-    script.run_until_asked(AskKind::Prepare);
+    script.run_until_asked(PeerRequestKind::Prepare);
     script.reply(1, promised(), Some(&base));
     script.reply(2, promised(), Some(&base));
     assert_eq!(script.made.len(), 2);

@@ -14,7 +14,7 @@ use crate::time::{Instant, Now, WallTime};
 use crate::token::Slot;
 use crate::topology::Topology;
 use crate::topology::tests::topology;
-use crate::wire::message::{Ask, AskKind, Reason, Reply, ReplyKind};
+use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind};
 
 /// The letters that read-modify-writes append.
 const LETTERS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
@@ -26,7 +26,7 @@ pub(super) struct Script {
     pub(super) coordinator: Coordinator,
     pub(super) now: Instant,
     /// All requests, oldest first.
-    pub(super) asked: Vec<(Vec<NodeId>, Ask, Archive)>,
+    pub(super) asked: Vec<(Vec<NodeId>, PeerRequest, Archive)>,
     pub(super) ends: BTreeMap<OpId, End>,
     /// The last value that the driver computed for each read-modify-write.
     pub(super) made: BTreeMap<OpId, Vec<u8>>,
@@ -132,7 +132,7 @@ impl Script {
             outputs.extend(std::iter::from_fn(|| self.coordinator.poll_output()));
             let Some(output) = outputs.pop_front() else { break };
             match output {
-                CoordinatorOutput::Send { to, ask, .. } if ask.kind == AskKind::Clock => {
+                CoordinatorOutput::Send { to, ask, .. } if ask.kind == PeerRequestKind::Clock => {
                     self.clocks_asked.extend(to.iter().map(|node| (*node, ask.request)));
                 }
                 CoordinatorOutput::Send { to, ask, mutation, .. } => {
@@ -182,7 +182,7 @@ impl Script {
     }
 
     /// Returns the latest request.
-    pub(super) fn last(&self) -> &(Vec<NodeId>, Ask, Archive) {
+    pub(super) fn last(&self) -> &(Vec<NodeId>, PeerRequest, Archive) {
         self.asked.last().unwrap()
     }
 
@@ -206,9 +206,9 @@ impl Script {
     }
 
     /// Preempts the latest attempt with a higher promise.
-    pub(super) fn outbid(&mut self, from: u16) {
+    pub(super) fn preempted(&mut self, from: u16) {
         let by = mutation::access(&self.last().2).unwrap().version;
-        self.reply(from, ReplyKind::Outbid { by: by.into() }, None);
+        self.reply(from, ReplyKind::Preempted { by: by.into() }, None);
     }
 
     pub(super) fn refuse(&mut self, from: u16, reason: Reason) {
@@ -216,7 +216,7 @@ impl Script {
     }
 
     /// Runs timers until the coordinator sends a request of this kind.
-    pub(super) fn run_until_asked(&mut self, kind: AskKind) {
+    pub(super) fn run_until_asked(&mut self, kind: PeerRequestKind) {
         let before = self.asked.len();
         let mut turns = 0;
         while !self.asked[before..].iter().any(|(_, ask, _)| ask.kind == kind) {
@@ -246,11 +246,11 @@ impl Script {
 }
 
 pub(super) fn promised() -> ReplyKind {
-    ReplyKind::Promised { is_sure: true }
+    ReplyKind::Promised { is_in_order: true }
 }
 
 pub(super) fn found() -> ReplyKind {
-    ReplyKind::Found { is_sure: true }
+    ReplyKind::Found { is_in_order: true }
 }
 
 /// A record of a key, with a small version number.

@@ -7,7 +7,7 @@ use super::script::{Script, found, promised, record};
 use super::*;
 use crate::model::{Timestamp, Version};
 use crate::mutation::Draft;
-use crate::wire::message::{AskKind, Reason, ReplyKind};
+use crate::wire::message::{PeerRequestKind, Reason, ReplyKind};
 
 const WRITTEN: ReplyKind = ReplyKind::Written { replaced: false };
 
@@ -43,7 +43,9 @@ fn paused_replica_delays_nothing_and_catches_up() {
     let mut fed = 0;
     while lag(&script).is_some() {
         let asked = std::mem::take(&mut script.asked);
-        for (_, ask, _) in asked.into_iter().filter(|(_, ask, _)| ask.kind == AskKind::Repair) {
+        for (_, ask, _) in
+            asked.into_iter().filter(|(_, ask, _)| ask.kind == PeerRequestKind::Repair)
+        {
             fed += 1;
             script.answer(3, ask.request, WRITTEN, None);
         }
@@ -56,7 +58,7 @@ fn paused_replica_delays_nothing_and_catches_up() {
 
 /// A write that is confirmed late is not missed, but a rejected one is.
 #[test]
-fn refused_copy_is_missed_but_late_is_not() {
+fn refused_write_is_missed_but_late_is_not() {
     let mut script = Script::new(3);
     let op = write(&mut script, b"one");
     let request = script.last().1.request;
@@ -80,7 +82,7 @@ fn refused_copy_is_missed_but_late_is_not() {
 
 /// A write counts as missed if its deadline passes or its peer is lost before confirmation.
 #[test]
-fn unconfirmed_copy_counts_as_missed() {
+fn unconfirmed_write_counts_as_missed() {
     for is_lost in [false, true] {
         let mut script = Script::new(3);
         for value in [b"one", b"two"] {
@@ -113,7 +115,7 @@ fn unconfirmed_round_result_counts_as_missed() {
         let op = script.begin(b"k", Level::Linearizable, Work::Change);
         script.reply(1, promised(), None);
         script.reply(2, promised(), None);
-        assert_eq!(script.last().1.kind, AskKind::Accept);
+        assert_eq!(script.last().1.kind, PeerRequestKind::Accept);
         script.reply(1, ReplyKind::Accepted, None);
         script.reply(2, ReplyKind::Accepted, None);
         assert!(is_acknowledged(&script.ends[&op]));
@@ -139,12 +141,12 @@ fn late_stale_answer_triggers_read_repair() {
     assert_eq!((script.coordinator.op_count(), script.coordinator.op_bytes()), (0, 0));
     script.answer(3, request, found(), Some(&old));
     let (to, ask, mutation) = script.last();
-    assert_eq!((&to[..], ask.kind), (&[NodeId(3)][..], AskKind::Repair));
+    assert_eq!((&to[..], ask.kind), (&[NodeId(3)][..], PeerRequestKind::Repair));
     assert_eq!(script::proposed(mutation), new);
 }
 
 #[test]
-fn one_that_tells_something_newer_has_others_mended() {
+fn late_newer_reply_repairs_other_replicas() {
     let mut script = Script::new(3);
     script.begin(b"k", Level::Quorum, Work::Read);
     let request = script.last().1.request;
@@ -153,11 +155,11 @@ fn one_that_tells_something_newer_has_others_mended() {
     script.reply(2, found(), Some(&old));
     script.answer(3, request, found(), Some(&record(b"k", b"new", 9)));
     let (to, ask, _) = script.last();
-    assert_eq!((&to[..], ask.kind), (&[NodeId(1), NodeId(2)][..], AskKind::Repair));
+    assert_eq!((&to[..], ask.kind), (&[NodeId(1), NodeId(2)][..], PeerRequestKind::Repair));
 }
 
 #[test]
-fn operations_under_way_are_bounded_in_bytes() {
+fn in_flight_operations_are_bounded_in_bytes() {
     let mut script = Script::new(3);
     let value = vec![7; CONFIG.op_bytes_max / 4];
     let ops: Vec<OpId> = (0..5).map(|_| write(&mut script, &value)).collect();
@@ -192,7 +194,7 @@ fn decided_read(script: &mut Script, key: &[u8], value: &[u8]) -> u64 {
 }
 
 /// Returns true if the coordinator repairs the third replica after it returns an older record.
-fn is_mended(script: &mut Script, key: &[u8], request: u64) -> bool {
+fn is_repaired(script: &mut Script, key: &[u8], request: u64) -> bool {
     let before = script.asked.len();
     script.answer(3, request, found(), Some(&record(key, b"old", 5)));
     script.asked.len() > before
@@ -202,10 +204,10 @@ fn is_mended(script: &mut Script, key: &[u8], request: u64) -> bool {
 fn excess_decided_reads_skip_repair_oldest_first() {
     let mut script = Script::new(3);
     let requests: Vec<u64> = (0..1_025).map(|_| decided_read(&mut script, b"k", b"new")).collect();
-    assert!(!is_mended(&mut script, b"k", requests[0]));
-    assert!(is_mended(&mut script, b"k", requests[1]));
-    assert!(is_mended(&mut script, b"k", requests[1_024]));
-    assert!(!is_mended(&mut script, b"k", requests[1_024]), "once");
+    assert!(!is_repaired(&mut script, b"k", requests[0]));
+    assert!(is_repaired(&mut script, b"k", requests[1]));
+    assert!(is_repaired(&mut script, b"k", requests[1_024]));
+    assert!(!is_repaired(&mut script, b"k", requests[1_024]), "once");
     assert_eq!(script.coordinator.stats().repairs, 2);
 }
 
@@ -216,8 +218,8 @@ fn decided_reads_are_bounded_in_bytes() {
         let value = vec![7; bytes];
         let first = decided_read(&mut script, b"k", &value);
         let second = decided_read(&mut script, b"l", &value);
-        assert_eq!(is_mended(&mut script, b"k", first), is_first_kept, "{bytes}");
-        assert!(is_mended(&mut script, b"l", second), "{bytes}");
+        assert_eq!(is_repaired(&mut script, b"k", first), is_first_kept, "{bytes}");
+        assert!(is_repaired(&mut script, b"l", second), "{bytes}");
     }
 }
 
@@ -233,8 +235,8 @@ fn read_repair_lasts_until_the_deadline() {
     script.run_for(CONFIG.request_timeout / 4);
     let now = script.now();
     script.coordinator.handle_timeout(now);
-    assert!(!is_mended(&mut script, b"k", early));
-    assert!(is_mended(&mut script, b"k", late));
+    assert!(!is_repaired(&mut script, b"k", early));
+    assert!(is_repaired(&mut script, b"k", late));
 }
 
 /// Each late replica of a read at level `one` is repaired.
@@ -253,12 +255,12 @@ fn read_at_one_repairs_each_late_replica() {
     for late in [1, 3] {
         script.answer(late, request, found(), Some(&record(b"k", b"old", 5)));
         let (to, ask, _) = script.last();
-        assert_eq!((&to[..], ask.kind), (&[NodeId(late)][..], AskKind::Repair));
+        assert_eq!((&to[..], ask.kind), (&[NodeId(late)][..], PeerRequestKind::Repair));
     }
 }
 
 #[test]
-fn read_that_has_found_nothing_leaves_nothing() {
+fn empty_read_is_not_retained() {
     let mut script = Script::new(3);
     let op = script.begin(b"k", Level::Quorum, Work::Read);
     let request = script.last().1.request;
@@ -267,12 +269,12 @@ fn read_that_has_found_nothing_leaves_nothing() {
     assert_eq!(script.ends[&op], End::Value(None));
     let now = script.now();
     script.coordinator.handle_timeout(now);
-    assert!(!is_mended(&mut script, b"k", request));
+    assert!(!is_repaired(&mut script, b"k", request));
 }
 
 /// A late preemption advances the clock.
 #[test]
-fn late_outbid_advances_the_clock() {
+fn late_preemption_advances_the_clock() {
     let mut script = Script::new(3);
     write(&mut script, b"one");
     let request = script.last().1.request;
@@ -280,7 +282,7 @@ fn late_outbid_advances_the_clock() {
     script.reply(2, WRITTEN, None);
     let larger = Timestamp::from_wall(script.now().wall + CONFIG.drift_max);
     let by = Version { timestamp: larger, node: NodeId(9) };
-    script.answer(3, request, ReplyKind::Outbid { by: by.into() }, None);
+    script.answer(3, request, ReplyKind::Preempted { by: by.into() }, None);
     assert_eq!(lag(&script), Some(1), "it does not hold it");
     assert_eq!(script.coordinator.clock_mut().latest(), larger);
 }

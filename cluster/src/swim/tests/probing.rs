@@ -42,7 +42,7 @@ fn is_ping(body: &Body) -> bool {
 
 /// An unresponsive member is pinged again, probed indirectly, then suspected and notified.
 #[test]
-fn silent_member_is_probed_indirectly_then_suspected() {
+fn unresponsive_member_is_probed_indirectly_then_suspected() {
     let (mut swim, mut now) = acquainted(5);
     let first = next(&mut swim, &mut now, is_ping);
     let (target, ping) = (first[0].0, first[0].1.body);
@@ -53,7 +53,7 @@ fn silent_member_is_probed_indirectly_then_suspected() {
     assert_eq!(asked.len(), 3);
     for (to, body) in asked {
         assert_ne!(to, target);
-        assert!(matches!(body, Body::PingRequest { target, .. } if target == id));
+        assert!(matches!(body, Body::PingReq { target, .. } if target == id));
     }
     let told = next(&mut swim, &mut now, |it| *it == Body::Correction);
     assert_eq!((told[0].0, told[0].1.claims[0].member.state), (target, State::Suspect));
@@ -72,7 +72,7 @@ fn nack_clears_self_and_ack_ends_probe() {
         let (mut swim, mut now) = acquainted(5);
         next(&mut swim, &mut now, is_ping);
         for (to, asked) in next(&mut swim, &mut now, is_ping) {
-            let Body::PingRequest { nonce, .. } = asked.body else { continue };
+            let Body::PingReq { nonce, .. } = asked.body else { continue };
             let id = (2..=5).find(|it| address(*it) == to).unwrap();
             let body = if is_acked { Body::RelayedAck { nonce } } else { Body::Nack { nonce } };
             datagram(&mut swim, now, &packet(member(id, State::Alive, 0), body, &[]));
@@ -104,7 +104,7 @@ fn indirect_probe_only_relays_the_answer() {
     let (mut swim, now) = acquainted(3);
     let two = member(2, State::Alive, 0);
     for is_answered in [true, false] {
-        let asked = Body::PingRequest { target: MemberId(9), nonce: 5, address: address(9) };
+        let asked = Body::PingReq { target: MemberId(9), nonce: 5, address: address(9) };
         let pings = sent(&datagram(&mut swim, now, &packet(two, asked, &[])));
         assert_eq!((pings.len(), pings[0].0), (1, address(9)));
         let Body::Ping { nonce, .. } = pings[0].1.body else { panic!("a ping") };
@@ -128,14 +128,14 @@ fn refutation_is_spread() {
     let (mut swim, mut now) = acquainted(4);
     let said = packet(member(2, State::Alive, 0), Body::Gossip, &[member(1, State::Dead, 0)]);
     datagram(&mut swim, now, &said);
-    let news = next(&mut swim, &mut now, |it| *it == Body::Gossip);
-    let claims: Vec<Member> = news[0].1.claims.iter().map(|it| it.member).collect();
+    let gossip_packet = next(&mut swim, &mut now, |it| *it == Body::Gossip);
+    let claims: Vec<Member> = gossip_packet[0].1.claims.iter().map(|it| it.member).collect();
     assert_eq!(claims[0], member(1, State::Alive, 1));
 }
 
 /// A member whose own state is stale receives a correction.
 #[test]
-fn outdated_member_hears_its_believed_state() {
+fn stale_member_receives_correction() {
     let (mut swim, now) = acquainted(3);
     let newer = Member { run: 2_000, ..member(2, State::Alive, 0) };
     datagram(&mut swim, now, &packet(member(3, State::Alive, 0), Body::Gossip, &[newer]));
@@ -145,7 +145,7 @@ fn outdated_member_hears_its_believed_state() {
 }
 
 #[test]
-fn suspicion_does_not_end_while_the_machine_sleeps() {
+fn suspicion_does_not_expire_during_pause() {
     let (mut swim, now) = acquainted(2);
     let suspect = member(2, State::Suspect, 0);
     datagram(&mut swim, now, &packet(member(3, State::Alive, 0), Body::Gossip, &[suspect]));
@@ -167,9 +167,9 @@ fn revived_member_is_asked_for_an_exchange() {
     let dead = member(2, State::Dead, 0);
     datagram(&mut swim, now, &packet(member(3, State::Left, 0), Body::Gossip, &[dead]));
     assert_eq!(swim.member(MemberId(2)), Some(&dead));
-    let recall = next(&mut swim, &mut now, is_ping);
-    let Body::Ping { nonce, .. } = recall[0].1.body else { panic!("a ping") };
-    assert_eq!(recall[0].1.claims[0].member, dead, "it hears what to refute");
+    let dead_probe = next(&mut swim, &mut now, is_ping);
+    let Body::Ping { nonce, .. } = dead_probe[0].1.body else { panic!("a ping") };
+    assert_eq!(dead_probe[0].1.claims[0].member, dead, "it hears what to refute");
     let back = member(2, State::Alive, 1);
     let outputs = datagram(&mut swim, now, &packet(back, Body::Ack { nonce }, &[]));
     assert_eq!(changes(&outputs), [back]);
@@ -178,7 +178,7 @@ fn revived_member_is_asked_for_an_exchange() {
 }
 
 #[test]
-fn newcomer_does_not_spread_what_all_know() {
+fn joining_node_does_not_disseminate_initial_list() {
     let (mut swim, mut now) = acquainted(5);
     let first = next(&mut swim, &mut now, |it| is_ping(it) || *it == Body::Gossip);
     let claims: Vec<Member> = first[0].1.claims.iter().map(|it| it.member).collect();

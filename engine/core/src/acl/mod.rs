@@ -9,7 +9,7 @@ use sha2::{Digest as _, Sha256};
 use self::denied::{Denied, Reason};
 use self::rules::{KeyRule, Permissions, Selector, group};
 use crate::commands::Command;
-use crate::commands::scope::Rights;
+use crate::commands::scope::PermissionCheck;
 use crate::pubsub::TopicKind;
 
 /// The user of connections that have not authenticated.
@@ -57,7 +57,7 @@ impl Default for User {
     }
 }
 
-impl Rights for User {
+impl PermissionCheck for User {
     fn refusal(&self, command: &Command, words: &[&[u8]]) -> Option<String> {
         self.check(command, words).err().map(|denied| denied.sentence(self))
     }
@@ -113,12 +113,12 @@ impl User {
     }
 
     /// Returns true if all commands, keys and channels are allowed.
-    pub fn has_all_rights(&self) -> bool {
+    pub fn has_all_permissions(&self) -> bool {
         self.is_free && self.root.has_all_channels()
     }
 
     /// Returns true if the user may hold a subscription to this channel or pattern.
-    pub fn may_hear(&self, kind: TopicKind, name: &[u8]) -> bool {
+    pub fn may_subscribe(&self, kind: TopicKind, name: &[u8]) -> bool {
         std::iter::once(&self.root).chain(&self.selectors).any(|it| it.allows_channel(kind, name))
     }
 
@@ -142,8 +142,8 @@ impl User {
         self.is_free || self.root.keys.iter().any(|rule| rule.allows(key, true, false))
     }
 
-    /// Serializes the permissions as rules that [`User::with_rights`] parses on another node.
-    pub(crate) fn rights(&self) -> String {
+    /// Serializes the permissions as rules that [`User::with_permissions`] parses on another node.
+    pub(crate) fn permissions(&self) -> String {
         let selectors = self.selectors.iter().map(|selector| format!(" ({selector})"));
         std::iter::once(self.root.to_string()).chain(selectors).collect()
     }
@@ -153,9 +153,9 @@ impl User {
     /// # Errors
     ///
     /// Fails if a rule is unknown to this version.
-    pub(crate) fn with_rights(name: &str, rights: &str) -> Result<Self, String> {
+    pub(crate) fn with_permissions(name: &str, permissions: &str) -> Result<Self, String> {
         let mut user = Self::new(name);
-        group(rights.split(' '))?.iter().try_for_each(|rule| user.apply(rule))?;
+        group(permissions.split(' '))?.iter().try_for_each(|rule| user.apply(rule))?;
         Ok(user)
     }
 
@@ -166,7 +166,7 @@ impl User {
             words.push("nopass".to_owned());
         }
         words.extend(self.passwords.iter().map(|it| format!("#{}", hexadecimal(it))));
-        words.push(self.rights());
+        words.push(self.permissions());
         words.join(" ")
     }
 
@@ -182,7 +182,7 @@ mod tests {
     use crate::commands::table::command_of;
 
     fn user(rules: &str) -> User {
-        User::with_rights("it", rules).unwrap()
+        User::with_permissions("it", rules).unwrap()
     }
 
     fn may(user: &User, request: &str) -> bool {
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_say_which_commands_and_which_keys() {
+    fn rules_restrict_commands_and_keys() {
         let reader = user("on nopass ~cached:* %R~shared:* +@read +ping -strlen");
         for (request, expected) in [
             ("GET cached:1", true),
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn selector_has_to_allow_the_whole_request() {
+    fn selector_must_allow_the_entire_request() {
         let user = user("+get +mget ~a* (+set +mget ~b*)");
         for (request, expected) in [
             ("GET a", true),
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_rules_change_no_right() {
+    fn unsupported_rules_change_no_permissions() {
         let rules = "+get +lpush +@list -swapdb +xinfo|stream +script|kill +json.get";
         let user = user(rules);
         let allowed =

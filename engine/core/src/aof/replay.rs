@@ -14,7 +14,7 @@ use gridkv_storage::{Durability, Storage};
 
 use super::canonical::{Words, canonicalize, keeps_expiry, remove_conditions};
 use super::operation::{Operation, Transfer, restored_type};
-use crate::account::Effort;
+use crate::account::WorkBudget;
 use crate::clock::ManualClock;
 use crate::commands::failure::Failure;
 use crate::commands::scope::{TransactionScope, run_request};
@@ -131,7 +131,13 @@ impl Replay {
         };
         Self {
             // Its clock stays at the epoch, so nothing expires.
-            shard: Shard::new(0, 1, store, options, Effort::new(Rc::new(ManualClock::default()))),
+            shard: Shard::new(
+                0,
+                1,
+                store,
+                options,
+                WorkBudget::new(Rc::new(ManualClock::default())),
+            ),
             now,
             databases: BTreeMap::new(),
             selected: 0,

@@ -91,7 +91,7 @@ mod tests {
     use crate::commands::table::all;
 
     #[test]
-    fn family_is_of_what_is_absent_only() {
+    fn families_contain_only_unsupported_commands() {
         assert_eq!((family_of("lpush"), family_of("XINFO")), (Some("lists"), Some("streams")));
         assert_eq!(family_of("FOO"), None);
         let present = all().iter().map(|command| command.name);

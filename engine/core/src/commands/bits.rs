@@ -595,7 +595,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_cut_like_redis_cuts_them() {
+    fn ranges_are_clamped_as_in_redis() {
         let range = |words: &[&[u8]]| parse_range(words, 3).unwrap();
         assert_eq!(range(&[b"0", b"-1"]), Some((0, 23)));
         assert_eq!(range(&[b"1", b"1"]), Some((8, 15)));

@@ -6,7 +6,7 @@ use gridkv_cluster::Token;
 use super::Each;
 use super::failure::Failure;
 use crate::error::Error;
-use crate::reply_to::Part;
+use crate::reply_to::ReplyPart;
 use crate::resp::{Protocol, Reply};
 use crate::shard::{Key, Shard};
 
@@ -19,21 +19,21 @@ pub(super) fn run(
     arguments: &[&[u8]],
     out: &mut Vec<u8>,
     protocol: Protocol,
-) -> Result<Part, Failure> {
+) -> Result<ReplyPart, Failure> {
     let key = Key { bytes: arguments[0], token };
     Ok(match each {
-        Each::Count(count) => Part::Count(count(shard, key)?),
+        Each::Count(count) => ReplyPart::Count(count(shard, key)?),
         Each::Values => {
             let mut reply = Reply::new(out, protocol);
             match shard.read_if_string(key)? {
                 Some(record) => reply.bulk(record.value),
                 None => reply.null(),
             }
-            Part::Reply
+            ReplyPart::Reply
         }
         Each::Set => {
             shard.write(key, arguments[1], None)?;
-            Part::Reply
+            ReplyPart::Reply
         }
     })
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use gridkv_cluster::{NodeId, Timestamp, Version, WallTime};
 
 use super::failure::Failure;
-use super::scope::{Rights, TransactionScope, run_request};
+use super::scope::{PermissionCheck, TransactionScope, run_request};
 use super::table::command_of;
 use super::time_limit::TimeLimit;
 use super::{Command, KeyCall, text};
@@ -54,9 +54,9 @@ pub fn words_of(
     if let Some((id, sequence)) = once {
         words.extend([ONCE.to_vec(), id.to_vec(), sequence.to_string().into_bytes()]);
     }
-    if block.has_scripts() && !user.has_all_rights() {
+    if block.has_scripts() && !user.has_all_permissions() {
         // A node that does not support this keyword rejects the transaction.
-        words.extend([RIGHTS.to_vec(), user.name.clone().into(), user.rights().into()]);
+        words.extend([RIGHTS.to_vec(), user.name.clone().into(), user.permissions().into()]);
     }
     for index in 0..block.request_count() {
         if let Some(reply) = block.reply(index) {
@@ -99,7 +99,7 @@ fn parse_watch(key: &[u8], word: &[u8]) -> Result<Option<Watch>> {
 fn take_user(words: &mut &[&[u8]]) -> Result<Option<User>> {
     let [RIGHTS, name, rules, rest @ ..] = *words else { return Ok(None) };
     let rules = std::str::from_utf8(rules).map_err(|_| Failure::Syntax)?;
-    let user = User::with_rights(&text(name), rules);
+    let user = User::with_permissions(&text(name), rules);
     *words = rest;
     user.map(Some).map_err(|_| Failure::Syntax)
 }
@@ -158,13 +158,13 @@ pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
 /// published messages.
 fn run_requests(
     shard: &mut Shard,
-    requests: &[QueuedRequest<'_>],
+    requests: &[TransactionRequest<'_>],
     user: Option<&User>,
     protocol: Protocol,
     out: &mut Vec<u8>,
 ) -> Result<Vec<u8>> {
-    let mut scope =
-        TransactionScope::shard(shard).with_rights_of(user.map(|user| -> &dyn Rights { user }));
+    let mut scope = TransactionScope::shard(shard)
+        .with_permissions_of(user.map(|user| -> &dyn PermissionCheck { user }));
     let limit = TimeLimit::new(TIME_MAX);
     limit.start(&**scope.effort().clock());
     for request in requests {
@@ -173,8 +173,8 @@ fn run_requests(
             return Err(Failure::text(text));
         }
         match request {
-            QueuedRequest::Replied(reply) => out.extend_from_slice(reply),
-            QueuedRequest::Run(command, words) => {
+            TransactionRequest::Replied(reply) => out.extend_from_slice(reply),
+            TransactionRequest::Run(command, words) => {
                 run_request(command, words, &mut scope, protocol, out)?;
             }
         }
@@ -182,20 +182,23 @@ fn run_requests(
     Ok(scope.published)
 }
 
-enum QueuedRequest<'w> {
+enum TransactionRequest<'w> {
     Replied(&'w [u8]),
     Run(&'static Command, &'w [&'w [u8]]),
 }
 
 /// Parses the requests of a transaction, which must all use `key`.
-fn parse_requests<'w>(key: &[u8], mut words: &'w [&'w [u8]]) -> Result<Vec<QueuedRequest<'w>>> {
+fn parse_requests<'w>(
+    key: &[u8],
+    mut words: &'w [&'w [u8]],
+) -> Result<Vec<TransactionRequest<'w>>> {
     let mut requests = Vec::new();
     while let Some((count, rest)) = words.split_first() {
         let count = usize::try_from(super::integer(count)?).map_err(|_| Failure::Syntax)?;
         let (request, rest) = rest.split_at_checked(count.max(1)).ok_or(Failure::Syntax)?;
         words = rest;
         if count == 0 {
-            requests.push(QueuedRequest::Replied(request[0]));
+            requests.push(TransactionRequest::Replied(request[0]));
             continue;
         }
         let command = command_of(request[0], || request.get(1).copied()).ok_or(Failure::Syntax)?;
@@ -206,7 +209,7 @@ fn parse_requests<'w>(key: &[u8], mut words: &'w [&'w [u8]]) -> Result<Vec<Queue
         if command.keys_of(request).iter().any(|it| *it != key) {
             return Err(Failure::Store(Error::WrongShard));
         }
-        requests.push(QueuedRequest::Run(command, request));
+        requests.push(TransactionRequest::Run(command, request));
     }
     Ok(requests)
 }

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn key_uses_follow_order_and_words() {
+    fn key_access_depends_on_position_and_arguments() {
         for (request, expected) in [
             ("COPY a b", &["a RO access", "b OW update"][..]),
             ("BITOP AND a b c", &["a OW update", "b RO access", "c RO access"]),

@@ -50,7 +50,7 @@ use self::key_use::Uses;
 use self::scope::TransactionScope;
 use crate::error::Error;
 use crate::job::Access;
-use crate::reply_to::Part;
+use crate::reply_to::ReplyPart;
 use crate::resp::{Protocol, Reply};
 use crate::shard::{KEY_BYTES_MAX, Key, Shard};
 
@@ -252,7 +252,7 @@ impl Command {
     /// Returns true if another node may forward a single-key part of this command with
     /// `argument_count` arguments. The part must have exactly one key, which must be among the
     /// arguments.
-    pub fn can_be_handed_over(&self, argument_count: usize) -> bool {
+    pub fn can_be_forwarded(&self, argument_count: usize) -> bool {
         match self.run {
             Run::Key(_) => self.takes(argument_count) && self.keys.first < argument_count,
             Run::Each(Each::Set) => argument_count == 2,
@@ -290,7 +290,7 @@ impl Command {
     /// Returns true if the command may reach other cores by a different path than earlier requests
     /// did.
     #[inline]
-    pub fn has_own_way(&self) -> bool {
+    pub fn may_take_another_path(&self) -> bool {
         !matches!(self.run, Run::Key(_) | Run::Each(_) | Run::Session | Run::Container)
     }
 
@@ -347,13 +347,13 @@ impl Command {
         arguments: &[&[u8]],
         out: &mut Vec<u8>,
         protocol: Protocol,
-    ) -> Part {
+    ) -> ReplyPart {
         let before = out.len();
         let result = match self.run {
             Run::Key(run) => {
                 let key = Key { bytes: arguments[self.keys.first], token };
                 let reply = Reply::new(out, protocol);
-                run(&mut KeyCall { shard, key, arguments, reply }).map(|()| Part::Reply)
+                run(&mut KeyCall { shard, key, arguments, reply }).map(|()| ReplyPart::Reply)
             }
             Run::Each(each) => each::run(each, shard, token, arguments, out, protocol),
             _ => {
@@ -363,10 +363,10 @@ impl Command {
         result.unwrap_or_else(|failure| {
             out.truncate(before);
             if failure == Failure::Store(Error::Busy) {
-                return Part::Wait;
+                return ReplyPart::Wait;
             }
             out.extend_from_slice(failure.to_string().as_bytes());
-            Part::Failed
+            ReplyPart::Failed
         })
     }
 }

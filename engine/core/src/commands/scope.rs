@@ -11,10 +11,10 @@ use super::bits::Combined;
 use super::failure::Failure;
 use super::time_limit::TimeLimit;
 use super::{Command, Each, Flag, Run, text};
-use crate::account::Effort;
+use crate::account::WorkBudget;
 use crate::error::Error;
 use crate::pubsub::{Entry, TopicKind, published};
-use crate::reply_to::Part;
+use crate::reply_to::ReplyPart;
 use crate::resp::{Protocol, Reply};
 use crate::shard::dry_run::Saved;
 use crate::shard::{Key, Shard};
@@ -30,7 +30,7 @@ const SCRIPT_REPLY_BYTES_MAX: usize = 32 << 20;
 pub(crate) const PART_TIME: Duration = Duration::from_micros(1);
 
 /// The permissions of the user that runs a script.
-pub trait Rights: std::fmt::Debug + Send + Sync {
+pub trait PermissionCheck: std::fmt::Debug + Send + Sync {
     /// Returns the reason why the user may not send this request, if any.
     fn refusal(&self, command: &Command, words: &[&[u8]]) -> Option<String>;
 }
@@ -48,7 +48,7 @@ enum Place<'s> {
 pub struct TransactionScope<'s> {
     place: Place<'s>,
     /// `None` grants all permissions.
-    rights: Option<&'s dyn Rights>,
+    permissions: Option<&'s dyn PermissionCheck>,
     /// The command that started the running script.
     script: Option<&'static Command>,
     /// The time limit of the running script. It is also checked within a multi-key request.
@@ -88,7 +88,7 @@ impl<'s> TransactionScope<'s> {
     fn at(place: Place<'s>) -> Self {
         Self {
             place,
-            rights: None,
+            permissions: None,
             script: None,
             script_time_limit: None,
             may_pause: false,
@@ -98,8 +98,11 @@ impl<'s> TransactionScope<'s> {
     }
 
     /// Sets the permissions that apply to scripts.
-    pub(crate) fn with_rights_of(mut self, rights: Option<&'s dyn Rights>) -> Self {
-        self.rights = rights;
+    pub(crate) fn with_permissions_of(
+        mut self,
+        permissions: Option<&'s dyn PermissionCheck>,
+    ) -> Self {
+        self.permissions = permissions;
         self
     }
 
@@ -117,7 +120,7 @@ impl<'s> TransactionScope<'s> {
     /// Returns true if the user may send this request.
     #[cfg(feature = "scripts")]
     pub(crate) fn is_permitted(&self, command: &Command, words: &[&[u8]]) -> bool {
-        self.rights.is_none_or(|rights| rights.refusal(command, words).is_none())
+        self.permissions.is_none_or(|permissions| permissions.refusal(command, words).is_none())
     }
 
     /// Returns the size in bytes of the values that the transaction buffers until it commits.
@@ -143,7 +146,7 @@ impl<'s> TransactionScope<'s> {
             let text = "ERR Write commands are not allowed from read-only scripts.";
             return Some(Failure::text(text));
         }
-        let reason = self.rights?.refusal(command, words)?;
+        let reason = self.permissions?.refusal(command, words)?;
         Some(Failure::text(format!("ERR ACL failure in script: {reason}")))
     }
 
@@ -209,7 +212,7 @@ impl<'s> TransactionScope<'s> {
         self.may_pause && self.script.is_none() && self.effort().is_spent()
     }
 
-    pub(crate) fn effort(&self) -> &Effort {
+    pub(crate) fn effort(&self) -> &WorkBudget {
         match &self.place {
             Place::Core(shards) => shards.effort(),
             Place::Shard(shard) => shard.effort(),
@@ -339,13 +342,13 @@ fn run_part(
     words: &[&[u8]],
     protocol: Protocol,
     out: &mut Vec<u8>,
-) -> Result<Part, Error> {
+) -> Result<ReplyPart, Error> {
     let before = out.len();
     let part = command.run_part(scope.of(token), token, words, out, protocol);
-    if part == Part::Wait {
+    if part == ReplyPart::Wait {
         return Err(Error::Busy);
     }
-    if part == Part::Failed {
+    if part == ReplyPart::Failed {
         let failure = text(&out[before..]);
         out.truncate(before);
         Reply::new(out, protocol).error(failure);
@@ -380,9 +383,9 @@ fn run_each(
         let words = &words[1 + at * step..][..step];
         let token = scope.key(words[0]).token;
         match run_part(command, scope, token, words, protocol, out)? {
-            Part::Count(counts) => memo.counted += i64::from(counts),
+            ReplyPart::Count(counts) => memo.counted += i64::from(counts),
             // One key failed, so the remaining keys of this request are skipped.
-            Part::Failed if !matches!(each, Each::Values) => return Ok(false),
+            ReplyPart::Failed if !matches!(each, Each::Values) => return Ok(false),
             _ => {}
         }
         Ok(true)

@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn range_is_cut_like_redis_cuts_it() {
+    fn range_is_clamped_as_in_redis() {
         let value = b"This is a string";
         let cases: [(i64, i64, &[u8]); 9] = [
             (0, 3, b"This"),

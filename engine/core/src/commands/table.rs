@@ -28,12 +28,12 @@ const WRITE_OOM_FAST: Flags = &[Flag::Write, Flag::DenyOom, Flag::Fast];
 const CONNECTION: Flags = &[Flag::NoScript, Flag::Loading, Flag::Stale];
 const FAST_CONNECTION: Flags = &[Flag::Fast, Flag::Loading, Flag::Stale];
 /// The flags of commands that a client may send before it has authenticated.
-const STRANGER: Flags = &[Flag::NoScript, Flag::Loading, Flag::Stale, Flag::Fast, Flag::NoAuth];
+const PRE_AUTH: Flags = &[Flag::NoScript, Flag::Loading, Flag::Stale, Flag::Fast, Flag::NoAuth];
 const SERVER: Flags = &[Flag::Loading, Flag::Stale];
 const FAST_SERVER: Flags = &[Flag::Loading, Flag::Stale, Flag::Fast];
 const ADMIN: Flags = &[Flag::Admin, Flag::NoScript, Flag::Loading, Flag::Stale];
 /// The flags of commands whose arguments may contain passwords or nested requests.
-const SECRET_STRANGER: Flags =
+const SECRET_PRE_AUTH: Flags =
     &[Flag::NoScript, Flag::Loading, Flag::Stale, Flag::Fast, Flag::NoAuth, Flag::Secret];
 const SECRET_ADMIN: Flags =
     &[Flag::Admin, Flag::NoScript, Flag::Loading, Flag::Stale, Flag::Secret];
@@ -119,7 +119,7 @@ pub static ALL: &[Command] = &[
         "Appends to the value of a key, creating it if needed.")),
     command(("asking", 1, (0, 0, 0), FAST_CONNECTION, "cluster", "3.0.0", Run::Session,
         "Has no effect: any node serves any key.")),
-    command(("auth", -2, (0, 0, 0), SECRET_STRANGER, "connection", "1.0.0", Run::Session,
+    command(("auth", -2, (0, 0, 0), SECRET_PRE_AUTH, "connection", "1.0.0", Run::Session,
         "Authenticates the connection.")),
     command(("bgsave", -1, (0, 0, 0), ADMIN, "server", "1.0.0", Run::Task,
         "Starts a snapshot.")),
@@ -309,7 +309,7 @@ pub static ALL: &[Command] = &[
         "Runs a command at the specified consistency level.")),
     on(REMOVES, ("hdel", -3, (1, 1, 1), WRITE_FAST, "hash", "2.0.0", Run::Key(hashes::delete),
         "Removes fields of a hash.")),
-    command(("hello", -1, (0, 0, 0), SECRET_STRANGER, "connection", "6.0.0", Run::Session,
+    command(("hello", -1, (0, 0, 0), SECRET_PRE_AUTH, "connection", "6.0.0", Run::Session,
         "Negotiates the protocol version.")),
     on(ASKS, ("hexists", 3, (1, 1, 1), READ_FAST, "hash", "2.0.0", Run::Key(hashes::exists),
         "Returns whether a hash has a field.")),
@@ -453,7 +453,7 @@ pub static ALL: &[Command] = &[
         "Returns the numbers of subscribers of shard channels.")),
     command(("punsubscribe", -1, (0, 0, 0), CONNECTION, "pubsub", "2.0.0", unsubscribe(Pattern),
         "Unsubscribes from patterns.")),
-    command(("quit", -1, (0, 0, 0), STRANGER, "connection", "1.0.0", Run::Session,
+    command(("quit", -1, (0, 0, 0), PRE_AUTH, "connection", "1.0.0", Run::Session,
         "Closes the connection.")),
     command(("randomkey", 1, (0, 0, 0), READ, "generic", "1.0.0", Run::Task,
         "Returns a random key.")),
@@ -467,7 +467,7 @@ pub static ALL: &[Command] = &[
         "Renames a key if the new key does not exist.")),
     command(("replconf", -3, (0, 0, 0), ADMIN, "server", "3.0.0", Run::Session,
         "Prepares for SYNC.")),
-    command(("reset", 1, (0, 0, 0), STRANGER, "connection", "6.2.0", Run::Session,
+    command(("reset", 1, (0, 0, 0), PRE_AUTH, "connection", "6.2.0", Run::Session,
         "Resets the connection.")),
     on(SETS, ("restore", -4, (1, 1, 1), WRITE_OOM, "generic", "2.6.0", Run::Key(dumps::restore),
         "Creates a key from the output of DUMP.")),
@@ -669,12 +669,12 @@ mod tests {
     }
 
     #[test]
-    fn names_are_sorted_and_each_there_once() {
+    fn names_are_sorted_and_unique() {
         assert!(ALL.is_sorted_by(|a, b| a.name < b.name));
     }
 
     #[test]
-    fn keys_are_where_the_table_says() {
+    fn key_positions_follow_the_table() {
         let indexes = |name: &str, count: usize| -> Vec<usize> {
             find(name.as_bytes()).unwrap().key_indexes(count).collect()
         };

@@ -8,13 +8,13 @@ use crate::clock::Clock;
 
 /// Initial period that counts as CPU time without being measured. Reading the CPU clock is a system
 /// call, which costs more than most such work.
-const UNCHECKED: Duration = Duration::from_millis(2);
+const UNMEASURED: Duration = Duration::from_millis(2);
 
 #[derive(Debug)]
 pub(crate) struct TimeLimit {
     time_max: Duration,
     /// The monotonic time at which to read the CPU clock next.
-    look_at: Cell<Duration>,
+    check_at: Cell<Duration>,
     /// The CPU time at which the limit is reached. Set at the first reading.
     deadline: Cell<Option<Duration>>,
 }
@@ -22,11 +22,11 @@ pub(crate) struct TimeLimit {
 impl TimeLimit {
     /// Creates a limit that starts counting at [`TimeLimit::start`].
     pub(crate) fn new(time_max: Duration) -> Self {
-        Self { time_max, look_at: Cell::default(), deadline: Cell::default() }
+        Self { time_max, check_at: Cell::default(), deadline: Cell::default() }
     }
 
     pub(crate) fn start(&self, clock: &dyn Clock) {
-        self.look_at.set(clock.coarse() + UNCHECKED);
+        self.check_at.set(clock.coarse() + UNMEASURED);
         self.deadline.set(None);
     }
 
@@ -34,13 +34,13 @@ impl TimeLimit {
     #[inline]
     pub(crate) fn is_reached(&self, clock: &dyn Clock) -> bool {
         let now = clock.coarse();
-        if now < self.look_at.get() {
+        if now < self.check_at.get() {
             return false;
         }
-        let taken = clock.processor();
-        let deadline = self.deadline.get().unwrap_or_else(|| taken + self.time_max - UNCHECKED);
+        let taken = clock.cpu_time();
+        let deadline = self.deadline.get().unwrap_or_else(|| taken + self.time_max - UNMEASURED);
         self.deadline.set(Some(deadline));
-        self.look_at.set(now + deadline.saturating_sub(taken));
+        self.check_at.set(now + deadline.saturating_sub(taken));
         taken >= deadline
     }
 }

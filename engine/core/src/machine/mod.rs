@@ -15,15 +15,15 @@ use gridkv_storage::Storage;
 
 use self::branches::Branches;
 use self::transactions::Transactions;
-use crate::account::{Account, Effort};
+use crate::account::{Account, WorkBudget};
 use crate::clock::Clock;
 use crate::commit_queue::CommitQueue;
+use crate::core_forwarding::{CoreLinks, Mail};
 use crate::disk_queue::{DiskQueue, Stuck};
 use crate::error::Error;
-use crate::forward::{CoreLinks, Mail};
 use crate::locks::Locks;
-use crate::replication::{Ended, Replication, ReplicationOutput, ReplicationSetup};
-use crate::reply_to::{Part, ReplySlot, ReplyTo};
+use crate::replication::{CompletedRequest, Replication, ReplicationOutput, ReplicationSetup};
+use crate::reply_to::{ReplyPart, ReplySlot, ReplyTo};
 use crate::shard::{Shard, ShardOptions};
 use crate::shards::{Layout, Shards};
 use crate::transaction::Transaction;
@@ -52,7 +52,7 @@ pub struct Setup {
 /// An action for the driver.
 pub enum CoreOutput {
     /// Deliver a reply part and its bytes to a client.
-    Part(ReplySlot, Part, Vec<u8>),
+    ReplyPart(ReplySlot, ReplyPart, Vec<u8>),
     /// Deliver the reply of a transaction to a client.
     Reply(ReplySlot, Vec<u8>),
     /// Serve these reads one key at a time. See [`Transaction::declined_above`].
@@ -117,7 +117,7 @@ impl Core {
     pub fn new(setup: Setup) -> Self {
         let (id, waiting) = (setup.id, Account::default());
         let shards =
-            Shards::new(setup.layout, id, setup.stores, setup.shards, Effort::new(setup.clock));
+            Shards::new(setup.layout, id, setup.stores, setup.shards, WorkBudget::new(setup.clock));
         let replicate = |options| Box::new(Replication::new(options, &shards, waiting.clone()));
         Self {
             replication: setup.replication.map(replicate),
@@ -204,13 +204,19 @@ impl Core {
         event: impl FnOnce(&mut Replication, &mut Shards) -> T,
     ) -> Option<T> {
         let result = event(self.replication.as_mut()?, &mut self.shards);
-        while let Some(ended) = self.replication.as_mut()?.poll_ended() {
+        while let Some(ended) = self.replication.as_mut()?.poll_completed() {
             match ended {
-                Ended::Request { reply_to: ReplyTo::Client(reply_slot), part, bytes } => {
-                    self.outputs.push_back(CoreOutput::Part(reply_slot, part, bytes));
+                CompletedRequest::Request {
+                    reply_to: ReplyTo::Client(reply_slot),
+                    part,
+                    bytes,
+                } => {
+                    self.outputs.push_back(CoreOutput::ReplyPart(reply_slot, part, bytes));
                 }
-                Ended::Request { reply_to, part, bytes } => self.answer(reply_to, part, &bytes),
-                Ended::Job { job, end } => self.end_job(job, end),
+                CompletedRequest::Request { reply_to, part, bytes } => {
+                    self.answer(reply_to, part, &bytes)
+                }
+                CompletedRequest::Job { job, end } => self.end_job(job, end),
             }
         }
         while let Some(output) = self.replication.as_mut()?.poll_output() {
@@ -222,7 +228,7 @@ impl Core {
     /// Scans about `budget` index slots, frees the expired records, and returns their number. A
     /// replicated record must have expired by every node's clock.
     pub fn collect_expired(&mut self, now: Now, budget: usize) -> usize {
-        let until = self.replication.as_ref().map_or(Some(now.wall), |it| it.ended_until(now));
+        let until = self.replication.as_ref().map_or(Some(now.wall), |it| it.expired_until(now));
         until.map_or(0, |until| self.shards.collect_expired(budget, until))
     }
 
@@ -235,7 +241,7 @@ impl Core {
     /// Handles the stop of another core: fails all work that needs it and releases the locks of its
     /// transactions.
     pub fn on_stopped(&mut self, core: usize) {
-        for reply_slot in self.links.give_up(core) {
+        for reply_slot in self.links.abandon(core) {
             // The stopped core may have run the request and made it durable.
             self.fail(ReplyTo::Client(reply_slot), &Error::Interrupted.into());
         }
@@ -271,7 +277,7 @@ impl Core {
 
     /// Returns the work budget of the current iteration.
     #[inline]
-    pub const fn effort(&self) -> &Effort {
+    pub const fn effort(&self) -> &WorkBudget {
         self.shards.effort()
     }
 
@@ -300,8 +306,8 @@ impl Core {
 
     /// Returns true if more requests may be sent to `core`. Always true for this core.
     #[inline]
-    pub fn has_room_for(&self, core: usize) -> bool {
-        self.links.has_room(core)
+    pub fn has_capacity_for(&self, core: usize) -> bool {
+        self.links.has_capacity(core)
     }
 
     /// Returns the bytes of the pending requests that this core has copied.

@@ -6,17 +6,17 @@ use gridkv_cluster::replication::Level;
 
 use super::branches::lock;
 use super::{Core, CoreOutput};
-use crate::account::Effort;
+use crate::account::WorkBudget;
 use crate::commands::Flag;
 use crate::commands::failure::Failure;
-use crate::commit_queue::HeldAnswers;
+use crate::commit_queue::HeldReplies;
+use crate::core_forwarding::{ReplyBatch, RequestBatch};
 use crate::disk_queue::{DiskQueue, QueueId, Waiting};
 use crate::error::Error;
-use crate::forward::{Answers, Requests};
 use crate::job::{Access, Job};
 use crate::locks::{Gated, Locks};
-use crate::replication::Incoming;
-use crate::reply_to::{Part, ReplySlot, ReplyTo};
+use crate::replication::QueuedRequest;
+use crate::reply_to::{ReplyPart, ReplySlot, ReplyTo};
 use crate::request::{Request, RequestHeader};
 use crate::shard::{Key, Shard};
 use crate::wait::{Done, DurablePoint, DurablePoints, HoldState};
@@ -39,7 +39,7 @@ impl Core {
         arguments: &[&[u8]],
         reply_to: ReplyTo,
         out: &mut Vec<u8>,
-    ) -> Option<Done<Part>> {
+    ) -> Option<Done<ReplyPart>> {
         let RequestHeader { command, protocol, token, .. } = header;
         if self.shards.owns(token) {
             let run = |shard: &mut Shard| command.run_part(shard, token, arguments, out, protocol);
@@ -88,7 +88,7 @@ impl Core {
         }
         let request = Request::new(&self.waiting, reply_to, header, arguments);
         match &mut self.replication {
-            Some(replication) => replication.ask(Incoming::request(request, header.level)),
+            Some(replication) => replication.ask(QueuedRequest::request(request, header.level)),
             None => self.disk_queue.push(
                 Some(header.token),
                 Waiting::Request(request),
@@ -101,7 +101,7 @@ impl Core {
     pub fn defer(&mut self, job: Box<dyn Job>) {
         match (&mut self.replication, job.access()) {
             (Some(replication), Access::Read | Access::Write) => {
-                replication.ask(Incoming::job(job));
+                replication.ask(QueuedRequest::job(job));
             }
             _ => self.disk_queue.push(job.token(), Waiting::Job(job), self.shards.take_waits()),
         }
@@ -132,18 +132,18 @@ impl Core {
             self.shards.forget_waits();
         }
         let holds = self.shards.take_holds();
-        (!self.shards.iter().any(Shard::lacks_something)).then_some(holds)
+        (!self.shards.iter().any(Shard::must_retry)).then_some(holds)
     }
 
     /// Serves a batch from another core until it is done or the work budget is exhausted. The
     /// driver must offer the remainder again before any later batch.
-    pub fn serve(&mut self, batch: &mut Requests) {
+    pub fn serve(&mut self, batch: &mut RequestBatch) {
         let prefetch = |core: &mut Self, tokens: &[Token]| core.shards.prefetch(tokens);
         batch.for_each(self, prefetch, |core, reply_to, header, arguments| {
             let begun_at =
                 (!header.command.has(Flag::Fast)).then(|| core.effort().clock().monotonic());
             core.serve_one(reply_to, header, arguments);
-            core.effort().add(Effort::REQUEST);
+            core.effort().add(WorkBudget::REQUEST);
             begun_at.inspect(|begun_at| core.effort().add_since(*begun_at));
             !core.effort().is_spent()
         });
@@ -154,7 +154,7 @@ impl Core {
             unreachable!("a batch comes from a core")
         };
         // Write directly into the reply batch, so that the value is copied only once.
-        let mut out = std::mem::take(self.links.answer_buffer(core));
+        let mut out = std::mem::take(self.links.reply_buffer(core));
         let before = out.len();
         self.shards.changed().set_writer(header.writer);
         let done = self.run(header, arguments, reply_to, &mut out);
@@ -162,19 +162,22 @@ impl Core {
         match done {
             None => {}
             Some(Done { result, hold: None }) => {
-                self.links.end_answer(core, id, result, out.len() - before);
+                self.links.commit_reply(core, id, result, out.len() - before);
             }
             Some(done) => {
-                self.answer_when_durable(reply_to, &done, &out[before..]);
+                self.reply_when_durable(reply_to, &done, &out[before..]);
                 out.truncate(before);
             }
         }
-        *self.links.answer_buffer(core) = out;
+        *self.links.reply_buffer(core) = out;
     }
 
     /// Matches the replies from another core with the clients that wait for them.
-    pub fn take_answers<'a>(&mut self, batch: &'a Answers) -> Vec<(ReplySlot, Part, &'a [u8])> {
-        self.links.take_answers(batch)
+    pub fn take_replies<'a>(
+        &mut self,
+        batch: &'a ReplyBatch,
+    ) -> Vec<(ReplySlot, ReplyPart, &'a [u8])> {
+        self.links.take_replies(batch)
     }
 
     /// Runs the entries of a queue in order, until one has to wait.
@@ -208,9 +211,9 @@ impl Core {
                 let Some(done) = done else { return Some(Waiting::Request(request)) };
                 match request.reply_to {
                     ReplyTo::Client(reply_slot) if done.hold.is_none() => {
-                        self.outputs.push_back(CoreOutput::Part(reply_slot, done.result, out));
+                        self.outputs.push_back(CoreOutput::ReplyPart(reply_slot, done.result, out));
                     }
-                    reply_to => self.answer_when_durable(reply_to, &done, &out),
+                    reply_to => self.reply_when_durable(reply_to, &done, &out),
                 }
             }
             (Waiting::Job(job), Some(error)) => job.finish(Err(error)),
@@ -228,7 +231,7 @@ impl Core {
     }
 
     /// Sends the reply that [`Core::run`] returned, once it is durable.
-    pub fn answer_when_durable(&mut self, reply_to: ReplyTo, done: &Done<Part>, bytes: &[u8]) {
+    pub fn reply_when_durable(&mut self, reply_to: ReplyTo, done: &Done<ReplyPart>, bytes: &[u8]) {
         match done.hold {
             None => self.answer(reply_to, done.result, bytes),
             Some(hold) => self.commit_queue.part(hold, reply_to, done.result, bytes),
@@ -274,7 +277,7 @@ impl Core {
         }
     }
 
-    pub(super) fn release(&mut self, hold: DurablePoint, answers: HeldAnswers) {
+    pub(super) fn release(&mut self, hold: DurablePoint, answers: HeldReplies) {
         let state = self.shards.hold_state(hold);
         assert_ne!(
             state,
@@ -300,10 +303,10 @@ impl Core {
         self.outputs.extend(answers.connections.into_iter().map(CoreOutput::Decided));
     }
 
-    pub(super) fn answer(&mut self, reply_to: ReplyTo, part: Part, bytes: &[u8]) {
+    pub(super) fn answer(&mut self, reply_to: ReplyTo, part: ReplyPart, bytes: &[u8]) {
         match reply_to {
             ReplyTo::Client(reply_slot) => {
-                self.outputs.push_back(CoreOutput::Part(reply_slot, part, bytes.to_vec()));
+                self.outputs.push_back(CoreOutput::ReplyPart(reply_slot, part, bytes.to_vec()));
             }
             ReplyTo::Core { core, id } => self.links.answer(core, id, part, bytes),
             ReplyTo::Peer { .. } => {
@@ -313,6 +316,6 @@ impl Core {
     }
 
     pub(super) fn fail(&mut self, reply_to: ReplyTo, failure: &Failure) {
-        self.answer(reply_to, Part::Failed, failure.to_string().as_bytes());
+        self.answer(reply_to, ReplyPart::Failed, failure.to_string().as_bytes());
     }
 }

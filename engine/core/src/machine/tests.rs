@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use gridkv_cluster::replication::Level;
 use gridkv_cluster::{ShardRange, Token, TokenKey, Version, WallTime};
-use gridkv_storage::disk::{Faults, SharedRoom, SimulatedDisk};
+use gridkv_storage::disk::{Faults, SharedSpace, SimulatedDisk};
 use gridkv_storage::file::{self, FileStorage};
 use gridkv_storage::read_index::read_index;
 use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Tombstones};
@@ -52,7 +52,7 @@ fn core_with_clock(id: usize, disk: Option<&SimulatedDisk>, clock: Rc<dyn Clock>
         segment_bytes: 1 << 20,
         scrub_interval: Duration::ZERO,
         directory: String::new(),
-        room: SharedRoom::default(),
+        space: SharedSpace::default(),
     };
     let store: Box<dyn Storage> = match disk {
         Some(disk) => {
@@ -110,7 +110,7 @@ impl Pair {
         };
         let (reply_to, mut out) = (ReplyTo::Client(self.next_slot()), Vec::new());
         if let Some(done) = self.cores[0].run(header, &words, reply_to, &mut out) {
-            self.cores[0].answer_when_durable(reply_to, &done, &out);
+            self.cores[0].reply_when_durable(reply_to, &done, &out);
         }
         self.collect();
     }
@@ -133,7 +133,8 @@ impl Pair {
 
     fn collect(&mut self) {
         while let Some(output) = self.cores[0].poll_output() {
-            let (CoreOutput::Part(slot, _, bytes) | CoreOutput::Reply(slot, bytes)) = output else {
+            let (CoreOutput::ReplyPart(slot, _, bytes) | CoreOutput::Reply(slot, bytes)) = output
+            else {
                 panic!("the output is no reply")
             };
             self.receive(slot, &bytes);
@@ -153,9 +154,9 @@ impl Pair {
         for mail in batches {
             match mail {
                 Mail::Steps(steps) => self.cores[1 - id].take_steps(steps),
-                Mail::Requests(mut batch) => self.cores[1 - id].serve(&mut batch),
-                Mail::Answers(batch) => {
-                    for (slot, _, bytes) in self.cores[0].take_answers(&batch) {
+                Mail::RequestBatch(mut batch) => self.cores[1 - id].serve(&mut batch),
+                Mail::ReplyBatch(batch) => {
+                    for (slot, _, bytes) in self.cores[0].take_replies(&batch) {
                         self.receive(slot, bytes);
                     }
                 }
@@ -226,7 +227,7 @@ fn shared_lock_admits_readers_until_a_writer_waits() {
 }
 
 #[test]
-fn flush_waits_for_a_transaction_under_way() {
+fn flush_waits_for_a_transaction_in_flight() {
     let mut pair = Pair::new(None);
     pair.exec(&["INCR a", "INCR b"]);
     let is_flushed = Rc::new(Cell::new(false));
@@ -305,14 +306,14 @@ impl Clock for Starved {
         self.0.monotonic()
     }
 
-    fn processor(&self) -> Duration {
+    fn cpu_time(&self) -> Duration {
         Duration::ZERO
     }
 }
 
 /// An overloaded machine or a process pause does not fail a short MULTI in a cluster.
 #[test]
-fn block_on_a_key_counts_processor_time() {
+fn single_key_transaction_is_limited_by_cpu_time() {
     let reply = |clock| {
         let (mut core, token) = (core_with_clock(0, None, clock), token_key().token(b"b"));
         let (_, words) = parse("GRIDKV BLOCK b any multi 2 INCR b 2 INCR b");

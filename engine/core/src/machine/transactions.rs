@@ -8,12 +8,12 @@ use gridkv_cluster::Token;
 use smallvec::SmallVec;
 
 use super::{Core, CoreOutput};
-use crate::account::Weight;
+use crate::account::ChargeGuard;
 use crate::commands::Command;
 use crate::commands::failure::Failure;
-use crate::commands::scope::{Rights, TransactionScope, run_request};
+use crate::commands::scope::{PermissionCheck, TransactionScope, run_request};
+use crate::core_forwarding::TransactionSteps;
 use crate::error::{Error, Outcome};
-use crate::forward::TransactionSteps;
 use crate::job::Access;
 use crate::pubsub::published;
 use crate::reply_to::ReplySlot;
@@ -44,7 +44,7 @@ struct Open {
     /// The reports received so far, merged into one.
     sum: Report,
     report_count: usize,
-    _weight: Weight,
+    _weight: ChargeGuard,
 }
 
 #[derive(Default)]
@@ -69,7 +69,7 @@ pub struct AtomicRequest<'a> {
     /// The protocol of the reply.
     pub protocol: Protocol,
     /// The permissions of a script. `None` grants all.
-    pub rights: Option<&'a dyn Rights>,
+    pub permissions: Option<&'a dyn PermissionCheck>,
 }
 
 impl Core {
@@ -103,10 +103,10 @@ impl Core {
         request: AtomicRequest<'_>,
         out: &mut Vec<u8>,
     ) -> Option<Done<()>> {
-        let AtomicRequest { command, words, protocol, rights } = request;
+        let AtomicRequest { command, words, protocol, permissions } = request;
         let before = out.len();
         let run = |shards: &mut Shards| {
-            let scope = &mut TransactionScope::core(shards).with_rights_of(rights);
+            let scope = &mut TransactionScope::core(shards).with_permissions_of(permissions);
             scope.may_pause = true;
             run_request(command, words, scope, protocol, out)
                 .map(|()| published::attach(out, &scope.published))
@@ -193,7 +193,7 @@ impl Core {
             participants: execution.participants(),
             sum: Report { number, failure: None, has_written: false, execution: None },
             report_count: 0,
-            _weight: self.waiting.weigh(execution.transaction.memory_bytes()),
+            _weight: self.waiting.charge(execution.transaction.memory_bytes()),
         };
         if let Some(&core) = open.participants.iter().find(|core| self.links.is_stopped(**core)) {
             open.sum.failure = Some(Error::CoreStopped { core }.into());

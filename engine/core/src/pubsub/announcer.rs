@@ -13,12 +13,12 @@ use gridkv_cluster::{Instant, NodeId};
 
 use super::directory::{Directory, UPDATE_BYTES_MAX, update_bytes};
 
-const REPEAT_AFTER: Duration = Duration::from_millis(200);
+const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(200);
 /// While this node has subscriptions, it checks at this interval that each peer still has them.
-const CHECK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After this many bytes of unacknowledged changes, starting a new series is cheaper than keeping
 /// their names.
-const NEWS_BYTES_MAX: usize = 8 << 20;
+const CHANGED_BYTES_MAX: usize = 8 << 20;
 
 /// Topics, each with a flag that is true if this node subscribes to it.
 type Update = Vec<(Topic, bool)>;
@@ -28,9 +28,9 @@ struct Peer {
     /// The position of the latest update.
     position: Position,
     /// Topics whose state the peer may not know.
-    untold: BTreeSet<Topic>,
+    unsent: BTreeSet<Topic>,
     /// The topics of the unacknowledged update, and the version that it completes, if any.
-    unanswered: Option<(Update, Option<u64>)>,
+    unacknowledged: Option<(Update, Option<u64>)>,
     /// When to send the next message even if nothing has changed.
     due_at: Option<Instant>,
     /// True if any update of the series contained a topic.
@@ -39,11 +39,11 @@ struct Peer {
     must_check: bool,
     confirmed: u64,
     /// The bytes of the topics that have changed since the last acknowledgement.
-    news_bytes: usize,
+    changed_bytes: usize,
     /// Set when the series has been abandoned: the start time of the next one.
     restarts_at: Option<Instant>,
     /// True if the last update could not be sent. Subscribers do not wait for such a peer.
-    is_cut: bool,
+    is_unreachable: bool,
 }
 
 /// The announcer of a node. It runs on one of the node's cores.
@@ -64,7 +64,7 @@ impl Announcer {
 
     /// Returns true if [`Announcer::turn`] has changes to send.
     #[inline]
-    pub fn has_news(&self, directory: &Directory) -> bool {
+    pub fn has_changes(&self, directory: &Directory) -> bool {
         directory.interest_version() != self.version
     }
 
@@ -87,13 +87,14 @@ impl Announcer {
         self.peers.retain(|node, peer| {
             alive.contains(node) && peer.restarts_at.is_none_or(|at| at > now)
         });
-        if self.has_news(directory) {
+        if self.has_changes(directory) {
             let (topics, version) = directory.take_unannounced();
             let bytes: usize = topics.iter().map(update_bytes).sum();
             for peer in self.peers.values_mut().filter(|it| it.restarts_at.is_none()) {
-                peer.untold.extend(topics.iter().cloned());
-                peer.news_bytes += bytes;
-                peer.restarts_at = (peer.news_bytes > NEWS_BYTES_MAX).then_some(now + REPEAT_AFTER);
+                peer.unsent.extend(topics.iter().cloned());
+                peer.changed_bytes += bytes;
+                peer.restarts_at =
+                    (peer.changed_bytes > CHANGED_BYTES_MAX).then_some(now + RETRANSMIT_INTERVAL);
             }
             self.version = version;
         }
@@ -103,10 +104,10 @@ impl Announcer {
                 Peer::new(self.last_series, now, directory)
             });
             if let Some(update) = peer.poll_update(now, directory, self.version) {
-                peer.is_cut = !send(*node, &update);
+                peer.is_unreachable = !send(*node, &update);
             }
         }
-        let awaited = self.peers.values().filter(|peer| !peer.is_cut);
+        let awaited = self.peers.values().filter(|peer| !peer.is_unreachable);
         members.is_some()
             && directory.confirm(awaited.map(|peer| peer.confirmed).min().unwrap_or(self.version))
     }
@@ -138,28 +139,28 @@ impl Announcer {
             return;
         };
         if !is_taken {
-            peer.restarts_at.get_or_insert(now + REPEAT_AFTER);
+            peer.restarts_at.get_or_insert(now + RETRANSMIT_INTERVAL);
             return;
         }
-        peer.news_bytes = 0;
-        if let Some((_, Some(version))) = peer.unanswered.take() {
+        peer.changed_bytes = 0;
+        if let Some((_, Some(version))) = peer.unacknowledged.take() {
             peer.confirmed = version;
         }
         if !peer.must_check {
-            peer.due_at = peer.has_topics.then_some(now + CHECK_EVERY);
+            peer.due_at = peer.has_topics.then_some(now + CHECK_INTERVAL);
         }
     }
 }
 
 impl Peer {
     fn new(series: u64, now: Instant, directory: &Directory) -> Self {
-        let mut untold = BTreeSet::new();
+        let mut unsent = BTreeSet::new();
         for kind in [TopicKind::Channel, TopicKind::Pattern, TopicKind::Shard, TopicKind::Changes] {
-            directory.visit(kind, |name| _ = untold.insert(Topic { kind, name: name.to_vec() }));
+            directory.visit(kind, |name| _ = unsent.insert(Topic { kind, name: name.to_vec() }));
         }
         Self {
             position: Position { series, number: 0 },
-            untold,
+            unsent,
             due_at: Some(now),
             ..Self::default()
         }
@@ -175,10 +176,10 @@ impl Peer {
             return None;
         }
         let is_due = self.due_at.is_some_and(|at| at <= now);
-        if self.unanswered.is_none() && (!self.untold.is_empty() || self.position.number == 0) {
+        if self.unacknowledged.is_none() && (!self.unsent.is_empty() || self.position.number == 0) {
             let (mut topics, mut bytes) = (Vec::new(), 0);
             while bytes < UPDATE_BYTES_MAX
-                && let Some(topic) = self.untold.pop_first()
+                && let Some(topic) = self.unsent.pop_first()
             {
                 bytes += update_bytes(&topic);
                 let is_wanted = directory.count(topic.kind, &topic.name) > 0;
@@ -186,12 +187,12 @@ impl Peer {
             }
             self.has_topics |= !topics.is_empty();
             self.position.number += 1;
-            self.unanswered = Some((topics, self.untold.is_empty().then_some(version)));
+            self.unacknowledged = Some((topics, self.unsent.is_empty().then_some(version)));
         } else if !is_due {
             return None;
         }
-        (self.due_at, self.must_check) = (Some(now + REPEAT_AFTER), false);
-        let (topics, _) = self.unanswered.get_or_insert_with(|| {
+        (self.due_at, self.must_check) = (Some(now + RETRANSMIT_INTERVAL), false);
+        let (topics, _) = self.unacknowledged.get_or_insert_with(|| {
             // Use a new number. Repeating the first update without its topics would be accepted by
             // a peer that has lost the series.
             self.position.number += 1;

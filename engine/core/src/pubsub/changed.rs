@@ -21,7 +21,7 @@ const TIMER_BYTES_MAX: usize = 32 << 20;
 /// Approximate memory of a timer, excluding its key.
 const TIMER_BYTES: usize = 112;
 /// Maximum number of timers that fire in one event loop iteration.
-const EXPIRED_COUNT_TURN: usize = 1_024;
+const EXPIRED_PER_TICK_MAX: usize = 1_024;
 
 #[derive(Debug, Default)]
 struct Timers {
@@ -42,7 +42,7 @@ impl Timers {
         self.by_time.first().is_some_and(|(at, _)| *at <= now)
     }
 
-    fn end_first(&mut self, entries: &mut Vec<u8>) {
+    fn fire_first(&mut self, entries: &mut Vec<u8>) {
         let Some((_, key)) = self.by_time.first().cloned() else { return };
         Entry::Changed { key: &key, writer: 0 }.push(entries);
         self.remove(&key);
@@ -136,7 +136,7 @@ impl ChangedKeys {
         timers.by_key.insert(Rc::clone(&key), at);
         timers.by_time.insert((at, key));
         while timers.bytes > TIMER_BYTES_MAX {
-            timers.end_first(&mut self.written.borrow_mut());
+            timers.fire_first(&mut self.written.borrow_mut());
         }
     }
 
@@ -151,11 +151,11 @@ impl ChangedKeys {
         if !self.directory.is_tracked() {
             *timers = Timers::default();
         }
-        for _ in 0..EXPIRED_COUNT_TURN {
+        for _ in 0..EXPIRED_PER_TICK_MAX {
             if !timers.is_due(now) {
                 break;
             }
-            timers.end_first(&mut entries);
+            timers.fire_first(&mut entries);
         }
         entries
     }

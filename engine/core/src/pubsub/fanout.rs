@@ -20,7 +20,7 @@ use super::directory::Directory;
 use super::router::{COPY_BYTES_MAX, DELIVERY_WORK, Delivery};
 use super::subscriptions::{KEYEVENT, KEYSPACE, Recipient, Subscriptions};
 use super::{Entry, Topic, TopicKind};
-use crate::account::Effort;
+use crate::account::WorkBudget;
 use crate::replies::shared::{Frames, REFERENCE_BYTES, SharedBacklog, SharedFrame};
 use crate::resp::{Protocol, Reply};
 
@@ -137,7 +137,7 @@ struct Encoder {
 pub struct Fanout<C> {
     /// The subscriptions of the core's clients.
     pub subscriptions: Subscriptions<C>,
-    effort: Effort,
+    effort: WorkBudget,
     batches: VecDeque<Delivery>,
     /// The start of the first undelivered run in the first batch.
     offset: usize,
@@ -151,7 +151,7 @@ pub struct Fanout<C> {
 struct Sender<'a, X> {
     connections: &'a mut X,
     encoder: &'a mut Encoder,
-    effort: &'a Effort,
+    effort: &'a WorkBudget,
     limits: Limits,
 }
 
@@ -206,7 +206,7 @@ impl Encoder {
         run: &[u8],
         protocol: Protocol,
         pattern: Option<&[u8]>,
-        effort: &Effort,
+        effort: &WorkBudget,
     ) -> SharedFrame {
         let mut create = || {
             let mut out = Vec::with_capacity(run.len() + 64);
@@ -228,7 +228,7 @@ impl Encoder {
     }
 
     /// Returns the frame with the payload of a long message.
-    fn long(&mut self, payload: &[u8], effort: &Effort) -> SharedFrame {
+    fn long(&mut self, payload: &[u8], effort: &WorkBudget) -> SharedFrame {
         let create = || {
             let mut out = Vec::with_capacity(payload.len() + 32);
             Reply::new(&mut out, Protocol::Resp2).bulk(payload);
@@ -326,7 +326,7 @@ impl Outlet {
 impl<C: Copy> Fanout<C> {
     /// Creates the fan-out of `core`. Its work is charged to `effort`.
     #[must_use]
-    pub fn new(core: usize, directory: Arc<Directory>, effort: Effort) -> Self {
+    pub fn new(core: usize, directory: Arc<Directory>, effort: WorkBudget) -> Self {
         Self {
             subscriptions: Subscriptions::new(core, directory),
             effort,
@@ -364,7 +364,7 @@ impl<C: Copy> Fanout<C> {
     /// and the work of one iteration.
     #[must_use]
     pub fn piece_bytes(&self) -> usize {
-        (2 * Effort::TURN / self.subscriptions.subscriber_count().max(1))
+        (2 * WorkBudget::PER_TICK / self.subscriptions.subscriber_count().max(1))
             .clamp(PIECE_BYTES_MIN, PIECE_BYTES_MAX)
     }
 

@@ -25,7 +25,7 @@ use super::changed::ChangedKeys;
 use super::directory::{Audience, Directory};
 use super::reserve::Reserve;
 use super::streams::HEARTBEAT;
-use crate::account::Effort;
+use crate::account::WorkBudget;
 use crate::replies::shared::REFERENCE_BYTES;
 
 /// Maximum bytes of invalidations queued for one core.
@@ -36,11 +36,11 @@ pub(super) const COPY_BYTES_MAX: usize = 16 << 10;
 const EARLY_BYTES_MAX: usize = 32 << 20;
 /// The work charged for one message to one subscriber, in addition to its bytes.
 pub const DELIVERY_WORK: usize = 64;
-/// Maximum number of cached audiences. Names longer than `KEPT_NAME_BYTES_MAX` are not cached.
-const KEPT_COUNT_MAX: usize = 4_096;
-const KEPT_NAME_BYTES_MAX: usize = 256;
+/// Maximum number of cached audiences. Names longer than `CACHED_NAME_BYTES_MAX` are not cached.
+const CACHED_COUNT_MAX: usize = 4_096;
+const CACHED_NAME_BYTES_MAX: usize = 256;
 
-/// Limits on the backlog of one core. Work is counted as in [`Effort`].
+/// Limits on the backlog of one core. Work is counted as in [`WorkBudget`].
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// The work beyond which the core is congested.
@@ -58,7 +58,7 @@ impl Default for Limits {
     /// Allows several event loop iterations of work, so that each of thousands of subscribers gets many messages per send.
     fn default() -> Self {
         Self {
-            work: 4 * Effort::TURN,
+            work: 4 * WorkBudget::PER_TICK,
             publisher_work: 256 << 10,
             bytes: 128 << 20,
             reserve_bytes: 8 << 20,
@@ -223,10 +223,10 @@ pub struct Router {
     pub limits: Limits,
     core: usize,
     changed: Rc<ChangedKeys>,
-    effort: Effort,
+    effort: WorkBudget,
     /// The directory version for which the cached audiences, indexed by topic kind, are valid.
     version: u64,
-    kept: [BTreeMap<Vec<u8>, Rc<Audience>>; 4],
+    cached: [BTreeMap<Vec<u8>, Rc<Audience>>; 4],
     outboxes: Vec<Outbox>,
     has_mail: bool,
     /// The congested core that publishers wait for. `congestion` numbers the current congestion.
@@ -256,7 +256,7 @@ impl Router {
         core: usize,
         backlogs: &[Arc<Backlog>],
         changed: Rc<ChangedKeys>,
-        effort: Effort,
+        effort: WorkBudget,
         seed: u64,
     ) -> Self {
         let outbox = |backlog: &Arc<Backlog>| Outbox {
@@ -270,7 +270,7 @@ impl Router {
             changed,
             effort,
             version: 0,
-            kept: Default::default(),
+            cached: Default::default(),
             outboxes: backlogs.iter().map(outbox).collect(),
             has_mail: false,
             awaited: None,
@@ -301,17 +301,17 @@ impl Router {
 
     fn audience(&mut self, kind: TopicKind, name: &[u8]) -> Rc<Audience> {
         let version = self.directory().version();
-        if version != self.version || self.kept[kind as usize].len() >= KEPT_COUNT_MAX {
-            (self.version, self.kept) = (version, Default::default());
+        if version != self.version || self.cached[kind as usize].len() >= CACHED_COUNT_MAX {
+            (self.version, self.cached) = (version, Default::default());
         }
-        if let Some(audience) = self.kept[kind as usize].get(name) {
+        if let Some(audience) = self.cached[kind as usize].get(name) {
             return Rc::clone(audience);
         }
         let (audience, steps) = self.directory().audience(kind, name);
         self.effort.add(usize::try_from(steps).unwrap_or(usize::MAX));
         let audience = Rc::new(audience);
-        if name.len() <= KEPT_NAME_BYTES_MAX {
-            self.kept[kind as usize].insert(name.to_vec(), Rc::clone(&audience));
+        if name.len() <= CACHED_NAME_BYTES_MAX {
+            self.cached[kind as usize].insert(name.to_vec(), Rc::clone(&audience));
         }
         audience
     }
@@ -324,7 +324,7 @@ impl Router {
         channel: &[u8],
         payload: &[u8],
     ) -> usize {
-        let audience = self.send_here(publisher, kind, channel, payload);
+        let audience = self.send_local(publisher, kind, channel, payload);
         let entry = Entry::Message { kind, channel, payload };
         if !audience.is_joining {
             self.send_early();
@@ -377,12 +377,12 @@ impl Router {
     pub fn on_peer_messages(&mut self, entries: &[u8]) {
         for entry in Entry::all(entries) {
             if let Entry::Message { kind, channel, payload } = entry {
-                self.send_here(&mut Publisher::default(), kind, channel, payload);
+                self.send_local(&mut Publisher::default(), kind, channel, payload);
             }
         }
     }
 
-    fn send_here(
+    fn send_local(
         &mut self,
         publisher: &mut Publisher,
         kind: TopicKind,
@@ -445,7 +445,7 @@ impl Router {
         self.outboxes[self.core].backlog.work.load(Ordering::SeqCst) > self.limits.work
     }
 
-    /// Returns true if a connection must wait for [`Router::poll_room`] before a command that can
+    /// Returns true if a connection must wait for [`Router::poll_decongested`] before a command that can
     /// publish. See the [module](self) for the rules.
     pub fn must_wait(&self, publisher: Publisher, intent: Intent) -> bool {
         let is_heavy =
@@ -457,7 +457,7 @@ impl Router {
     }
 
     /// Returns true when a congestion has ended, so that waiting publishers may continue.
-    pub fn poll_room(&mut self) -> bool {
+    pub fn poll_decongested(&mut self) -> bool {
         let has_ended =
             self.awaited.take_if(|core| self.outboxes[*core].work() <= self.limits.work).is_some();
         self.congestion += u64::from(has_ended);

@@ -43,7 +43,7 @@ const FREE_PASS_COUNT: u64 = 32;
 
 /// The client that subscribes. `C` identifies a connection to the driver.
 #[derive(Debug)]
-pub struct Applicant<'a, C> {
+pub struct SubscribingClient<'a, C> {
     /// The client ID, unique in the node.
     pub client: u64,
     /// Its connection.
@@ -152,7 +152,7 @@ impl<C: Copy> Subscriptions<C> {
 
     fn check(
         &self,
-        applicant: &Applicant<'_, C>,
+        applicant: &SubscribingClient<'_, C>,
         kind: TopicKind,
         name: &[u8],
     ) -> Result<(), Failure> {
@@ -178,11 +178,11 @@ impl<C: Copy> Subscriptions<C> {
     pub fn subscribe(
         &mut self,
         now: Instant,
-        applicant: &Applicant<'_, C>,
+        applicant: &SubscribingClient<'_, C>,
         kind: TopicKind,
         name: &[u8],
     ) -> Result<(), Failure> {
-        let Applicant { client, connection, user, ref owner } = *applicant;
+        let SubscribingClient { client, connection, user, ref owner } = *applicant;
         if self.subscribers.get(&client).is_some_and(|it| it.names[kind as usize].contains(name)) {
             return Ok(());
         }

@@ -15,7 +15,7 @@ use super::router::{Delivery, Intent, Limits, Publisher, Router};
 use super::streams::{SILENCE_MAX, Streams};
 use super::tracking::{Mode, Options, Trackers};
 use super::{Entry, PeerMessage, Topic, TopicKind};
-use crate::account::Effort;
+use crate::account::WorkBudget;
 
 fn channel(number: u8) -> Topic {
     Topic { kind: TopicKind::Channel, name: vec![number] }
@@ -153,7 +153,7 @@ fn unknown_peer_gets_every_message() {
 fn messages_wait_until_the_node_joins() {
     let directory = Arc::new(Directory::of_cluster());
     let changed = Rc::new(ChangedKeys::new(Arc::clone(&directory)));
-    let effort = Effort::new(Rc::new(crate::clock::ManualClock::default()));
+    let effort = WorkBudget::new(Rc::new(crate::clock::ManualClock::default()));
     let mut router = Router::new(0, &[Arc::default()], changed, effort, 1);
     router.publish(&mut Publisher::default(), TopicKind::Channel, b"c", b"1");
     assert_eq!(router.poll_peer(), None);
@@ -197,7 +197,7 @@ fn gaps_silence_and_delay_are_lapses() {
 }
 
 #[test]
-fn trackers_are_told_once_for_each_read() {
+fn trackers_are_notified_once_per_read() {
     let mut trackers = Trackers::new(1);
     trackers.insert(1, Options::default(), ());
     trackers.insert(2, Options { skips_own: true, ..Options::default() }, ());
@@ -207,14 +207,20 @@ fn trackers_are_told_once_for_each_read() {
         (),
     );
     [1, 2].into_iter().for_each(|client| trackers.on_read(client, b"a"));
-    let mut told = |key: &[u8], writer| {
-        let (mut entries, mut told) = (Vec::new(), Vec::new());
+    let mut notified = |key: &[u8], writer| {
+        let (mut entries, mut notified) = (Vec::new(), Vec::new());
         Entry::Changed { key, writer }.push(&mut entries);
-        trackers.invalidate(&entries, |client, _, _| told.push(client));
-        told
+        trackers.invalidate(&entries, |client, _, _| notified.push(client));
+        notified
     };
-    assert_eq!([told(b"a", 2), told(b"a", 0), told(b"a", 0)], [vec![1], vec![2], vec![]]);
-    assert_eq!([told(b"b1", 0), told(b"b1", 3), told(b"c", 0)], [vec![3], vec![3], vec![]]);
+    assert_eq!(
+        [notified(b"a", 2), notified(b"a", 0), notified(b"a", 0)],
+        [vec![1], vec![2], vec![]]
+    );
+    assert_eq!(
+        [notified(b"b1", 0), notified(b"b1", 3), notified(b"c", 0)],
+        [vec![3], vec![3], vec![]]
+    );
 }
 
 /// Creates the router of the first of two cores. The second core has a subscriber to `topic`.
@@ -226,7 +232,7 @@ fn router(topic: &Topic) -> Router {
         0,
         &[Arc::default(), Arc::default()],
         changed,
-        Effort::new(Rc::new(crate::clock::ManualClock::default())),
+        WorkBudget::new(Rc::new(crate::clock::ManualClock::default())),
         1,
     )
 }
@@ -259,7 +265,7 @@ fn congestion_delays_and_drops_only_heavy_traffic() {
         router.must_wait(heavy, Intent::MayPublish) && !router.must_wait(light, Intent::Publishes)
     );
     let first = posted(&mut router);
-    assert!(!router.poll_room() && first[0].lost.is_empty());
+    assert!(!router.poll_decongested() && first[0].lost.is_empty());
     (0..12).for_each(|_| _ = router.publish(&mut heavy, TopicKind::Channel, &[0], &payload));
     assert!(router.must_wait(light, Intent::Publishes));
     assert!(!router.must_wait(Publisher::default(), Intent::MayPublish));
@@ -268,7 +274,7 @@ fn congestion_delays_and_drops_only_heavy_traffic() {
     let second = posted(&mut router);
     assert_eq!((&second[0].lost, second[0].is_flushed), (&BTreeSet::from([channel(0)]), false));
     drop((first, second));
-    assert!(router.has_work(WallTime::EPOCH) && router.poll_room());
+    assert!(router.has_work(WallTime::EPOCH) && router.poll_decongested());
     assert!(!router.must_wait(heavy, Intent::Publishes));
 }
 

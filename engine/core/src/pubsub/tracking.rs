@@ -111,35 +111,35 @@ impl<C> Trackers<C> {
         self.clients.keys().copied().collect()
     }
 
-    /// Calls `tell` with each affected client and the keys that it must drop. `None` means all
+    /// Calls `notify` with each affected client and the keys that it must drop. `None` means all
     /// keys.
     pub fn invalidate(
         &mut self,
         entries: &[u8],
-        mut tell: impl FnMut(u64, &(Options, C), Option<&[&[u8]]>),
+        mut notify: impl FnMut(u64, &(Options, C), Option<&[&[u8]]>),
     ) {
         if Entry::all(entries).any(|entry| entry == Entry::Flushed) {
             return self
                 .flush()
                 .into_iter()
-                .for_each(|client| tell(client, &self.clients[&client], None));
+                .for_each(|client| notify(client, &self.clients[&client], None));
         }
         let mut changed = Vec::new();
         for entry in Entry::all(entries) {
             let Entry::Changed { key, writer } = entry else { continue };
             let hash = xxh3_64_with_seed(key, self.seed);
             // A client that is not notified of its own write may keep caching the key.
-            let is_silent = |client| {
+            let is_suppressed = |client| {
                 client == writer && self.clients.get(&client).is_some_and(|it| it.0.skips_own)
             };
             for (_, client) in
-                self.reads.extract_if((hash, 0)..=(hash, u64::MAX), |it| !is_silent(it.1))
+                self.reads.extract_if((hash, 0)..=(hash, u64::MAX), |it| !is_suppressed(it.1))
             {
                 self.clients
                     .get(&client)
                     .filter(|its| its.0.mode != Mode::Broadcast)
                     .into_iter()
-                    .for_each(|its| tell(client, its, Some(&[key])));
+                    .for_each(|its| notify(client, its, Some(&[key])));
             }
             changed.extend((!self.prefixes.is_empty()).then_some((key, writer)));
         }
@@ -156,7 +156,7 @@ impl<C> Trackers<C> {
                 );
                 keys.dedup();
                 if !keys.is_empty() {
-                    tell(*client, its, Some(&keys));
+                    notify(*client, its, Some(&keys));
                 }
             }
         }

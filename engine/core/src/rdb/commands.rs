@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_are_read_up_to_a_cut() {
+    fn commands_are_read_up_to_a_truncation() {
         let file = b"#TS:17\r\n*2\r\n$6\r\nSELECT\r\n$1\r\n0\r\n*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$2\r\n\r\n\r\n";
         let all: Vec<_> = Commands::new(&file[..]).map(Result::unwrap).collect();
         let expected: [&[&[u8]]; 2] = [&[b"SELECT", b"0"], &[b"SET", b"k", b"\r\n"]];

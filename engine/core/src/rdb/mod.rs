@@ -472,7 +472,7 @@ mod tests {
     const HELLO: &[u8] = b"\x00\x05hello\x0a\x00";
 
     #[test]
-    fn string_is_told_as_redis_tells_it() {
+    fn string_is_encoded_as_in_redis() {
         let mut theirs = HELLO.to_vec();
         theirs.extend(CHECKSUM.checksum(HELLO).to_le_bytes());
         assert_eq!(restore(&theirs, 9), Ok((ValueType::String, b"hello".to_vec())));
@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_checksum_is_found_behind_the_last_key() {
+    fn wrong_checksum_is_reported_after_last_key() {
         let mut sound = file(b"REDIS0011", b"\xf5\x0f#!lua name=lib\n\x00\x01k\x05value");
         let mut entries = Entries::new(&sound[..]).unwrap();
         assert_eq!(entries.by_ref().filter_map(Result::ok).count(), 1);

@@ -22,7 +22,7 @@ pub(super) struct Clearing {
     /// The ticket with which the flush waits for space in a write-ahead log.
     wait: Option<Wait>,
     /// When to retry after a disk was full.
-    again_at: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
 impl Clearing {
@@ -31,7 +31,7 @@ impl Clearing {
     }
 
     pub(super) const fn due_at(&self) -> Option<Instant> {
-        self.again_at
+        self.retry_at
     }
 
     pub(super) fn has_cleared(&self, version: Version) -> bool {
@@ -48,14 +48,14 @@ impl Replication {
     }
 
     /// Retries the flush if the retry is due.
-    pub(super) fn clear_again(&mut self, now: Now, shards: &mut Shards) {
-        if self.clearing.again_at.is_some_and(|at| at <= now.at) {
+    pub(super) fn retry_clearing(&mut self, now: Now, shards: &mut Shards) {
+        if self.clearing.retry_at.is_some_and(|at| at <= now.at) {
             self.clear(now, shards);
         }
     }
 
     /// Resumes the flush if it was waiting for `wait`. Returns true if it was.
-    pub(super) fn go_on_clearing(&mut self, now: Now, shards: &mut Shards, wait: Wait) -> bool {
+    pub(super) fn resume_clearing(&mut self, now: Now, shards: &mut Shards, wait: Wait) -> bool {
         if self.clearing.wait != Some(wait) {
             return false;
         }
@@ -65,7 +65,7 @@ impl Replication {
     }
 
     fn clear(&mut self, now: Now, shards: &mut Shards) {
-        self.clearing.again_at = None;
+        self.clearing.retry_at = None;
         let wanted = self.clearing.wanted;
         let cleared = shards.iter_mut().try_for_each(|shard| shard.clear_through(wanted));
         match cleared {
@@ -77,7 +77,7 @@ impl Replication {
             }
             Err(Error::Busy) => self.clearing.wait = shards.take_waits().pop(),
             Err(Error::DiskFull) => {
-                self.clearing.again_at = Some(now.at + FULL_RETRY);
+                self.clearing.retry_at = Some(now.at + FULL_RETRY);
                 shards.forget_waits();
             }
             // The store accepts no more writes, so the core continues to serve no keys.

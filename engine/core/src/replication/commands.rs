@@ -10,8 +10,8 @@
 //! A deletion reports whether the key existed. Only one of two concurrent deletions may report that
 //! it did, which requires consensus.
 //!
-//! A `Runner` wraps a client request or an embedded API call. It is held by a `Incoming` until it
-//! starts, and then by either a `Pending` (coordinated by this core) or a `Handed` (run by another
+//! A `ReplicatedRequest` wraps a client request or an embedded API call. It is held by a `QueuedRequest` until it
+//! starts, and then by either a `PendingRequest` (coordinated by this core) or a `ForwardedRequest` (run by another
 //! node).
 //!
 //! The reply is held until the operation completes, and is replaced by an error if the operation
@@ -24,13 +24,13 @@ use gridkv_cluster::wire::command::{CommandReply, End};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Now, Token, Version, mutation};
 
-use super::forwarding::{LocalKind, Route};
+use super::node_forwarding::{LocalKind, Route};
 use super::traces::SpanPart;
-use super::{Ended, Replication, ReplicationOutput};
+use super::{CompletedRequest, Replication, ReplicationOutput};
 use crate::commands::failure::Failure;
 use crate::error::Error;
 use crate::job::{Access, Job};
-use crate::reply_to::{Part, ReplyTo};
+use crate::reply_to::{ReplyPart, ReplyTo};
 use crate::request::Request;
 use crate::shard::KEY_BYTES_MAX;
 use crate::shard::dry_run::{DryRun, Effect};
@@ -54,16 +54,16 @@ impl Lookups {
 }
 
 /// A request that has not started yet.
-pub(crate) struct Incoming {
-    pub(super) runner: Runner,
+pub(crate) struct QueuedRequest {
+    pub(super) request: ReplicatedRequest,
     pub(super) level: Level,
     /// True if the request must run on this node even if another node is the preferred proposer.
-    pub(super) stays: bool,
+    pub(super) is_local_only: bool,
 }
 
 /// A request on a replicated key, from a client or the embedded API. It executes as a dry run.
-pub(super) enum Runner {
-    Request { request: Box<Request>, part: Part, out: Vec<u8> },
+pub(super) enum ReplicatedRequest {
+    Request { request: Box<Request>, part: ReplyPart, out: Vec<u8> },
     Job(Box<dyn Job>),
 }
 
@@ -79,15 +79,15 @@ enum Step {
 }
 
 /// A request whose coordinator operation is in flight.
-pub(super) struct Pending {
-    runner: Runner,
+pub(super) struct PendingRequest {
+    request: ReplicatedRequest,
     step: Step,
     level: Level,
 }
 
-impl Pending {
+impl PendingRequest {
     fn local(&self) -> LocalKind {
-        if self.runner.is_for_others() {
+        if self.request.is_from_peer() {
             LocalKind::Forwarded
         } else if self.step == Step::Write && self.level != Level::Linearizable {
             LocalKind::PlainWrite
@@ -97,32 +97,36 @@ impl Pending {
     }
 }
 
-impl Incoming {
+impl QueuedRequest {
     /// Wraps a single-key request from a client of any core of this node.
     pub(crate) fn request(request: Request, level: Level) -> Self {
-        Self { runner: Runner::of(Box::new(request)), level, stays: false }
+        Self { request: ReplicatedRequest::of(Box::new(request)), level, is_local_only: false }
     }
 
-    /// Wraps a request that another node has forwarded. `stays` is true if that node is the
+    /// Wraps a request that another node has forwarded. `is_local_only` is true if that node is the
     /// preferred proposer and has relayed the request.
-    pub(super) fn handed(request: Request, stays: bool) -> Self {
-        Self { runner: Runner::of(Box::new(request)), level: Level::Linearizable, stays }
+    pub(super) fn forwarded(request: Request, is_local_only: bool) -> Self {
+        Self {
+            request: ReplicatedRequest::of(Box::new(request)),
+            level: Level::Linearizable,
+            is_local_only,
+        }
     }
 
     /// Wraps a request that could not be forwarded, or that the other node did not run.
-    pub(super) fn unsent(runner: Runner) -> Self {
-        Self { runner, level: Level::Linearizable, stays: true }
+    pub(super) fn unsent(request: ReplicatedRequest) -> Self {
+        Self { request, level: Level::Linearizable, is_local_only: true }
     }
 
     pub(crate) fn job(job: Box<dyn Job>) -> Self {
         let level = job.level();
-        Self { runner: Runner::Job(job), level, stays: false }
+        Self { request: ReplicatedRequest::Job(job), level, is_local_only: false }
     }
 }
 
-impl Runner {
+impl ReplicatedRequest {
     fn of(request: Box<Request>) -> Self {
-        Self::Request { request, part: Part::Wait, out: Vec::new() }
+        Self::Request { request, part: ReplyPart::Wait, out: Vec::new() }
     }
 
     pub(super) fn token(&self) -> Token {
@@ -157,7 +161,7 @@ impl Runner {
     }
 
     /// Returns true if the request comes from a client of another node.
-    pub(super) fn is_for_others(&self) -> bool {
+    pub(super) fn is_from_peer(&self) -> bool {
         matches!(self.reply_to(), Some(ReplyTo::Peer { .. }))
     }
 
@@ -200,39 +204,39 @@ impl Runner {
 
 impl Replication {
     /// Requeues requests that were blocked, ahead of all later ones.
-    pub(super) fn ask_first(&mut self, waiting: VecDeque<Incoming>) {
-        for incoming in waiting.into_iter().rev() {
-            self.incoming.push_front(incoming);
+    pub(super) fn requeue_front(&mut self, waiting: VecDeque<QueuedRequest>) {
+        for queued in waiting.into_iter().rev() {
+            self.queued.push_front(queued);
         }
     }
 
     /// Starts a request: runs it as a dry run, then completes it, queues it behind earlier requests
     /// for its key, forwards it, or passes it to the coordinator.
-    pub(super) fn begin(&mut self, now: Now, shards: &mut Shards, incoming: Incoming) {
-        let Incoming { mut runner, level, stays } = incoming;
-        if let Some(ReplyTo::Peer { link, id, deadline }) = runner.reply_to()
+    pub(super) fn begin(&mut self, now: Now, shards: &mut Shards, queued: QueuedRequest) {
+        let QueuedRequest { mut request, level, is_local_only } = queued;
+        if let Some(ReplyTo::Peer { link, id, deadline }) = request.reply_to()
             && now.wall > deadline
         {
             // The deadline passed while the request was queued here or held by another node.
             return self.refuse_command(link, id);
         }
-        let bytes = runner.key().len();
+        let bytes = request.key().len();
         if bytes > KEY_BYTES_MAX {
             // No store can hold such a key, and the longest key that a client may send would not
             // fit into a message.
             let error = Error::KeyTooLarge { bytes, max_bytes: KEY_BYTES_MAX };
-            return self.finish(runner, Err(error), Version::ZERO);
+            return self.finish(request, Err(error), Version::ZERO);
         }
-        let token = runner.token();
+        let token = request.token();
         let version = self.coordinator.clock_mut().peek(now.wall);
-        let effect = runner.run(shards, DryRun::unknown(version));
-        let step = match (&effect, runner.access()) {
+        let effect = request.run(shards, DryRun::unknown(version));
+        let step = match (&effect, request.access()) {
             (Effect::Nothing | Effect::DeletedNothing, _) => {
                 // Requests that are already queued for the key go first.
-                if !runner.is_for_others() && self.forwarder.must_wait(token, Route::Stays, None) {
-                    self.forwarder.wait(token, Incoming { runner, level, stays });
+                if !request.is_from_peer() && self.forwarder.must_wait(token, Route::Local, None) {
+                    self.forwarder.wait(token, QueuedRequest { request, level, is_local_only });
                 } else {
-                    self.finish(runner, Ok(()), Version::ZERO);
+                    self.finish(request, Ok(()), Version::ZERO);
                 }
                 return;
             }
@@ -240,29 +244,31 @@ impl Replication {
             (Effect::WantsRecord, Access::Read) => Step::Read,
             (Effect::WantsRecord, Access::Write | Access::Local | Access::Any) => Step::Change,
         };
-        let is_for_others = runner.is_for_others();
+        let is_from_peer = request.is_from_peer();
         let proposer =
-            if step == Step::Change && !stays { self.proposer(now, token) } else { None };
+            if step == Step::Change && !is_local_only { self.proposer(now, token) } else { None };
         // A peer forwarded the request because it considers this node the preferred proposer. This
         // node must therefore propose it or relay it, but never forward it again.
-        let proposer = proposer.filter(|(_, route)| !is_for_others || *route == Route::GoesOn);
-        let handed = proposer
-            .and_then(|(to, route)| Some((to, route, self.encode_command(now, &runner, route)?)));
-        let route = handed.as_ref().map_or(Route::Stays, |(_, route, _)| *route);
-        let to = handed.as_ref().map(|(to, ..)| to.node);
+        let proposer = proposer.filter(|(_, route)| !is_from_peer || *route == Route::Relay);
+        let forwarded = proposer
+            .and_then(|(to, route)| Some((to, route, self.encode_command(now, &request, route)?)));
+        let route = forwarded.as_ref().map_or(Route::Local, |(_, route, _)| *route);
+        let to = forwarded.as_ref().map(|(to, ..)| to.node);
         let needs_consensus =
             step == Step::Change || level == Level::Linearizable && step == Step::Write;
         // The node that forwarded a request is responsible for its ordering.
         let must_wait = match route {
-            Route::Stays if is_for_others => !stays && self.forwarder.must_others_wait(token),
-            Route::Stays if needs_consensus && self.forwarder.has_plain_writes(token) => true,
+            Route::Local if is_from_peer => {
+                !is_local_only && self.forwarder.must_peer_request_wait(token)
+            }
+            Route::Local if needs_consensus && self.forwarder.has_plain_writes(token) => true,
             _ => self.forwarder.must_wait(token, route, to),
         };
         if must_wait {
-            return self.forwarder.wait(token, Incoming { runner, level, stays });
+            return self.forwarder.wait(token, QueuedRequest { request, level, is_local_only });
         }
-        if let Some((to, route, entry)) = handed {
-            return self.hand_over(now, to, route, runner, entry);
+        if let Some((to, route, entry)) = forwarded {
+            return self.forward_request(now, to, route, request, entry);
         }
         let work = match effect {
             Effect::Wrote(draft) => Work::Write(draft),
@@ -270,20 +276,20 @@ impl Replication {
             _ => Work::Read,
         };
         let level = if step == Step::Change { Level::Linearizable } else { level };
-        self.begin_op(now, shards, Pending { runner, step, level }, work);
+        self.begin_op(now, shards, PendingRequest { request, step, level }, work);
     }
 
-    fn begin_op(&mut self, now: Now, shards: &Shards, pending: Pending, work: Work) {
-        let (key, token) = (pending.runner.key(), pending.runner.token());
-        self.forwarder.begin_here(token, pending.local());
+    fn begin_op(&mut self, now: Now, shards: &Shards, pending: PendingRequest, work: Work) {
+        let (key, token) = (pending.request.key(), pending.request.token());
+        self.forwarder.begin_local(token, pending.local());
         if shards.was_rekeyed() && shards.token_key().token(key) != token {
             // The request was made before the node joined the cluster.
             let error = Error::NotApplied { why: Why::NoCluster };
             return self.end(pending, Err(error), Version::ZERO);
         }
         let op =
-            self.coordinator.begin(now, pending.runner.client(), token, key, pending.level, work);
-        self.traces.begin(now.at, SpanPart::Operation(op), pending.runner.name(), key);
+            self.coordinator.begin(now, pending.request.client(), token, key, pending.level, work);
+        self.traces.begin(now.at, SpanPart::Operation(op), pending.request.name(), key);
         let before = self.pending.insert(op, pending);
         assert!(before.is_none(), "an operation starts only once");
     }
@@ -304,7 +310,7 @@ impl Replication {
         self.lookups.note(found.is_some_and(|it| it.value.is_some()));
         let found = found.map_or(Version::ZERO, |record| record.version);
         let version = self.coordinator.clock_mut().peek(now.wall);
-        let effect = pending.runner.run(shards, DryRun::known(record, version));
+        let effect = pending.request.run(shards, DryRun::known(record, version));
         assert!(!matches!(effect, Effect::Wrote(_)), "a read command does not write");
         self.end(pending, Ok(()), found);
     }
@@ -324,7 +330,7 @@ impl Replication {
             None => Computed::Keep,
             Some(pending) => {
                 assert_eq!(pending.step, Step::Change, "only read-modify-writes are computed");
-                match pending.runner.run(shards, DryRun::known(record, version)) {
+                match pending.request.run(shards, DryRun::known(record, version)) {
                     Effect::Wrote(draft) => Computed::Put(draft),
                     Effect::Nothing => Computed::Keep,
                     Effect::DeletedNothing => Computed::KeepDeleted,
@@ -357,20 +363,25 @@ impl Replication {
 
     /// Completes a request that this core coordinated: replies to the client and requeues the
     /// requests that were waiting for it.
-    fn end(&mut self, pending: Pending, result: Result<(), Error>, version: Version) {
-        let waiting = self.forwarder.end_here(pending.runner.token(), pending.local());
-        self.finish(pending.runner, result, version);
-        self.ask_first(waiting);
+    fn end(&mut self, pending: PendingRequest, result: Result<(), Error>, version: Version) {
+        let waiting = self.forwarder.end_local(pending.request.token(), pending.local());
+        self.finish(pending.request, result, version);
+        self.requeue_front(waiting);
     }
 
     /// Sends the result of a request to its client or caller.
-    pub(super) fn finish(&mut self, runner: Runner, result: Result<(), Error>, version: Version) {
-        match runner {
-            Runner::Job(mut job) => {
+    pub(super) fn finish(
+        &mut self,
+        request: ReplicatedRequest,
+        result: Result<(), Error>,
+        version: Version,
+    ) {
+        match request {
+            ReplicatedRequest::Job(mut job) => {
                 job.on_version(version);
-                self.ended.push_back(Ended::Job { job, end: result });
+                self.ended.push_back(CompletedRequest::Job { job, end: result });
             }
-            Runner::Request { request, part, out } => match result {
+            ReplicatedRequest::Request { request, part, out } => match result {
                 Ok(()) => self.reply(request.reply_to, part, out, version),
                 Err(error) => self.fail(request.reply_to, error),
             },
@@ -381,36 +392,36 @@ impl Replication {
     pub(super) fn reply(
         &mut self,
         reply_to: ReplyTo,
-        part: Part,
+        part: ReplyPart,
         bytes: Vec<u8>,
         version: Version,
     ) {
         let end = match part {
-            Part::Reply => End::Reply,
-            Part::Count(counts) => End::Count(counts),
-            Part::Failed | Part::Wait => End::Failed,
+            ReplyPart::Reply => End::Reply,
+            ReplyPart::Count(counts) => End::Count(counts),
+            ReplyPart::Failed | ReplyPart::Wait => End::Failed,
         };
-        self.tell(reply_to, part, end, bytes, version);
+        self.send_reply(reply_to, part, end, bytes, version);
     }
 
     fn fail(&mut self, reply_to: ReplyTo, error: Error) {
         let is_unknown = error.outcome() == crate::error::Outcome::Unknown;
         let end = if is_unknown { End::Uncertain } else { End::Failed };
         let text = Failure::Store(error).to_string().into_bytes();
-        self.tell(reply_to, Part::Failed, end, text, Version::ZERO);
+        self.send_reply(reply_to, ReplyPart::Failed, end, text, Version::ZERO);
     }
 
-    /// Delivers a reply: to a peer as a `CommandReply`, or to a local client through `Ended`.
-    pub(super) fn tell(
+    /// Delivers a reply: to a peer as a `CommandReply`, or to a local client through `CompletedRequest`.
+    pub(super) fn send_reply(
         &mut self,
         reply_to: ReplyTo,
-        part: Part,
+        part: ReplyPart,
         end: End,
         bytes: Vec<u8>,
         version: Version,
     ) {
         let ReplyTo::Peer { link, id, .. } = reply_to else {
-            return self.ended.push_back(Ended::Request { reply_to, part, bytes });
+            return self.ended.push_back(CompletedRequest::Request { reply_to, part, bytes });
         };
         let clock = self.coordinator.clock_mut().latest();
         let reply = CommandReply { id, clock, version, end, bytes: &bytes };

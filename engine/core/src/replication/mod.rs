@@ -10,11 +10,11 @@
 //! ```
 //!
 //! - `commands`: turns client requests into coordinator operations
-//! - `forwarding`: forwards read-modify-writes to the preferred proposer
+//! - `node_forwarding`: forwards read-modify-writes to the preferred proposer
 //! - `clearing`: applies a cluster-wide flush to the local shards
-//! - `comparing`: finds and repairs replicas that differ from those of peers
-//! - `leaving`: removes slots that have migrated to other nodes
-//! - `collecting`: tombstone garbage collection
+//! - `replica_repair`: finds and repairs replicas that differ from those of peers
+//! - `slot_cleanup`: removes slots that have migrated to other nodes
+//! - `tombstone_gc`: tombstone garbage collection
 //! - `replicas`: passes requests to the local replicas, and their replies back
 //! - [`readiness`]: checks whether requests at `quorum` would be served
 //! - [`traces`]: timing of sampled operations
@@ -31,14 +31,14 @@
 //!   that the reply depends on. See [`gridkv_storage::replicated`].
 
 mod clearing;
-pub(crate) mod collecting;
 mod commands;
-mod comparing;
-pub(crate) mod forwarding;
-mod leaving;
+pub(crate) mod node_forwarding;
 mod output;
 pub mod readiness;
+mod replica_repair;
 mod replicas;
+mod slot_cleanup;
+pub(crate) mod tombstone_gc;
 pub mod traces;
 mod watermarks;
 
@@ -52,7 +52,9 @@ use gridkv_cluster::replication::{
 };
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::state::Survey;
-use gridkv_cluster::wire::message::{self, Ask, AskKind, DecodeError, Message, Reply, ReplyKind};
+use gridkv_cluster::wire::message::{
+    self, DecodeError, Message, PeerRequest, PeerRequestKind, Reply, ReplyKind,
+};
 use gridkv_cluster::{
     HybridClock, Instant, NodeId, Now, ShardRange, Slot, Timestamp, Token, Version, WallTime,
     mutation,
@@ -64,34 +66,34 @@ use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
 use self::clearing::Clearing;
-use self::collecting::Collecting;
-use self::commands::Pending;
-use self::forwarding::{Forwarding, KNOWN_AFTER};
-use self::leaving::Leaving;
+use self::commands::PendingRequest;
+use self::node_forwarding::{Forwarder, KNOWN_AFTER};
+use self::slot_cleanup::SlotCleanup;
+use self::tombstone_gc::TombstoneGc;
 use self::traces::{SpanPart, Traces};
 use self::watermarks::Watermarks;
 use crate::account::Account;
 use crate::error::Error;
 use crate::job::Job;
-use crate::reply_to::{LinkId, Part, ReplyTo, Source};
+use crate::reply_to::{LinkId, ReplyPart, ReplyTo, Source};
 use crate::shard::Shard;
 use crate::shards::Shards;
 use crate::wait::Wait;
 
-pub(crate) use self::commands::Incoming;
 pub use self::commands::Lookups;
+pub(crate) use self::commands::QueuedRequest;
 pub use self::output::{Place, ReplicationOutput};
 
 /// A core runs an event loop iteration at least every 100 ms. A gap this long means that the
 /// process was paused, and other nodes may have declared it dead.
-const STOOD_STILL: Duration = Duration::from_millis(500);
+const PAUSE_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// Time after a pause within which all messages that arrived during the pause have been read.
-const FLUSHED_AFTER: Duration = Duration::from_millis(200);
+const PAUSE_DRAIN_TIME: Duration = Duration::from_millis(200);
 
 /// A completed request or job of this node.
-pub(crate) enum Ended {
-    Request { reply_to: ReplyTo, part: Part, bytes: Vec<u8> },
+pub(crate) enum CompletedRequest {
+    Request { reply_to: ReplyTo, part: ReplyPart, bytes: Vec<u8> },
     Job { job: Box<dyn Job>, end: Result<(), Error> },
 }
 
@@ -128,8 +130,8 @@ pub struct Replication {
     failing: BTreeSet<NodeId>,
     unopened: BTreeSet<NodeId>,
     clearing: Clearing,
-    leaving: Leaving,
-    collecting: Collecting,
+    slot_cleanup: SlotCleanup,
+    tombstone_gc: TombstoneGc,
     watermarks: Watermarks,
     /// The time of the latest event. After a pause, forwarded requests are rejected until
     /// `refuses_until`.
@@ -144,21 +146,21 @@ pub struct Replication {
     /// message of a peer.
     is_new_until: Option<Instant>,
     /// Requests that have not started yet.
-    incoming: VecDeque<Incoming>,
-    pending: FxHashMap<OpId, Pending>,
-    forwarder: Forwarding,
+    queued: VecDeque<QueuedRequest>,
+    pending: FxHashMap<OpId, PendingRequest>,
+    forwarder: Forwarder,
     /// Coordinator outputs that have not been executed yet.
     todo: VecDeque<CoordinatorOutput>,
     /// Requests from the coordinator to this core's local replicas. `own_replies` holds their
     /// replies.
-    local: VecDeque<(Ask, Archive)>,
+    local: VecDeque<(PeerRequest, Archive)>,
     own_replies: VecDeque<(Reply, Option<AlignedVec>)>,
     traces: Traces,
     /// Hit and miss counters. They are kept here, because the stores see only replica reads.
     pub lookups: Lookups,
     waiting: Account,
     outputs: VecDeque<ReplicationOutput>,
-    ended: VecDeque<Ended>,
+    ended: VecDeque<CompletedRequest>,
 }
 
 impl Replication {
@@ -170,7 +172,7 @@ impl Replication {
         let clock = HybridClock::new(NodeId(0), opened_at, config.drift_max);
         let shards = shards.iter().map(Shard::range).collect();
         let (log, reader) = sync_log(sync_log_bytes);
-        let comparing = anti_entropy::Config {
+        let replica_repair = anti_entropy::Config {
             request_timeout: config.request_timeout,
             quorums: config.quorums,
             drift_max: config.drift_max,
@@ -178,7 +180,7 @@ impl Replication {
             rate: parts.move_rate,
             section_slots: parts.section_slots,
         };
-        let anti_entropy = AntiEntropy::new(comparing, shards, opened_at, seed);
+        let anti_entropy = AntiEntropy::new(replica_repair, shards, opened_at, seed);
         Self {
             request_timeout: config.request_timeout,
             drift_max: config.drift_max,
@@ -192,8 +194,8 @@ impl Replication {
             failing: BTreeSet::new(),
             unopened: BTreeSet::new(),
             clearing: Clearing::default(),
-            leaving: Leaving::default(),
-            collecting: Collecting::default(),
+            slot_cleanup: SlotCleanup::default(),
+            tombstone_gc: TombstoneGc::default(),
             watermarks: Watermarks::default(),
             last_at: Instant::ZERO,
             refuses_until: Instant::ZERO,
@@ -201,9 +203,9 @@ impl Replication {
             is_draining: false,
             is_sharing: false,
             is_new_until: None,
-            incoming: VecDeque::new(),
+            queued: VecDeque::new(),
             pending: FxHashMap::default(),
-            forwarder: Forwarding::default(),
+            forwarder: Forwarder::default(),
             todo: VecDeque::new(),
             local: VecDeque::new(),
             own_replies: VecDeque::new(),
@@ -226,7 +228,7 @@ impl Replication {
     }
 
     /// Returns the number of requests that were forwarded to other nodes.
-    pub fn handed_count(&self) -> u64 {
+    pub fn forwarded_count(&self) -> u64 {
         self.forwarder.count()
     }
 
@@ -237,23 +239,24 @@ impl Replication {
 
     /// Returns true if no request is queued or in flight.
     pub(crate) fn is_settled(&self) -> bool {
-        self.incoming.is_empty() && self.pending.is_empty() && self.forwarder.is_empty()
+        self.queued.is_empty() && self.pending.is_empty() && self.forwarder.is_empty()
     }
 
     /// Returns when to call [`Replication::turn`] if no event arrives first.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        let has_work = !self.incoming.is_empty() || self.is_collecting();
+        let has_work = !self.queued.is_empty() || self.is_collecting();
         let now = has_work.then_some(Instant::ZERO);
-        let comparing = self.anti_entropy.poll_timeout();
-        let forwarding =
+        let replica_repair = self.anti_entropy.poll_timeout();
+        let node_forwarding =
             [self.forwarder.due_at(), self.forwarder.avoided_until()].into_iter().flatten();
         let others = [
-            forwarding.min(),
+            node_forwarding.min(),
             self.watermarks.due_at(),
             self.clearing.due_at(),
-            self.leaving.due_at(),
+            self.slot_cleanup.due_at(),
         ];
-        let times = [now, self.coordinator.poll_timeout(), comparing].into_iter().chain(others);
+        let times =
+            [now, self.coordinator.poll_timeout(), replica_repair].into_iter().chain(others);
         times.flatten().min()
     }
 
@@ -262,7 +265,7 @@ impl Replication {
         self.outputs.pop_front().or_else(|| self.traces.poll().map(ReplicationOutput::Traced))
     }
 
-    pub(crate) fn poll_ended(&mut self) -> Option<Ended> {
+    pub(crate) fn poll_completed(&mut self) -> Option<CompletedRequest> {
         self.ended.pop_front()
     }
 
@@ -277,8 +280,8 @@ impl Replication {
     }
 
     /// Returns the time up to which values have expired by every node's clock and may be freed.
-    pub(crate) fn ended_until(&self, now: Now) -> Option<WallTime> {
-        self.coordinator.ended_until(now)
+    pub(crate) fn expired_until(&self, now: Now) -> Option<WallTime> {
+        self.coordinator.expired_until(now)
     }
 
     /// Traces one in `one_in` keys. 0 disables tracing.
@@ -287,8 +290,8 @@ impl Replication {
     }
 
     /// Queues a client request, which starts at the next event.
-    pub(crate) fn ask(&mut self, incoming: Incoming) {
-        self.incoming.push_back(incoming);
+    pub(crate) fn ask(&mut self, queued: QueuedRequest) {
+        self.queued.push_back(queued);
     }
 
     /// Freezes writes until the next cluster state. Returns whether the shards are empty, and a
@@ -314,12 +317,12 @@ impl Replication {
     /// timed out.
     pub fn turn(&mut self, now: Now, shards: &mut Shards) -> bool {
         self.assert_drained();
-        let has_begun = !self.incoming.is_empty();
+        let has_begun = !self.queued.is_empty();
         let has_expired = self.expire(now, shards);
-        self.clear_again(now, shards);
-        self.go_on_forgetting(now.at, shards);
-        self.go_on_collecting(shards);
-        self.go_on_marking(now, shards);
+        self.retry_clearing(now, shards);
+        self.advance_cleanup(now.at, shards);
+        self.advance_tombstone_gc(shards);
+        self.advance_watermarks(now, shards);
         self.run(now, shards);
         has_begun || has_expired
     }
@@ -328,40 +331,40 @@ impl Replication {
     /// are handled: after a pause, a request must not continue if its client received an unknown
     /// outcome long ago.
     fn expire(&mut self, now: Now, shards: &mut Shards) -> bool {
-        let has_stood_still =
-            now.at.saturating_since(self.last_at) > STOOD_STILL && self.last_at > Instant::ZERO;
-        if has_stood_still {
-            self.refuses_until = now.at + FLUSHED_AFTER;
+        let was_paused =
+            now.at.saturating_since(self.last_at) > PAUSE_THRESHOLD && self.last_at > Instant::ZERO;
+        if was_paused {
+            self.refuses_until = now.at + PAUSE_DRAIN_TIME;
         }
         self.last_at = now.at;
         let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= now.at);
-        let (is_late, is_handed_late) =
+        let (is_late, is_forward_overdue) =
             (is_due(self.coordinator.poll_timeout()), is_due(self.forwarder.due_at()));
         if is_late {
             self.coordinator.handle_timeout(now);
         }
         // After a pause, the replies may be waiting in the sockets, so the peer is not avoided.
         let is_avoided_late = is_due(self.forwarder.avoided_until());
-        let has_other_silent =
-            (is_handed_late && !has_stood_still || is_avoided_late) && self.avoid_silent(now);
-        if is_handed_late {
-            self.give_up_handed(|handed| handed.until <= now.at);
+        let has_avoided_changed =
+            (is_forward_overdue && !was_paused || is_avoided_late) && self.update_avoided(now);
+        if is_forward_overdue {
+            self.abandon_forwarded(|forwarded| forwarded.until <= now.at);
         }
-        if is_late || is_handed_late {
+        if is_late || is_forward_overdue {
             self.run(now, shards);
         }
-        if has_other_silent {
+        if has_avoided_changed {
             self.refresh_view(now);
             self.run(now, shards);
         }
-        is_late || is_handed_late
+        is_late || is_forward_overdue
     }
 
     /// Sets the cluster state.
     pub fn on_state(&mut self, now: Now, shards: &mut Shards, state: ClusterState) {
         self.assert_drained();
         let (cleared, is_collecting) = (state.topology.cleared(), state.is_collecting);
-        self.forget_through(shards, &state.topology.collection);
+        self.start_tombstone_gc(shards, &state.topology.collection);
         self.watermarks.begin(now, shards, &state, self.drift_max * 2);
         shards.iter_mut().for_each(|shard| shard.set_protocol(state.topology.version));
         self.state = Some(state);
@@ -369,7 +372,7 @@ impl Replication {
         shards.iter().for_each(Shard::withdraw_all);
         self.refresh_view(now);
         self.clear_through(now, shards, cleared);
-        self.forget_what_left(shards);
+        self.start_slot_cleanup(shards);
         if is_collecting {
             self.anti_entropy.join_round(now.at);
         }
@@ -401,7 +404,7 @@ impl Replication {
         self.assert_drained();
         self.coordinator.on_lost(now, node);
         self.anti_entropy.on_lost(node);
-        self.give_up_handed(|handed| handed.node == node);
+        self.abandon_forwarded(|forwarded| forwarded.node == node);
         self.run(now, shards);
     }
 
@@ -444,7 +447,9 @@ impl Replication {
             // The records for all messages are prefetched before the first one is handled.
             let token_key = shards.token_key();
             let asked = batch.iter().filter_map(|message| match message {
-                Message::Ask(ask, mutation) => Some(comparing::token_of(token_key, ask, mutation)),
+                Message::PeerRequest(ask, mutation) => {
+                    Some(replica_repair::token_of(token_key, ask, mutation))
+                }
                 Message::Reply(..) => None,
             });
             let tokens: SmallVec<[Token; BATCH]> = asked.collect();
@@ -452,9 +457,12 @@ impl Replication {
             let mut tokens = tokens.into_iter();
             for message in batch.drain(..) {
                 match message {
-                    Message::Ask(ask, mutation) => {
+                    Message::PeerRequest(ask, mutation) => {
                         let token = tokens.next().expect("each request has a token");
-                        if matches!(ask.kind, AskKind::Mark | AskKind::ReadWatermark) {
+                        if matches!(
+                            ask.kind,
+                            PeerRequestKind::Mark | PeerRequestKind::ReadWatermark
+                        ) {
                             self.on_mark(from, link, ask, &mutation);
                             continue;
                         }
@@ -465,13 +473,13 @@ impl Replication {
                         self.ask_replica(now, shards, Source::Link(link), ask, token, &mutation);
                     }
                     Message::Reply(
-                        Reply { request, kind: ReplyKind::Recalled { mark }, .. },
+                        Reply { request, kind: ReplyKind::StoredWatermark { mark }, .. },
                         _,
                     ) => {
                         self.on_recalled(from, request, mark.into());
                     }
                     Message::Reply(reply, record) if AntiEntropy::owns_request(reply.request) => {
-                        let versions = comparing::Versions(shards);
+                        let versions = replica_repair::Versions(shards);
                         self.anti_entropy.on_reply(now, &versions, from, reply, record.as_ref());
                     }
                     Message::Reply(reply, record) => {
@@ -498,7 +506,7 @@ impl Replication {
         result: &Result<(), ReadError>,
     ) -> bool {
         self.assert_drained();
-        if self.go_on_clearing(now, shards, wait) {
+        if self.resume_clearing(now, shards, wait) {
             shards.release(wait);
             return true;
         }
@@ -509,7 +517,7 @@ impl Replication {
         let before = shard.waiting_bytes();
         let is_its = shard.on_ready(self.coordinator.clock_mut(), &context, wait, result);
         self.waiting.replace(before, shard.waiting_bytes());
-        while let Some(answer) = shard.poll_answer() {
+        while let Some(answer) = shard.poll_reply() {
             self.deliver(now, answer);
         }
         self.run(now, shards);
@@ -523,7 +531,7 @@ impl Replication {
         let mut has_answered = false;
         for shard in shards.iter_mut() {
             shard.settle();
-            while let Some(answer) = shard.poll_answer() {
+            while let Some(answer) = shard.poll_reply() {
                 has_answered = true;
                 self.deliver(now, answer);
             }
@@ -544,7 +552,7 @@ impl Replication {
         match &self.state {
             None => ReplicaState::Frozen,
             Some(_) if !self.clearing.is_done() => ReplicaState::Frozen,
-            Some(state) => self.watermarks.judge(state.replica_state),
+            Some(state) => self.watermarks.effective_state(state.replica_state),
         }
     }
 
@@ -571,7 +579,7 @@ impl Replication {
         self.coordinator.on_view(now, view);
         let view = self.coordinator.view().expect("the view is set");
         self.anti_entropy.on_view(now, view);
-        self.give_up_handed(|handed| !answering.contains(&handed.node));
+        self.abandon_forwarded(|forwarded| !answering.contains(&forwarded.node));
     }
 
     /// Processes all work that follows from an event.
@@ -584,15 +592,15 @@ impl Replication {
                 self.on_own_reply(now, reply, record.as_ref());
             } else if let Some((ask, archive)) = self.local.pop_front() {
                 let mutation = mutation::access(&archive).expect("a local archive is valid");
-                let token = comparing::token_of(shards.token_key(), &ask, &mutation);
+                let token = replica_repair::token_of(shards.token_key(), &ask, &mutation);
                 self.ask_replica(now, shards, Source::Own, ask, token, &mutation);
-            } else if let Some(incoming) = self.incoming.pop_front() {
-                self.begin(now, shards, incoming);
-            } else if !self.go_on_comparing(now, shards) {
+            } else if let Some(queued) = self.queued.pop_front() {
+                self.begin(now, shards, queued);
+            } else if !self.advance_anti_entropy(now, shards) {
                 break;
             }
         }
-        self.judge_sharing(now, shards);
+        self.update_sharing(now, shards);
         self.assert_invariants();
     }
 
@@ -603,7 +611,7 @@ impl Replication {
                 // A message without a key goes to the peer's shard that this core already has a
                 // link to.
                 let any = shards.ends().map(|(first, _)| first);
-                let any = any.filter(|_| ask.kind == AskKind::Clock);
+                let any = any.filter(|_| ask.kind == PeerRequestKind::Clock);
                 let token = any.unwrap_or_else(|| Slot::of(key).first());
                 self.traces.ask(now.at, &to, ask, key);
                 let Some((kind, brief)) = brief else {
@@ -613,7 +621,7 @@ impl Replication {
                 for node in to {
                     let (kind, archive) =
                         if Some(node) == own { (ask.kind, &mutation) } else { (kind, &brief) };
-                    self.send(&[node], Ask { kind, ..ask }, token, archive);
+                    self.send(&[node], PeerRequest { kind, ..ask }, token, archive);
                 }
             }
             CoordinatorOutput::Record { op, record } => self.on_record(now, shards, op, record),
@@ -636,22 +644,22 @@ impl Replication {
     }
 
     /// Sends a message to replicas, both local and remote.
-    fn send(&mut self, nodes: &[NodeId], ask: Ask, token: Token, archive: &Archive) {
+    fn send(&mut self, nodes: &[NodeId], ask: PeerRequest, token: Token, archive: &Archive) {
         let Some(state) = &self.state else { return };
         for node in nodes {
             let mutation = Archive::clone(archive);
             if state.own == Some(*node) {
                 self.local.push_back((ask, mutation));
             } else if let Some(to) = place(state, *node, token) {
-                self.outputs.push_back(ReplicationOutput::Ask { to, ask, mutation });
+                self.outputs.push_back(ReplicationOutput::PeerRequest { to, ask, mutation });
             }
         }
     }
 
     fn on_own_reply(&mut self, now: Now, reply: Reply, record: Option<&AlignedVec>) {
         if AntiEntropy::owns_request(reply.request) {
-            let clock_trouble = self.coordinator.clock_trouble(now);
-            return self.anti_entropy.on_merged(now, reply, clock_trouble);
+            let clock_error = self.coordinator.clock_error(now);
+            return self.anti_entropy.on_merged(now, reply, clock_error);
         }
         let Some(own) = self.state.as_ref().and_then(|state| state.own) else { return };
         let record = record.map(|it| mutation::access(it).expect("a local archive is valid"));
@@ -665,7 +673,7 @@ impl Replication {
 
     fn assert_invariants(&self) {
         assert!(self.todo.is_empty() && self.local.is_empty() && self.own_replies.is_empty());
-        assert!(self.incoming.is_empty(), "all queued requests have started");
+        assert!(self.queued.is_empty(), "all queued requests have started");
     }
 }
 

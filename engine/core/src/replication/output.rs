@@ -6,7 +6,7 @@ use gridkv_cluster::NodeId;
 use gridkv_cluster::replication::Archive;
 use gridkv_cluster::topology::collection::Settled;
 use gridkv_cluster::topology::slots::Filled;
-use gridkv_cluster::wire::message::{Ask, Reply};
+use gridkv_cluster::wire::message::{PeerRequest, Reply};
 use rkyv::util::AlignedVec;
 
 use super::traces::Span;
@@ -28,17 +28,17 @@ pub struct Place {
 pub enum ReplicationOutput {
     /// Send a request to a peer's replica. If it cannot be sent, call
     /// [`on_lost`](super::Replication::on_lost) after handling all outputs.
-    Ask { to: Place, ask: Ask, mutation: Archive },
+    PeerRequest { to: Place, ask: PeerRequest, mutation: Archive },
     /// Send a reply to a peer's coordinator.
-    Answer { link: LinkId, reply: Reply, record: Option<AlignedVec> },
+    Response { link: LinkId, reply: Reply, record: Option<AlignedVec> },
     /// Forward a client request to a peer. If it cannot be sent, call
     /// [`on_unsent`](super::Replication::on_unsent).
     Command { to: Place, id: u64, entry: Vec<u8> },
     /// Send the reply to a request that a peer forwarded.
     CommandReply { link: LinkId, entry: Vec<u8> },
-    /// Notify the membership protocol that this core has caught up with its peers. `unsure_count`
+    /// Notify the membership protocol that this core has caught up with its peers. `unverified_count`
     /// is the number of ranges for which every replica may have been missing writes.
-    CaughtUp { unsure_count: usize },
+    CaughtUp { unverified_count: usize },
     /// Notify the membership protocol that this core has fetched slots that are migrating to this
     /// node.
     Filled(Vec<Filled>),

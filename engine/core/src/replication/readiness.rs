@@ -17,7 +17,7 @@ pub enum Unready {
     /// The local replicas are frozen during a topology change.
     Frozen,
     /// The core is checking with its peers that it still has all writes that it acknowledged.
-    Doubtful,
+    Verifying,
     /// The core has lost its data.
     Empty,
     /// The local replicas may be missing acknowledged writes. Holds the number of affected ranges
@@ -42,16 +42,16 @@ impl Replication {
             let (whole_count, count) = self.whole_count();
             reasons.push(Unready::Behind(count - whole_count, count));
         }
-        match self.watermarks.judge(state.replica_state) {
+        match self.watermarks.effective_state(state.replica_state) {
             ReplicaState::Serving | ReplicaState::Behind => {}
             ReplicaState::Frozen => reasons.push(Unready::Frozen),
-            ReplicaState::Doubtful => reasons.push(Unready::Doubtful),
+            ReplicaState::Verifying => reasons.push(Unready::Verifying),
             ReplicaState::Empty => reasons.push(Unready::Empty),
         }
         if !self.clearing.is_done() {
             reasons.push(Unready::Clearing);
         }
-        reasons.extend(self.coordinator.clock_trouble(now).map(Unready::Clocks));
+        reasons.extend(self.coordinator.clock_error(now).map(Unready::Clocks));
         let (heard, least) = (self.heard(), state.topology.copies_min());
         let is_served = |token: Token| {
             self.quorums.are_met(state.placement.set(token), least, |node| heard.contains(&node))
@@ -66,7 +66,7 @@ impl Replication {
 
     /// Returns true if other nodes may not know yet that this node has started. If another node
     /// were stopped now, some read-modify-writes would complete with an unknown outcome.
-    pub fn is_unheard_of(&self, now: Now) -> bool {
+    pub fn is_recently_started(&self, now: Now) -> bool {
         self.is_new(now) && self.state.as_ref().is_some_and(|state| state.alive.len() > 1)
     }
 
@@ -86,15 +86,15 @@ impl Replication {
     /// Returns true if this node would serve such a read from its local replica.
     pub fn serves_alone(&self, token: Token) -> bool {
         self.is_sharing
-            && self.coordinator.view().is_some_and(|view| view.own_copy(token).is_some())
+            && self.coordinator.view().is_some_and(|view| view.local_replica(token).is_some())
     }
 
     /// Withdraws all records from the read index when the replicas stop serving or the clock is too
     /// skewed to evaluate expiries.
-    pub(super) fn judge_sharing(&mut self, now: Now, shards: &Shards) {
+    pub(super) fn update_sharing(&mut self, now: Now, shards: &Shards) {
         let may_share = shards.iter().next().is_some_and(|shard| shard.views().is_some())
             && self.replica_state() == ReplicaState::Serving
-            && self.coordinator.clock_trouble(now).is_none();
+            && self.coordinator.clock_error(now).is_none();
         if std::mem::replace(&mut self.is_sharing, may_share) && !may_share {
             shards.iter().for_each(Shard::withdraw_all);
         }

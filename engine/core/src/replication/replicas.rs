@@ -1,9 +1,9 @@
 //! Passes a coordinator's requests to this core's replicas, and their replies back.
 
 use gridkv_cluster::replication::{Context, ReplicaState, View};
-use gridkv_cluster::wire::message::{Ask, AskKind, Reply, ReplyKind};
+use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKind};
 use gridkv_cluster::{Mutation, NodeId, Now, Token, WallTime};
-use gridkv_storage::replicated::Answer;
+use gridkv_storage::replicated::Response;
 
 use super::traces::SpanPart;
 use super::{Replication, ReplicationOutput};
@@ -19,7 +19,7 @@ impl Replication {
         now: Now,
         from: NodeId,
         link: LinkId,
-        ask: Ask,
+        ask: PeerRequest,
         token: Token,
     ) -> bool {
         let Some(view) = self.coordinator.view() else { return true };
@@ -27,7 +27,7 @@ impl Replication {
             return true;
         };
         let reply = Reply::new(ask.request, ReplyKind::Refused { epoch: view.epoch(), reason });
-        self.outputs.push_back(ReplicationOutput::Answer { link, reply, record: None });
+        self.outputs.push_back(ReplicationOutput::Response { link, reply, record: None });
         false
     }
 
@@ -54,12 +54,13 @@ impl Replication {
         now: Now,
         shards: &mut Shards,
         source: Source,
-        ask: Ask,
+        ask: PeerRequest,
         token: Token,
         mutation: &Mutation<'_>,
     ) {
         // Any shard can serve a message without a key.
-        let any = shards.ends().map(|(first, _)| first).filter(|_| ask.kind == AskKind::Clock);
+        let any =
+            shards.ends().map(|(first, _)| first).filter(|_| ask.kind == PeerRequestKind::Clock);
         let token = any.unwrap_or(token);
         if !shards.owns(token) {
             // The peer assumes a different shard count until it receives the new topology.
@@ -72,19 +73,19 @@ impl Replication {
         let before = shard.waiting_bytes();
         shard.ask(self.coordinator.clock_mut(), &context, source, token, ask, mutation);
         self.waiting.replace(before, shard.waiting_bytes());
-        while let Some(answer) = shard.poll_answer() {
+        while let Some(answer) = shard.poll_reply() {
             self.deliver(now, answer);
         }
     }
 
     /// Passes a replica's reply to its coordinator.
-    pub(super) fn deliver(&mut self, now: Now, answer: Answer<Source>) {
-        let Answer { source, token, mut reply, record } = answer;
+    pub(super) fn deliver(&mut self, now: Now, answer: Response<Source>) {
+        let Response { source, token, mut reply, record } = answer;
         reply.lease = self.grants.lease_for(now.at, token, reply.kind);
         match source {
             Source::Link(link) => {
                 self.traces.end(now.at, SpanPart::Served(reply.request, link), "answered");
-                self.outputs.push_back(ReplicationOutput::Answer { link, reply, record });
+                self.outputs.push_back(ReplicationOutput::Response { link, reply, record });
             }
             Source::Own => self.own_replies.push_back((reply, record)),
         }

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use gridkv_cluster::replication::{OpId, op_of};
-use gridkv_cluster::wire::message::{Ask, AskKind, RequestId};
+use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, RequestId};
 use gridkv_cluster::{Instant, NodeId};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -30,7 +30,7 @@ const OPEN_COUNT_MAX: usize = 1_024;
 const KEY_BYTES_MAX: usize = 128;
 
 /// Time after which an open span may be discarded.
-const GIVEN_UP_AFTER: Duration = Duration::from_secs(10);
+const SPAN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The part of an operation that a span covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -103,7 +103,7 @@ impl Traces {
     #[cold]
     fn open(&mut self, now: Instant, part: SpanPart, name: &'static str, key: &[u8]) {
         if self.open.len() >= OPEN_COUNT_MAX {
-            self.open.retain(|_, open| open.began + GIVEN_UP_AFTER > now);
+            self.open.retain(|_, open| open.began + SPAN_TIMEOUT > now);
         }
         if self.open.len() >= OPEN_COUNT_MAX {
             return;
@@ -118,9 +118,9 @@ impl Traces {
     }
 
     /// Starts one span per recipient of a replica request.
-    pub(super) fn ask(&mut self, now: Instant, to: &[NodeId], ask: Ask, key: &[u8]) {
+    pub(super) fn ask(&mut self, now: Instant, to: &[NodeId], ask: PeerRequest, key: &[u8]) {
         let Some(name) = name_of(ask.kind).filter(|_| self.is_traced(key)) else { return };
-        if matches!(ask.kind, AskKind::Prepare | AskKind::Accept) {
+        if matches!(ask.kind, PeerRequestKind::Prepare | PeerRequestKind::Accept) {
             self.join_round(op_of(ask.request).0, key);
         }
         to.iter().for_each(|node| {
@@ -140,7 +140,7 @@ impl Traces {
     }
 
     /// Starts the span of a peer's request to a local replica.
-    pub(super) fn serve(&mut self, now: Instant, link: LinkId, ask: Ask, key: &[u8]) {
+    pub(super) fn serve(&mut self, now: Instant, link: LinkId, ask: PeerRequest, key: &[u8]) {
         if let Some(name) = name_of(ask.kind) {
             self.begin(now, SpanPart::Served(ask.request, link), name, key);
         }
@@ -164,12 +164,12 @@ impl Traces {
 }
 
 /// Returns the name of a message kind, or `None` if it is not part of a client operation.
-const fn name_of(kind: AskKind) -> Option<&'static str> {
-    match kind.in_full() {
-        AskKind::Write => Some("write"),
-        AskKind::Read => Some("read"),
-        AskKind::Prepare => Some("prepare"),
-        AskKind::Accept => Some("accept"),
+const fn name_of(kind: PeerRequestKind) -> Option<&'static str> {
+    match kind.base_kind() {
+        PeerRequestKind::Write => Some("write"),
+        PeerRequestKind::Read => Some("read"),
+        PeerRequestKind::Prepare => Some("prepare"),
+        PeerRequestKind::Accept => Some("accept"),
         _ => None,
     }
 }
@@ -178,8 +178,8 @@ const fn name_of(kind: AskKind) -> Option<&'static str> {
 mod tests {
     use super::*;
 
-    const fn ask(request: RequestId, kind: AskKind) -> Ask {
-        Ask { request, epoch: 1, kind }
+    const fn ask(request: RequestId, kind: PeerRequestKind) -> PeerRequest {
+        PeerRequest { request, epoch: 1, kind }
     }
 
     fn at(millis: u64) -> Instant {
@@ -187,11 +187,11 @@ mod tests {
     }
 
     #[test]
-    fn answer_after_the_outcome_is_still_timed() {
+    fn reply_after_the_outcome_is_still_timed() {
         let mut traces = Traces::default();
         traces.set_sample(1);
         traces.begin(at(0), SpanPart::Operation(OpId(7)), "set", b"k");
-        traces.ask(at(0), &[NodeId(1), NodeId(2)], ask(7 << 8, AskKind::Write), b"k");
+        traces.ask(at(0), &[NodeId(1), NodeId(2)], ask(7 << 8, PeerRequestKind::Write), b"k");
         traces.end(at(1), SpanPart::ReplicaRequest(7 << 8, NodeId(1)), "answered");
         traces.end(at(1), SpanPart::Operation(OpId(7)), "done");
         traces.end(at(90), SpanPart::ReplicaRequest(7 << 8, NodeId(2)), "answered");
@@ -203,20 +203,20 @@ mod tests {
     }
 
     #[test]
-    fn changes_have_the_number_of_their_round() {
+    fn read_modify_writes_take_their_round_id() {
         let mut traces = Traces::default();
         traces.set_sample(1);
         for (op, key) in [(1, b"a"), (2, b"a"), (3, b"b")] {
             traces.begin(at(0), SpanPart::Operation(OpId(op)), "incr", key);
         }
-        traces.ask(at(0), &[], ask(9 << 8, AskKind::Prepare), b"a");
+        traces.ask(at(0), &[], ask(9 << 8, PeerRequestKind::Prepare), b"a");
         (1..4).for_each(|op| traces.end(at(1), SpanPart::Operation(OpId(op)), "done"));
         let numbers: Vec<u64> = std::iter::from_fn(|| Some(traces.poll()?.operation.0)).collect();
         assert_eq!(numbers, [9, 9, 3]);
     }
 
     #[test]
-    fn nodes_choose_same_keys_and_hold_bounded_number() {
+    fn sampling_is_deterministic_and_bounded() {
         let chosen = |one_in: u64| {
             let mut traces = Traces::default();
             traces.set_sample(one_in);

@@ -7,10 +7,10 @@
 //!                         <-- the latest watermark that the peer has ---
 //! ```
 //!
-//! A watermark is sent [`TELL_EVERY`] after a write and covers only what was durable by then. A
+//! A watermark is sent [`SEND_INTERVAL`] after a write and covers only what was durable by then. A
 //! store that opens below its watermark has therefore lost data. It then counts as a new store and
 //! fetches the missing records: see [`gridkv_cluster::anti_entropy`]. Until all reachable peers
-//! have replied, but for no longer than the `patience` given to [`Watermarks::begin`], the core's
+//! have replied, but for no longer than the `timeout` given to [`Watermarks::begin`], the core's
 //! replicas accept writes but count for no read and no vote.
 //!
 //! Two losses go undetected: that of the last second before a stop, and one that no running peer
@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use gridkv_cluster::replication::{Archive, ReplicaState};
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::wire::message::{Ask, AskKind, Reply, ReplyKind};
+use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKind};
 use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Version, mutation};
 use gridkv_storage::LogPosition;
 
@@ -32,9 +32,9 @@ use crate::shard::Shard;
 use crate::shards::Shards;
 
 /// Delay between a write and sending the watermark to the peers.
-const TELL_EVERY: Duration = Duration::from_millis(500);
+const SEND_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which peers that have not replied are queried again.
-const ASK_EVERY: Duration = Duration::from_millis(100);
+const QUERY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The watermark of one shard's store.
 #[derive(Clone, Copy, Debug)]
@@ -55,7 +55,7 @@ struct OwnWatermarks {
     /// The last observed log position, and the version that becomes durable with it.
     settling: (LogPosition, Version),
     /// The last version sent to the peers.
-    told: Version,
+    sent: Version,
 }
 
 /// The state of the check that the stores contain all acknowledged writes.
@@ -65,15 +65,15 @@ enum Check {
     #[default]
     Due,
     /// In progress. `open` holds the (peer, shard) pairs that have not replied.
-    Asking { open: BTreeSet<(NodeId, u16)>, ask_at: Instant, until: Instant },
+    Querying { open: BTreeSet<(NodeId, u16)>, query_at: Instant, until: Instant },
     /// The stores have lost data. The membership protocol is notified repeatedly until the cluster
     /// state reflects it.
-    Failed { tell_at: Instant },
+    Failed { send_at: Instant },
     /// No peer has reported a higher watermark so far.
     Passed,
     /// The check is unnecessary, because the cluster already knows that the stores may be
     /// incomplete.
-    Moot,
+    Unnecessary,
 }
 
 /// The watermarks of this core's shards, and those received from peers.
@@ -86,33 +86,33 @@ pub(super) struct Watermarks {
     /// By node and shard: the store ID and its latest durable version.
     peers: BTreeMap<(NodeId, u16), (u64, Version)>,
     /// The peers to which the watermarks are sent.
-    hearers: BTreeSet<NodeId>,
-    tell_at: Option<Instant>,
+    recipients: BTreeSet<NodeId>,
+    send_at: Option<Instant>,
 }
 
 impl Watermarks {
     /// Returns when the next work is due.
     pub(super) fn due_at(&self) -> Option<Instant> {
         let check = match &self.check {
-            Check::Asking { ask_at, until, .. } => Some(*ask_at.min(until)),
-            Check::Failed { tell_at } => Some(*tell_at),
+            Check::Querying { query_at, until, .. } => Some(*query_at.min(until)),
+            Check::Failed { send_at } => Some(*send_at),
             _ => None,
         };
-        let tell_at = self.tell_at.filter(|_| !self.are_asked());
-        [check, tell_at].into_iter().flatten().min()
+        let send_at = self.send_at.filter(|_| !self.is_checking());
+        [check, send_at].into_iter().flatten().min()
     }
 
     /// Returns true while the check is in progress. Meanwhile the replicas accept writes but count
     /// for no read and no vote.
-    const fn are_asked(&self) -> bool {
-        matches!(self.check, Check::Asking { .. })
+    const fn is_checking(&self) -> bool {
+        matches!(self.check, Check::Querying { .. })
     }
 
     /// Returns the state of the local replicas, given the node's state and the result of the check.
-    pub(super) const fn judge(&self, replica_state: ReplicaState) -> ReplicaState {
+    pub(super) const fn effective_state(&self, replica_state: ReplicaState) -> ReplicaState {
         match (&self.check, replica_state) {
             (Check::Failed { .. }, ReplicaState::Serving) => ReplicaState::Empty,
-            (Check::Asking { .. }, ReplicaState::Serving) => ReplicaState::Doubtful,
+            (Check::Querying { .. }, ReplicaState::Serving) => ReplicaState::Verifying,
             _ => replica_state,
         }
     }
@@ -122,17 +122,17 @@ impl Watermarks {
     fn on_store(&mut self, store: Option<u64>) {
         let before = std::mem::replace(&mut self.store, store);
         if before.is_some() && before != store {
-            self.check = Check::Moot;
+            self.check = Check::Unnecessary;
         }
     }
 
-    /// Handles a change of the cluster state. Peers are queried for at most `patience`.
+    /// Handles a change of the cluster state. Peers are queried for at most `timeout`.
     pub(super) fn begin(
         &mut self,
         now: Now,
         shards: &Shards,
         state: &ClusterState,
-        patience: Duration,
+        timeout: Duration,
     ) {
         if self.own.is_empty() {
             let own = |shard: &Shard| {
@@ -143,7 +143,7 @@ impl Watermarks {
                     opened: durable,
                     durable,
                     settling,
-                    told: Version::ZERO,
+                    sent: Version::ZERO,
                 }
             };
             self.own = shards.iter().filter(|shard| shard.has_log()).map(own).collect();
@@ -151,10 +151,10 @@ impl Watermarks {
         self.on_store(state.own.and_then(|own| state.topology.by_node(own)).map(|it| it.store));
         let others = state.alive.iter().copied().filter(|node| state.own != Some(*node));
         let others: BTreeSet<NodeId> = others.collect();
-        if !others.is_subset(&self.hearers) {
+        if !others.is_subset(&self.recipients) {
             // Peers that have restarted need the watermarks again.
-            self.own.iter_mut().for_each(|own| own.told = Version::ZERO);
-            self.tell_at = self.tell_at.or(Some(now.at + TELL_EVERY));
+            self.own.iter_mut().for_each(|own| own.sent = Version::ZERO);
+            self.send_at = self.send_at.or(Some(now.at + SEND_INTERVAL));
         }
         match &mut self.check {
             _ if state.own.is_none() => {}
@@ -162,7 +162,7 @@ impl Watermarks {
                 if state.replica_state == ReplicaState::Serving
                     && shards.iter().any(Shard::has_lost_records) =>
             {
-                self.check = Check::Failed { tell_at: now.at };
+                self.check = Check::Failed { send_at: now.at };
             }
             Check::Due if state.replica_state == ReplicaState::Serving => {
                 // Watermarks may already have been sent for writes since the store was opened.
@@ -172,15 +172,15 @@ impl Watermarks {
                 let open = self.own.iter().map(|own| own.shard);
                 let open = open.flat_map(|shard| others.iter().map(move |node| (*node, shard)));
                 let open = open.collect();
-                self.check = Check::Asking { open, ask_at: now.at, until: now.at + patience };
+                self.check = Check::Querying { open, query_at: now.at, until: now.at + timeout };
             }
-            Check::Asking { open, .. } => open.retain(|(node, _)| others.contains(node)),
+            Check::Querying { open, .. } => open.retain(|(node, _)| others.contains(node)),
             Check::Due | Check::Failed { .. }
                 if matches!(state.replica_state, ReplicaState::Serving | ReplicaState::Frozen) => {}
-            Check::Due | Check::Failed { .. } => self.check = Check::Moot,
-            Check::Passed | Check::Moot => {}
+            Check::Due | Check::Failed { .. } => self.check = Check::Unnecessary,
+            Check::Passed | Check::Unnecessary => {}
         }
-        self.hearers = others;
+        self.recipients = others;
         self.peers.retain(|(node, _), _| state.topology.by_node(*node).is_some());
     }
 
@@ -190,7 +190,7 @@ impl Watermarks {
             return;
         };
         let is_less = match &mut self.check {
-            Check::Asking { open, .. } => {
+            Check::Querying { open, .. } => {
                 open.remove(&(from, own.shard));
                 mark > own.opened
             }
@@ -199,50 +199,50 @@ impl Watermarks {
             _ => false,
         };
         if is_less {
-            self.check = Check::Failed { tell_at: Instant::ZERO };
+            self.check = Check::Failed { send_at: Instant::ZERO };
         }
     }
 }
 
 impl Replication {
     /// Queries peers for this core's old watermarks and sends them the new ones, when due.
-    pub(super) fn go_on_marking(&mut self, now: Now, shards: &Shards) {
+    pub(super) fn advance_watermarks(&mut self, now: Now, shards: &Shards) {
         let Some(state) = &self.state else { return };
         let Some(store) = state.own.and_then(|own| state.topology.by_node(own)).map(|it| it.store)
         else {
             // A node that is not a member has acknowledged nothing.
-            (self.watermarks.tell_at, self.watermarks.check) = (None, Check::Moot);
+            (self.watermarks.send_at, self.watermarks.check) = (None, Check::Unnecessary);
             return;
         };
         let watermarks = &mut self.watermarks;
-        if let Check::Asking { open, ask_at, until } = &mut watermarks.check {
+        if let Check::Querying { open, query_at, until } = &mut watermarks.check {
             if open.is_empty() || *until <= now.at {
                 watermarks.check = Check::Passed;
-            } else if *ask_at <= now.at {
-                *ask_at = now.at + ASK_EVERY;
+            } else if *query_at <= now.at {
+                *query_at = now.at + QUERY_INTERVAL;
                 for (node, shard) in open.iter() {
                     let header = StoreWatermark { shard: *shard, store, version: Version::ZERO };
-                    self.outputs.extend(ask(state, *node, AskKind::ReadWatermark, header));
+                    self.outputs.extend(ask(state, *node, PeerRequestKind::ReadWatermark, header));
                 }
             }
         }
-        if let Check::Failed { tell_at } = &mut watermarks.check
-            && *tell_at <= now.at
+        if let Check::Failed { send_at } = &mut watermarks.check
+            && *send_at <= now.at
         {
-            *tell_at = now.at + TELL_EVERY;
+            *send_at = now.at + SEND_INTERVAL;
             self.outputs.push_back(ReplicationOutput::DataLossSuspected(store));
         }
         let logs = || shards.iter().filter(|shard| shard.has_log());
         let is_written = |(own, shard): (&OwnWatermarks, &Shard)| shard.appended() > own.settling.0;
-        if watermarks.tell_at.is_none() && watermarks.own.iter().zip(logs()).any(is_written) {
-            watermarks.tell_at = Some(now.at + TELL_EVERY);
+        if watermarks.send_at.is_none() && watermarks.own.iter().zip(logs()).any(is_written) {
+            watermarks.send_at = Some(now.at + SEND_INTERVAL);
         }
         // Send no new watermark while peers are still being queried for the old one.
-        if watermarks.are_asked() || watermarks.tell_at.is_none_or(|at| at > now.at) {
+        if watermarks.is_checking() || watermarks.send_at.is_none_or(|at| at > now.at) {
             return;
         }
-        watermarks.tell_at = None;
-        if watermarks.hearers.is_empty() {
+        watermarks.send_at = None;
+        if watermarks.recipients.is_empty() {
             return;
         }
         for (own, shard) in watermarks.own.iter_mut().zip(logs()) {
@@ -252,14 +252,14 @@ impl Replication {
                 own.settling = (shard.appended(), shard.resume_after());
             }
             if own.settling.1 > own.durable {
-                watermarks.tell_at = Some(now.at + TELL_EVERY);
+                watermarks.send_at = Some(now.at + SEND_INTERVAL);
             }
-            if own.durable > own.told {
-                own.told = own.durable;
+            if own.durable > own.sent {
+                own.sent = own.durable;
                 tracing::debug!(own.shard, "sending the durable watermark to peers");
-                for node in &watermarks.hearers {
+                for node in &watermarks.recipients {
                     let header = StoreWatermark { shard: own.shard, store, version: own.durable };
-                    self.outputs.extend(ask(state, *node, AskKind::Mark, header));
+                    self.outputs.extend(ask(state, *node, PeerRequestKind::Mark, header));
                 }
             }
         }
@@ -276,20 +276,20 @@ impl Replication {
         &mut self,
         from: NodeId,
         link: LinkId,
-        ask: Ask,
+        ask: PeerRequest,
         mutation: &Mutation<'_>,
     ) {
         let Some((shard, store)) = read(mutation) else { return };
         let known = self.watermarks.peers.get(&(from, shard)).filter(|(known, _)| *known == store);
         let known = known.map_or(Version::ZERO, |(_, version)| *version);
-        if ask.kind == AskKind::Mark {
+        if ask.kind == PeerRequestKind::Mark {
             let latest = known.max(mutation.version);
             self.watermarks.peers.insert((from, shard), (store, latest));
             return;
         }
-        let kind = ReplyKind::Recalled { mark: known.into() };
+        let kind = ReplyKind::StoredWatermark { mark: known.into() };
         let reply = Reply::new(ask.request, kind);
-        self.outputs.push_back(ReplicationOutput::Answer { link, reply, record: None });
+        self.outputs.push_back(ReplicationOutput::Response { link, reply, record: None });
     }
 
     /// Handles a peer's reply with the watermark that it holds for one of this core's shards.
@@ -302,16 +302,16 @@ impl Replication {
 fn ask(
     state: &ClusterState,
     node: NodeId,
-    kind: AskKind,
+    kind: PeerRequestKind,
     StoreWatermark { shard, store, version }: StoreWatermark,
 ) -> Option<ReplicationOutput> {
     let own = state.topology.by_node(state.own?)?;
     let to = place(state, node, ShardRange::new(shard, own.shard_count).first())?;
     let (key, value) = (shard.to_le_bytes(), store.to_le_bytes());
     let mutation = Mutation::new(&key, Some(&value), version);
-    let ask = Ask { request: request_of(shard), epoch: state.topology.epoch, kind };
+    let ask = PeerRequest { request: request_of(shard), epoch: state.topology.epoch, kind };
     let mutation: Archive = Rc::new(mutation::encode(&mutation));
-    Some(ReplicationOutput::Ask { to, ask, mutation })
+    Some(ReplicationOutput::PeerRequest { to, ask, mutation })
 }
 
 fn request_of(shard: u16) -> u64 {
@@ -338,13 +338,13 @@ mod tests {
 
     /// Returns the state of a one-shard core that has queried a peer for its watermark.
     fn asking() -> Watermarks {
-        let (durable, told) = (version(5), Version::ZERO);
+        let (durable, sent) = (version(5), Version::ZERO);
         let settling = (LogPosition(0), durable);
         let mut watermarks = Watermarks::default();
-        watermarks.own.push(OwnWatermarks { shard: 0, opened: durable, durable, settling, told });
+        watermarks.own.push(OwnWatermarks { shard: 0, opened: durable, durable, settling, sent });
         watermarks.on_store(Some(1));
-        let (ask_at, until) = (Instant::ZERO, Instant::ZERO + Duration::from_secs(1));
-        watermarks.check = Check::Asking { open: BTreeSet::from([(PEER, 0)]), ask_at, until };
+        let (query_at, until) = (Instant::ZERO, Instant::ZERO + Duration::from_secs(1));
+        watermarks.check = Check::Querying { open: BTreeSet::from([(PEER, 0)]), query_at, until };
         watermarks
     }
 
@@ -365,6 +365,6 @@ mod tests {
         let mut watermarks = asking();
         watermarks.on_store(Some(2));
         watermarks.on_recalled(PEER, request_of(0), version(6));
-        assert!(matches!(watermarks.check, Check::Moot), "{:?}", watermarks.check);
+        assert!(matches!(watermarks.check, Check::Unnecessary), "{:?}", watermarks.check);
     }
 }

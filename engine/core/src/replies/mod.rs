@@ -31,7 +31,7 @@ use self::marks::HoldMarks;
 use self::shared::SharedFrame;
 use crate::commands::failure::Failure;
 use crate::error::Error;
-use crate::reply_to::Part;
+use crate::reply_to::ReplyPart;
 use crate::resp::{Protocol, Reply};
 use crate::wait::{DurablePoint, HoldState};
 
@@ -221,16 +221,16 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     }
 
     /// Adds one part of a reply. The last part completes the reply.
-    pub fn deliver(&mut self, sequence: u64, part: Part, bytes: &[u8]) -> Option<Complete<B>> {
+    pub fn deliver(&mut self, sequence: u64, part: ReplyPart, bytes: &[u8]) -> Option<Complete<B>> {
         let index = usize::try_from(sequence - self.base).expect("the slot index fits into usize");
         let QueuedReply::Waiting(waiting) = &mut self.slots[index] else {
             panic!("a reply is completed once");
         };
         match part {
-            Part::Count(counted) => waiting.counted += i64::from(counted),
-            Part::Reply => waiting.bytes.extend_from_slice(bytes),
-            Part::Wait => unreachable!("a part that must wait is never sent as a reply"),
-            Part::Failed => {
+            ReplyPart::Count(counted) => waiting.counted += i64::from(counted),
+            ReplyPart::Reply => waiting.bytes.extend_from_slice(bytes),
+            ReplyPart::Wait => unreachable!("a part that must wait is never sent as a reply"),
+            ReplyPart::Failed => {
                 if !waiting.is_failed {
                     waiting.bytes.clear();
                     waiting.bytes.extend_from_slice(bytes);
@@ -370,7 +370,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     }
 
     /// Returns true if no reply is outstanding or unsent.
-    pub fn are_over(&self) -> bool {
+    pub fn is_drained(&self) -> bool {
         self.slots.is_empty() && self.output.is_empty()
     }
 
@@ -471,18 +471,18 @@ mod tests {
     }
 
     #[test]
-    fn replies_leave_in_the_order_of_their_requests() {
+    fn replies_are_sent_in_request_order() {
         let mut replies = Replies::default();
         replies.buffer().extend_from_slice(b"a");
         let first = wait(&mut replies, Gather::One, 1, false);
         replies.buffer().extend_from_slice(b"c");
         let second = wait(&mut replies, Gather::One, 1, false);
         replies.buffer().extend_from_slice(b"e");
-        assert!(replies.deliver(second, Part::Reply, b"d").is_some());
+        assert!(replies.deliver(second, ReplyPart::Reply, b"d").is_some());
         assert_eq!(output(&mut replies), "a");
-        assert!(replies.deliver(first, Part::Reply, b"b").is_some());
+        assert!(replies.deliver(first, ReplyPart::Reply, b"b").is_some());
         assert_eq!(output(&mut replies), "bcde");
-        assert!(replies.are_over());
+        assert!(replies.is_drained());
         replies.buffer().extend_from_slice(b"f");
         assert_eq!(output(&mut replies), "f");
     }
@@ -491,9 +491,9 @@ mod tests {
     fn parts_are_counted() {
         let mut replies = Replies::default();
         let sequence = wait(&mut replies, Gather::Count, 3, false);
-        assert!(replies.deliver(sequence, Part::Count(true), b"").is_none());
-        assert!(replies.deliver(sequence, Part::Count(false), b"").is_none());
-        assert!(replies.deliver(sequence, Part::Count(true), b"").is_some());
+        assert!(replies.deliver(sequence, ReplyPart::Count(true), b"").is_none());
+        assert!(replies.deliver(sequence, ReplyPart::Count(false), b"").is_none());
+        assert!(replies.deliver(sequence, ReplyPart::Count(true), b"").is_some());
         assert_eq!(output(&mut replies), ":2\r\n");
     }
 
@@ -501,21 +501,21 @@ mod tests {
     fn first_failed_part_is_the_reply() {
         let mut replies = Replies::default();
         let sequence = wait(&mut replies, Gather::Done, 3, false);
-        replies.deliver(sequence, Part::Reply, b"");
-        replies.deliver(sequence, Part::Failed, b"OOM no");
-        replies.deliver(sequence, Part::Failed, b"ERR other");
+        replies.deliver(sequence, ReplyPart::Reply, b"");
+        replies.deliver(sequence, ReplyPart::Failed, b"OOM no");
+        replies.deliver(sequence, ReplyPart::Failed, b"ERR other");
         assert_eq!(output(&mut replies), "-OOM no\r\n");
     }
 
     #[test]
-    fn reply_given_up_is_error_in_its_place() {
+    fn abandoned_reply_becomes_an_error_in_order() {
         let mut replies = Replies::default();
         let first = wait(&mut replies, Gather::Count, 2, false);
         replies.buffer().extend_from_slice(b"+NEXT\r\n");
-        replies.deliver(first, Part::Count(true), b"");
-        replies.deliver(first, Part::Failed, Failure::CoreStopped.to_string().as_bytes());
+        replies.deliver(first, ReplyPart::Count(true), b"");
+        replies.deliver(first, ReplyPart::Failed, Failure::CoreStopped.to_string().as_bytes());
         assert!(output(&mut replies).ends_with("+NEXT\r\n"));
-        assert!(replies.are_over());
+        assert!(replies.is_drained());
     }
 
     /// Writes a reply that is held until the log of shard 0 is durable up to `position`.
@@ -562,7 +562,7 @@ mod tests {
         held(&mut replies, "c", 1);
         replies.buffer().extend_from_slice(b"d");
         held(&mut replies, "e", 1);
-        replies.deliver(sequence, Part::Reply, b"b");
+        replies.deliver(sequence, ReplyPart::Reply, b"b");
         assert_eq!(durable(&mut replies, 0), "ab");
         assert_eq!(durable(&mut replies, 1), "cde");
     }
@@ -587,7 +587,7 @@ mod tests {
 
     /// A reply in pieces keeps its position and is not copied.
     #[test]
-    fn reply_pieces_leave_in_order_uncopied() {
+    fn reply_pieces_are_sent_in_order_uncopied() {
         let mut replies = Replies::default();
         replies.buffer().extend_from_slice(b"a");
         let sequence = wait(&mut replies, Gather::One, 1, false);
@@ -596,7 +596,7 @@ mod tests {
         let places = [large.as_ptr(), larger.as_ptr()];
         replies.deliver_pieces(sequence, vec![b"head".to_vec(), large, larger]);
         assert_eq!(replies.len(), 5 + 150_000);
-        assert!(replies.deliver(next, Part::Reply, b"b").is_some());
+        assert!(replies.deliver(next, ReplyPart::Reply, b"b").is_some());
         replies.buffer().extend_from_slice(b"c");
         assert_eq!(output(&mut replies), "ahead");
         for place in places {
@@ -604,7 +604,7 @@ mod tests {
             assert_eq!(piece.as_ptr(), place);
         }
         assert_eq!(output(&mut replies), "bc");
-        assert!(replies.are_over());
+        assert!(replies.is_drained());
         assert_eq!(replies.len(), 0);
         let muted = wait(&mut replies, Gather::One, 1, true);
         replies.deliver_pieces(muted, vec![b"nothing".to_vec()]);
@@ -621,7 +621,7 @@ mod tests {
             let sequence = (number % 7 == 3).then(|| wait(&mut replies, Gather::Value, 1, false));
             if let Some(sequence) = sequence {
                 assert_eq!((replies.waiting_count(), replies.waiting_value_count()), (1, 1));
-                replies.deliver(sequence, Part::Reply, &[number; 9]);
+                replies.deliver(sequence, ReplyPart::Reply, &[number; 9]);
                 written.extend([number; 9]);
             }
             replies.begin();
@@ -631,7 +631,7 @@ mod tests {
         }
         assert_eq!(replies.waiting_count(), 0);
         let (mut left, mut output_count) = (Vec::new(), 0);
-        while !replies.are_over() {
+        while !replies.is_drained() {
             let output = replies.take_output(|_| HoldState::Waiting, |_, _| {});
             assert!(output.len() < SLOT_BYTES + 60_000 && !output.is_empty());
             left.extend(output);
@@ -643,10 +643,10 @@ mod tests {
     }
 
     #[test]
-    fn muted_reply_is_nothing() {
+    fn muted_reply_produces_no_output() {
         let mut replies = Replies::default();
         let sequence = wait(&mut replies, Gather::One, 1, true);
-        assert!(replies.deliver(sequence, Part::Reply, b"+OK\r\n").is_some());
+        assert!(replies.deliver(sequence, ReplyPart::Reply, b"+OK\r\n").is_some());
         assert!(!replies.has_output());
     }
 }

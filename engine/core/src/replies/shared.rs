@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use super::marks::HoldMarks;
 use super::{QueuedReply, Replies};
-use crate::account::{Account, Weight};
+use crate::account::{Account, ChargeGuard};
 
 /// Approximate private memory of one reference to a [`SharedFrame`] in a connection's queue, in bytes.
 pub const REFERENCE_BYTES: usize = 256;
@@ -17,7 +17,7 @@ pub struct SharedFrame(Rc<Frame>);
 struct Frame {
     bytes: Vec<u8>,
     position: u64,
-    _weight: Weight,
+    _weight: ChargeGuard,
 }
 
 impl SharedFrame {
@@ -43,7 +43,7 @@ pub(crate) struct Frames {
 
 impl Frames {
     pub(crate) fn create(&mut self, bytes: Vec<u8>) -> SharedFrame {
-        let (position, weight) = (self.position, self.live.weigh(bytes.len()));
+        let (position, weight) = (self.position, self.live.charge(bytes.len()));
         self.position += bytes.len() as u64;
         SharedFrame(Rc::new(Frame { bytes, position, _weight: weight }))
     }
@@ -209,7 +209,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
 mod tests {
     use super::*;
     use crate::replies::Gather;
-    use crate::reply_to::Part;
+    use crate::reply_to::ReplyPart;
     use crate::resp::Protocol;
     use crate::wait::HoldState;
 
@@ -226,7 +226,7 @@ mod tests {
         assert_eq!(deferred.shared_backlog(&replies).map(|it| (it.bytes, it.oldest)), Some((8, 0)));
         deferred.release(&mut replies);
         assert!(!replies.has_output());
-        replies.deliver(sequence, Part::Reply, b"a");
+        replies.deliver(sequence, ReplyPart::Reply, b"a");
         let mut sent = Vec::new();
         while replies.has_output() {
             replies.fill_output(|| 2);
@@ -235,7 +235,7 @@ mod tests {
         }
         assert_eq!(sent, b"abcdefghijkl");
         assert_eq!(
-            (frames.live_bytes(), replies.private_bytes(), replies.are_over()),
+            (frames.live_bytes(), replies.private_bytes(), replies.is_drained()),
             (0, 0, true)
         );
     }

@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn arguments_lie_in_the_input_or_beside_it() {
+    fn arguments_resolve_to_input_or_side_buffer() {
         let input = b"set key";
         let mut arguments = Arguments::new();
         arguments.push_range(0, 3);
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn cleared_list_gives_back_what_huge_request_needed() {
+    fn cleared_list_releases_excess_memory() {
         let mut arguments = Arguments::new();
         (0..100_000).for_each(|at| arguments.push_range(at, 1));
         arguments.clear();

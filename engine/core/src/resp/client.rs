@@ -137,8 +137,8 @@ impl ReplyScanner {
         }
         while self.values_left > 0 {
             let element = match Element::read(input, self.position, self.line_end_min)? {
-                Parsed::Whole(element) => element,
-                Parsed::Cut { input_len_min, line_end_min } => {
+                Parsed::Complete(element) => element,
+                Parsed::Incomplete { input_len_min, line_end_min } => {
                     self.input_len_min = input_len_min;
                     self.line_end_min = line_end_min;
                     return Ok(None);
@@ -184,8 +184,8 @@ pub(super) struct Element {
 
 /// The result of reading an element that may be incomplete.
 pub(super) enum Parsed {
-    Whole(Element),
-    Cut {
+    Complete(Element),
+    Incomplete {
         /// Input shorter than this is also incomplete.
         input_len_min: usize,
         /// The position from which to look for the end of the line.
@@ -219,11 +219,17 @@ impl Element {
             if input.len() > window.len() {
                 return Err(ReplyError::Unterminated);
             }
-            return Ok(Parsed::Cut { input_len_min: input.len() + 1, line_end_min: window.len() });
+            return Ok(Parsed::Incomplete {
+                input_len_min: input.len() + 1,
+                line_end_min: window.len(),
+            });
         };
         match input.get(line_end + 1) {
             None => {
-                return Ok(Parsed::Cut { input_len_min: input.len() + 1, line_end_min: line_end });
+                return Ok(Parsed::Incomplete {
+                    input_len_min: input.len() + 1,
+                    line_end_min: line_end,
+                });
             }
             Some(b'\n') => {}
             Some(_) => return Err(ReplyError::Unterminated),
@@ -250,7 +256,7 @@ impl Element {
             }
             other => return Err(ReplyError::UnknownType(other)),
         };
-        Ok(Parsed::Whole(element))
+        Ok(Parsed::Complete(element))
     }
 
     /// Reads a bulk element whose text of `bulk_len` bytes starts at `start`.
@@ -265,8 +271,8 @@ impl Element {
         let text_end = start.checked_add(bulk_len).ok_or(ReplyError::InvalidLength)?;
         let end = text_end.checked_add(2).ok_or(ReplyError::InvalidLength)?;
         match input.get(text_end..end) {
-            None => Ok(Parsed::Cut { input_len_min: end, line_end_min: position }),
-            Some(b"\r\n") => Ok(Parsed::Whole(Self {
+            None => Ok(Parsed::Incomplete { input_len_min: end, line_end_min: position }),
+            Some(b"\r\n") => Ok(Parsed::Complete(Self {
                 tag,
                 text: start..text_end,
                 is_null: false,

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn key_is_peeked_only_when_whole() {
+    fn key_is_peeked_only_when_complete() {
         let request = b"*3\r\n$3\r\nSET\r\n$4\r\nname\r\n$1\r\nv\r\n";
         for len in 0..=request.len() {
             assert_eq!(peek_key(&request[..len]), (len >= 21).then_some(&b"name"[..]), "{len}");

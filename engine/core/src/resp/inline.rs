@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn quotes_keep_blanks_and_escapes_name_bytes() {
+    fn quotes_preserve_whitespace_and_decode_escapes() {
         for (line, word) in [
             (&br#""a b""#[..], &b"a b"[..]),
             (br#""\n\r\t\b\a\\\"\q""#, b"\n\r\t\x08\x07\\\"q"),

@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn both_versions_say_strings_numbers_and_arrays_alike() {
+    fn basic_types_are_identical_in_both_protocols() {
         for (written, expected) in [
             (both(|it| it.ok()), "+OK\r\n"),
             (both(|it| it.simple("PONG")), "+PONG\r\n"),
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn old_version_says_new_types_as_redis_does() {
+    fn resp2_downgrades_new_types_as_in_redis() {
         for (written, resp2, resp3) in [
             (both(|it| it.null()), "$-1\r\n", "_\r\n"),
             (both(|it| it.null_array()), "*-1\r\n", "_\r\n"),

@@ -109,11 +109,11 @@ impl Reader<'_> {
 
     fn next(&mut self) -> Result<Element, ReplyError> {
         match Element::read(self.input, self.position, self.position)? {
-            Parsed::Whole(element) => {
+            Parsed::Complete(element) => {
                 self.position = element.end;
                 Ok(element)
             }
-            Parsed::Cut { .. } => Err(ReplyError::Unterminated),
+            Parsed::Incomplete { .. } => Err(ReplyError::Unterminated),
         }
     }
 }

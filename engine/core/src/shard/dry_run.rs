@@ -10,7 +10,7 @@ use gridkv_cluster::mutation::{self, Archive};
 use gridkv_cluster::{Draft, Mutation, Token, Version};
 use gridkv_storage::Record;
 
-use super::records::Showing;
+use super::records::RecordDecoder;
 use super::{Key, Overlay, Shard};
 use crate::error::Error;
 
@@ -124,7 +124,7 @@ impl Shard {
     pub(crate) fn end_saved(&mut self, saved: Saved, keeps: bool) {
         match (&mut self.overlay, saved) {
             (Some(Overlay::WriteSet(writes)), Saved::WriteSet(_)) if keeps => writes.keep(),
-            (Some(Overlay::WriteSet(writes)), Saved::WriteSet(mark)) => writes.take_back(mark),
+            (Some(Overlay::WriteSet(writes)), Saved::WriteSet(mark)) => writes.roll_back(mark),
             // The requested record must still be fetched.
             (Some(Overlay::DryRun(dry_run)), _)
                 if matches!(dry_run.effect, Effect::WantsRecord) => {}
@@ -152,13 +152,13 @@ impl Shard {
             Some(Overlay::WriteSet(writes)) => writes.read(key),
             None => unreachable!("the shard has an overlay"),
         };
-        let showing = Showing {
+        let decoder = RecordDecoder {
             effort: &self.effort,
             changed: &self.changed,
-            has_met_receipts: &self.has_met_receipts,
+            has_seen_receipts: &self.has_seen_receipts,
             now: self.now,
         };
-        Ok(record.map(|record| showing.show(key, record)))
+        Ok(record.map(|record| decoder.decode(key, record)))
     }
 
     /// Records that a deletion found nothing, unless the command has already written. In a cluster,

@@ -18,7 +18,7 @@
 pub(crate) mod dry_run;
 mod fullness;
 mod hashes;
-mod lacks;
+mod missing;
 mod once;
 pub mod overlay;
 mod records;
@@ -44,10 +44,10 @@ use rkyv::util::AlignedVec;
 use smallvec::SmallVec;
 
 pub use self::hashes::{FieldMap, ShardHash};
-use self::lacks::Lacks;
+use self::missing::Missing;
 pub use self::once::RequestId;
 pub use self::update::{Current, Update};
-use crate::account::Effort;
+use crate::account::WorkBudget;
 use crate::error::Error;
 use crate::pubsub::changed::ChangedKeys;
 use crate::reply_to::Source;
@@ -222,11 +222,11 @@ pub struct Shard {
     protocol: u16,
     /// True once a read has found receipts. Until then, writes skip the lookup for receipts to
     /// preserve.
-    has_met_receipts: Cell<bool>,
+    has_seen_receipts: Cell<bool>,
     changed: Rc<ChangedKeys>,
     rng: fastrand::Rng,
     /// Counts the bytes of values that calls read and write.
-    effort: Effort,
+    effort: WorkBudget,
     scratch: Vec<u8>,
     /// An aligned copy of the last value that was requested aligned but is not aligned in the
     /// store.
@@ -249,16 +249,16 @@ pub struct Shard {
     /// case.
     is_blocked: bool,
     /// The dependencies that the current call must wait for before it is retried.
-    lacks: Lacks,
+    missing: Missing,
     /// The log position that must be durable before the reply to the current call may be sent.
     hold: Option<LogPosition>,
     /// If set, receives the writes of the current command instead of the store.
     overlay: Option<Overlay>,
     /// The hash tag that all keys of the current call must have.
     tag: Option<SmallVec<[u8; 32]>>,
-    /// True if values on disk are read synchronously. `brought_in` pins the values read that way.
+    /// True if values on disk are read synchronously. `pinned` pins the values read that way.
     reads_now: bool,
-    brought_in: Vec<Ticket>,
+    pinned: Vec<Ticket>,
 }
 
 /// A key with its precomputed token.
@@ -299,7 +299,7 @@ impl Shard {
         count: u16,
         storage: Box<dyn Storage>,
         options: ShardOptions,
-        effort: Effort,
+        effort: WorkBudget,
     ) -> Self {
         let ShardOptions { token_key, durability, value_bytes_max, longest_value, changed } =
             options;
@@ -312,7 +312,7 @@ impl Shard {
             rng: fastrand::Rng::with_seed(token_key.token(&index.to_le_bytes()).0),
             token_key,
             protocol: gridkv_cluster::wire::VERSION,
-            has_met_receipts: Cell::new(false),
+            has_seen_receipts: Cell::new(false),
             changed,
             clock: HybridClock::new(NodeId(0), resume_after, DRIFT_MAX),
             now: WallTime::EPOCH,
@@ -331,13 +331,13 @@ impl Shard {
             durable: storage.durable(),
             is_failed: storage.has_failed(),
             is_blocked: false,
-            lacks: Lacks::default(),
+            missing: Missing::default(),
             hold: None,
             overlay: None,
             tag: None,
             views: None,
             reads_now: false,
-            brought_in: Vec::new(),
+            pinned: Vec::new(),
             replicated: Replicated::new(storage, durability),
         }
     }
@@ -661,7 +661,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_canonical_form_of_integer_is_one() {
+    fn integers_must_be_in_canonical_form() {
         let good: [(&[u8], i64); 5] = [
             (b"0", 0),
             (b"-1", -1),

@@ -4,7 +4,7 @@
 //! # Invariants
 //!
 //! - A receipt is dropped only together with the value (by a deletion, an expiry or a blind write),
-//!   when a later receipt of its sequence replaces it, or after [`KEPT_FOR`]. If there is no space
+//!   when a later receipt of its sequence replaces it, or after [`RETENTION`]. If there is no space
 //!   for a new receipt, the new request is rejected.
 
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::error::{Error, OnceRefusal};
 
 /// Minimum retention of a reply. redis-py 8 times out after eleven attempts of five seconds, plus
 /// the pauses between them.
-const KEPT_FOR: Duration = Duration::from_secs(120);
+const RETENTION: Duration = Duration::from_secs(120);
 
 /// Identifies a request across retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,7 +86,7 @@ impl Shard {
             return refuse(OnceRefusal::AnswerTooLarge);
         }
         let RequestId { id, sequence, request } = id;
-        let new = Receipt { id, sequence, request, until: self.now + KEPT_FOR, answer };
+        let new = Receipt { id, sequence, request, until: self.now + RETENTION, answer };
         let (value_type, value, known) = receipts::split(record.value_type, record.value);
         let all = known.filter(|it| it.id != id).chain([new]);
         let Some((value_type, value)) = receipts::join(value_type, value, all) else {
@@ -127,7 +127,7 @@ impl Shard {
     /// Returns the record of a key that was just read, if it has receipts.
     #[inline]
     pub(super) fn with_receipts(&self, key: Key<'_>) -> Option<Record<'_>> {
-        let kept = self.has_met_receipts.get().then(|| self.kept(key))?;
+        let kept = self.has_seen_receipts.get().then(|| self.kept(key))?;
         kept.filter(|record| record.value_type == ValueType::WithReceipts)
     }
 

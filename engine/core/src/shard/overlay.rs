@@ -131,7 +131,7 @@ impl WriteSet {
 
     /// Sets a savepoint to which later writes can be rolled back, at the cost of retaining the
     /// entries that they replace. Marks must be ended in reverse order, with [`WriteSet::keep`] or
-    /// [`WriteSet::take_back`].
+    /// [`WriteSet::roll_back`].
     pub(super) fn mark(&mut self) -> usize {
         self.marks.push(self.replaced.len());
         self.replaced.len()
@@ -148,7 +148,7 @@ impl WriteSet {
     }
 
     /// Rolls back the writes since the latest mark, which is `mark`.
-    pub(super) fn take_back(&mut self, mark: usize) {
+    pub(super) fn roll_back(&mut self, mark: usize) {
         for (key, before) in self.replaced.drain(mark..).rev() {
             let dropped = match before {
                 Some(write) => self.writes.insert(key, write),
@@ -380,7 +380,7 @@ impl Shard {
             Ok(result)
         });
         // If a value was missing, `work` is retried from the start regardless of its result.
-        self.close_write_set(result.is_ok() && (self.reads_now || !self.lacks_something()));
+        self.close_write_set(result.is_ok() && (self.reads_now || !self.must_retry()));
         result
     }
 

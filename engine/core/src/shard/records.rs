@@ -8,7 +8,7 @@ use gridkv_cluster::{ValueType, WallTime, receipts};
 use gridkv_storage::{Lookup, Record};
 
 use super::{Key, Shard};
-use crate::account::Effort;
+use crate::account::WorkBudget;
 use crate::error::Error;
 use crate::pubsub::changed::ChangedKeys;
 
@@ -23,20 +23,20 @@ pub(crate) fn only_string(record: Option<Record<'_>>) -> Result<Option<Record<'_
 }
 
 /// Converts a stored record into the form that commands see.
-pub(super) struct Showing<'a> {
-    pub(super) effort: &'a Effort,
+pub(super) struct RecordDecoder<'a> {
+    pub(super) effort: &'a WorkBudget,
     pub(super) changed: &'a ChangedKeys,
-    pub(super) has_met_receipts: &'a Cell<bool>,
+    pub(super) has_seen_receipts: &'a Cell<bool>,
     pub(super) now: WallTime,
 }
 
-impl Showing<'_> {
+impl RecordDecoder<'_> {
     #[inline(always)]
-    pub(super) fn show<'r>(&self, key: &[u8], mut record: Record<'r>) -> Record<'r> {
+    pub(super) fn decode<'r>(&self, key: &[u8], mut record: Record<'r>) -> Record<'r> {
         self.effort.add(record.value.len());
         if record.value_type != ValueType::String || record.expires_at.is_some() {
             if record.value_type == ValueType::WithReceipts {
-                self.has_met_receipts.set(true);
+                self.has_seen_receipts.set(true);
                 (record.value_type, record.value, _) =
                     receipts::split(record.value_type, record.value);
             }
@@ -110,16 +110,16 @@ impl Shard {
             store.peek(key.token, key.bytes, now)
         } {
             Lookup::Found(record) => Ok(Some(
-                Showing {
+                RecordDecoder {
                     effort: &self.effort,
                     changed: &self.changed,
-                    has_met_receipts: &self.has_met_receipts,
+                    has_seen_receipts: &self.has_seen_receipts,
                     now,
                 }
-                .show(key.bytes, record),
+                .decode(key.bytes, record),
             )),
             Lookup::Absent => Ok(None),
-            Lookup::OnDisk | Lookup::Unknown => Err(self.lacks.record(key.token, key.bytes)),
+            Lookup::OnDisk | Lookup::Unknown => Err(self.missing.record(key.token, key.bytes)),
         }
     }
 

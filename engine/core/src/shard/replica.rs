@@ -2,9 +2,9 @@
 
 use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::replication::Context;
-use gridkv_cluster::wire::message::Ask;
+use gridkv_cluster::wire::message::PeerRequest;
 use gridkv_cluster::{HybridClock, Mutation, Token, Version};
-use gridkv_storage::replicated::Answer;
+use gridkv_storage::replicated::Response;
 use gridkv_storage::{LogPosition, ReadError};
 
 use super::Shard;
@@ -14,7 +14,7 @@ use crate::wait::Wait;
 
 #[doc(hidden)] // For drivers only; not part of the embedded API.
 impl Shard {
-    /// Handles a coordinator's request. [`Shard::poll_answer`] returns the replies that are ready
+    /// Handles a coordinator's request. [`Shard::poll_reply`] returns the replies that are ready
     /// to be sent.
     pub(crate) fn ask(
         &mut self,
@@ -22,7 +22,7 @@ impl Shard {
         context: &Context<'_>,
         source: Source,
         token: Token,
-        ask: Ask,
+        ask: PeerRequest,
         mutation: &Mutation<'_>,
     ) {
         self.replicated.ask(clock, context, source, token, ask, mutation);
@@ -48,8 +48,8 @@ impl Shard {
         self.replicated.settle();
     }
 
-    pub(crate) fn poll_answer(&mut self) -> Option<Answer<Source>> {
-        self.replicated.poll_answer()
+    pub(crate) fn poll_reply(&mut self) -> Option<Response<Source>> {
+        self.replicated.poll_reply()
     }
 
     /// Visits the tokens and versions of accepted mutations. See

@@ -11,14 +11,14 @@ use gridkv_storage::{
     ReadError, Step, Ticket,
 };
 
-use super::lacks::Lacks;
+use super::missing::Missing;
 use super::{KEY_BYTES_MAX, Key, SMALL_VALUE_BYTES, Shard, parse_integer};
-use crate::account::Effort;
+use crate::account::WorkBudget;
 use crate::error::Error;
 use crate::wait::{Done, DurablePoint, HoldState, Wait, Waits};
 
 /// Maximum total size of the values that a transaction requests from disk at once.
-const LACKED_BYTES_MAX: usize = 256 << 20;
+const MISSING_BYTES_MAX: usize = 256 << 20;
 
 /// The largest scratch buffer that a shard keeps. Allocating one for each rewrite of a growing value would leave resident
 /// pages behind in every size class of the allocator.
@@ -41,7 +41,7 @@ impl Shard {
         }
         let found = self.replicated.store_mut().get(key.token, key.bytes, self.now);
         let is_there = is_there(found);
-        is_there.map_err(|OnDisk| self.lacks.record(key.token, key.bytes))
+        is_there.map_err(|OnDisk| self.missing.record(key.token, key.bytes))
     }
 
     /// [`Shard::uses`] for when a client may cache the result, which must then be invalidated when
@@ -73,7 +73,7 @@ impl Shard {
             self.ask_disk(key)?;
         }
         let found = self.replicated.store().peek(key.token, key.bytes, self.now);
-        is_there(found).map_err(|OnDisk| self.lacks.record(key.token, key.bytes))
+        is_there(found).map_err(|OnDisk| self.missing.record(key.token, key.bytes))
     }
 
     /// Writes a string. Returns true if it replaced a value. The caller must handle an expiry in
@@ -99,7 +99,7 @@ impl Shard {
         let version = Version::ZERO;
         let mutation =
             Mutation { key: key.bytes, value: Some(value), value_type, version, expires_at };
-        if self.has_met_receipts.get() {
+        if self.has_seen_receipts.get() {
             return self.write_with_receipts(key, mutation);
         }
         self.write_bytes(key, mutation)
@@ -180,7 +180,7 @@ impl Shard {
         match self.replicated.store_mut().accepted(key.token, key.bytes) {
             Accepted::Value(record) => Ok(Some(record.version)),
             Accepted::OnDisk(version) => Ok(Some(version)),
-            Accepted::Unknown => Err(self.lacks.record(key.token, key.bytes)),
+            Accepted::Unknown => Err(self.missing.record(key.token, key.bytes)),
             Accepted::Nothing | Accepted::Deleted(_) | Accepted::Ended(..) => Ok(None),
         }
     }
@@ -292,7 +292,7 @@ impl Shard {
     pub(super) fn refused(&mut self, refused: gridkv_storage::Error) -> Error {
         use gridkv_storage::Error as Refused;
         match refused {
-            Refused::Busy(ticket) => self.lacks.ticket(ticket),
+            Refused::Busy(ticket) => self.missing.ticket(ticket),
             Refused::DiskFull => Error::DiskFull,
             Refused::LogFailed => Error::LogFailed,
             Refused::OutOfMemory { used_bytes, max_bytes, needed_bytes } => {
@@ -319,14 +319,14 @@ impl Shard {
         self.scratch = if is_kept { scratch } else { Vec::with_capacity(SCRATCH_BYTES_MAX) };
     }
 
-    pub(crate) const fn effort(&self) -> &Effort {
+    pub(crate) const fn effort(&self) -> &WorkBudget {
         &self.effort
     }
 
     /// Returns true if the current call has requested as many records as may be read at once.
-    pub(crate) fn lacks_enough(&self) -> bool {
+    pub(crate) fn is_read_batch_full(&self) -> bool {
         let value_bytes = self.longest_value.load(Ordering::Relaxed).max(SMALL_VALUE_BYTES);
-        self.lacks.records.len() * value_bytes >= LACKED_BYTES_MAX
+        self.missing.records.len() * value_bytes >= MISSING_BYTES_MAX
     }
 
     pub(crate) fn set_now(&mut self, now: WallTime) {
@@ -352,7 +352,7 @@ impl Shard {
         self.hold_for_all();
         match self.replicated.store_mut().walk(from, budget, self.now, visit) {
             Step::Done(next) => Ok(next),
-            Step::Loading(ticket) => Err(self.lacks.ticket(ticket)),
+            Step::Loading(ticket) => Err(self.missing.ticket(ticket)),
         }
     }
 
@@ -369,7 +369,7 @@ impl Shard {
         match self.replicated.store_mut().walk_range(range, budget, self.now, visit) {
             None => Ok(self.walk_view(range, budget, visit)),
             Some(Step::Done(next)) => Ok(Some(next)),
-            Some(Step::Loading(ticket)) => Err(self.lacks.ticket(ticket)),
+            Some(Step::Loading(ticket)) => Err(self.missing.ticket(ticket)),
         }
     }
 
@@ -377,7 +377,7 @@ impl Shard {
         self.hold_for_all();
         match self.replicated.store_mut().random(self.now) {
             Step::Done(entry) => Ok(entry.map(|entry| entry.key.to_vec())),
-            Step::Loading(ticket) => Err(self.lacks.ticket(ticket)),
+            Step::Loading(ticket) => Err(self.missing.ticket(ticket)),
         }
     }
 
@@ -453,8 +453,8 @@ impl Shard {
     }
 
     fn read_now(&mut self, key: Key<'_>) -> Result<(), Error> {
-        let brought_in = self.replicated.store_mut().load_now(key.token, key.bytes);
-        self.brought_in.push(brought_in.map_err(Error::from)?);
+        let pinned = self.replicated.store_mut().load_now(key.token, key.bytes);
+        self.pinned.push(pinned.map_err(Error::from)?);
         Ok(())
     }
 
@@ -491,7 +491,7 @@ impl Shard {
     pub fn attempt<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> Option<Done<T>> {
         let result = work(self);
         let hold = self.take_hold();
-        self.lacks.is_empty().then_some(Done { result, hold })
+        self.missing.is_empty().then_some(Done { result, hold })
     }
 
     /// Holds this call's reply until its writes are durable, whichever attempt made them.
@@ -523,12 +523,12 @@ impl Shard {
     /// Takes the waits of the last call. Unless they are empty, the call has changed nothing and
     /// must be retried.
     pub(crate) fn take_waits(&mut self) -> Waits {
-        if self.lacks.is_empty() {
+        if self.missing.is_empty() {
             return Waits::new();
         }
         // The call has not returned any data either.
         self.hold = None;
-        let Lacks { records, mut tickets } = std::mem::take(&mut self.lacks);
+        let Missing { records, mut tickets } = std::mem::take(&mut self.missing);
         let mut seen = BTreeSet::new();
         let mut keys: Vec<(Token, &[u8])> =
             records.iter().map(|(token, key)| (*token, &key[..])).collect();
@@ -540,8 +540,8 @@ impl Shard {
     }
 
     /// Returns true if the current call must be retried.
-    pub(crate) const fn lacks_something(&self) -> bool {
-        !self.lacks.is_empty()
+    pub(crate) const fn must_retry(&self) -> bool {
+        !self.missing.is_empty()
     }
 
     /// Cleans up after a call has panicked: drops its buffered writes and its waits.
@@ -554,15 +554,15 @@ impl Shard {
 
     /// Discards the waits of a call that will not be retried.
     pub fn forget_wait(&mut self) {
-        if !self.lacks.is_empty() {
-            self.lacks = Lacks::default();
+        if !self.missing.is_empty() {
+            self.missing = Missing::default();
         }
     }
 
     /// Runs `work` that cannot be retried. Values on disk are read synchronously, blocking the
     /// core.
     pub fn reading_now<T>(&mut self, work: impl FnOnce(&mut Self) -> T) -> T {
-        assert!(!self.reads_now && self.brought_in.is_empty(), "one call at a time");
+        assert!(!self.reads_now && self.pinned.is_empty(), "one call at a time");
         self.reads_now = true;
         let result = work(self);
         self.reading_ends();
@@ -572,7 +572,7 @@ impl Shard {
     fn reading_ends(&mut self) {
         self.reads_now = false;
         self.forget_wait();
-        for ticket in self.brought_in.drain(..) {
+        for ticket in self.pinned.drain(..) {
             self.replicated.store_mut().release(ticket);
         }
     }
@@ -662,9 +662,9 @@ impl Shard {
     }
 
     /// Makes changes visible to followers. See
-    /// [`Replicated::show_changes`](gridkv_storage::replicated::Replicated::show_changes).
-    pub fn show_changes(&mut self) -> bool {
-        self.replicated.show_changes()
+    /// [`Replicated::publish_changes`](gridkv_storage::replicated::Replicated::publish_changes).
+    pub fn publish_changes(&mut self) -> bool {
+        self.replicated.publish_changes()
     }
 
     /// Returns true if the event loop has work to do after a write.

@@ -3,7 +3,7 @@
 use gridkv_cluster::{Mutation, Token};
 use smallvec::SmallVec;
 
-use crate::account::Effort;
+use crate::account::WorkBudget;
 use crate::error::Error;
 use crate::shard::overlay::Written;
 use crate::shard::{Key, Shard};
@@ -52,13 +52,13 @@ impl Commit {
         // several event loop iterations.
         if self.done_count < self.writes.len() {
             let rest = &self.writes[self.done_count..];
-            let part = &rest[..turn_count(rest)];
+            let part = &rest[..writes_per_tick(rest)];
             for shard in shards.iter_mut() {
                 let mutations = shard.stamp(part);
                 shard.apply_all(&mutations);
             }
             self.done_count += part.len();
-            shards.effort().add(Effort::TURN);
+            shards.effort().add(WorkBudget::PER_TICK);
             if part.len() < rest.len() {
                 return Err(Error::Busy);
             }
@@ -91,7 +91,7 @@ impl Commit {
     /// iteration. Returns the number applied.
     fn begin(&self, shards: &mut Shards) -> Result<usize, Error> {
         let by_shard = self.admit(shards)?;
-        if shards.have_logs() || turn_count(&self.writes) == self.writes.len() {
+        if shards.have_logs() || writes_per_tick(&self.writes) == self.writes.len() {
             shards.iter_mut().zip(&by_shard).for_each(|(shard, its)| shard.apply_all(its));
             shards.effort().add(self.writes.iter().map(cost).sum());
             return Ok(self.writes.len());
@@ -101,15 +101,15 @@ impl Commit {
 }
 
 fn cost(write: &Written) -> usize {
-    Effort::REQUEST + write.value.as_ref().map_or(0, Vec::len)
+    WorkBudget::REQUEST + write.value.as_ref().map_or(0, Vec::len)
 }
 
 /// Returns the number of writes to apply in one event loop iteration, which is at least one.
-fn turn_count(writes: &[Written]) -> usize {
+fn writes_per_tick(writes: &[Written]) -> usize {
     let mut spent = 0;
     let is_last = |write| {
         spent += cost(write);
-        spent >= Effort::TURN
+        spent >= WorkBudget::PER_TICK
     };
     writes.iter().position(is_last).map_or(writes.len(), |last| last + 1)
 }

@@ -220,7 +220,7 @@ impl Execution {
             }
             shard.check_transaction_bytes(self.value_bytes, self.concurrent_bytes)?;
             shard.effort().add_time(PART_TIME);
-            if shard.effort().is_spent() || (!is_complete && shard.lacks_enough()) {
+            if shard.effort().is_spent() || (!is_complete && shard.is_read_batch_full()) {
                 break;
             }
         }
@@ -255,7 +255,7 @@ impl Execution {
         let ran = shard.with_write_set(&mut overlay, run);
         shard.set_now(present);
         self.value_bytes = overlay.bytes();
-        assert!(!shard.lacks_something(), "a transaction accesses only its declared keys");
+        assert!(!shard.must_retry(), "a transaction accesses only its declared keys");
         self.check_size(self.progress.out.len())?;
         if let Err(error) = ran {
             self.overlay = (error == Error::Busy).then_some(overlay);

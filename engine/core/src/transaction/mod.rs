@@ -30,7 +30,7 @@ use gridkv_cluster::hash::Fields;
 use gridkv_cluster::{ValueType, Version, WallTime};
 use smallvec::SmallVec;
 
-use crate::commands::scope::{Memo, PART_TIME, Rights, TransactionScope, run_request};
+use crate::commands::scope::{Memo, PART_TIME, PermissionCheck, TransactionScope, run_request};
 use crate::commands::{Command, Flag, Run};
 use crate::error::Error;
 use crate::job::Access;
@@ -68,7 +68,7 @@ pub struct Transaction {
     is_multi: bool,
     /// The permissions of the transaction's scripts. `None` grants all. The caller checks the other
     /// requests.
-    pub rights: Option<Arc<dyn Rights>>,
+    pub permissions: Option<Arc<dyn PermissionCheck>>,
     /// The transaction is aborted if any of these keys has changed.
     pub watches: Vec<Watch>,
     /// The protocol of the replies.
@@ -252,7 +252,7 @@ impl Transaction {
         scope: TransactionScope<'s>,
         progress: &mut TransactionProgress,
     ) -> Result<(), Error> {
-        let scope = &mut scope.with_rights_of(self.rights.as_deref());
+        let scope = &mut scope.with_permissions_of(self.permissions.as_deref());
         scope.may_pause = true;
         let TransactionProgress { next, memo, published, out } = progress;
         if self.is_multi && out.is_empty() {
@@ -291,7 +291,8 @@ impl Transaction {
     ) -> Result<(Vec<u8>, Vec<Written>), Error> {
         let (mut overlay, mut out) = (WriteSet::of(copies), Vec::new());
         shard.with_write_set(&mut overlay, |shard| {
-            let scope = &mut TransactionScope::shard(shard).with_rights_of(self.rights.as_deref());
+            let scope = &mut TransactionScope::shard(shard)
+                .with_permissions_of(self.permissions.as_deref());
             (0..self.request_count()).try_for_each(|index| self.run_request(index, scope, &mut out))
         })?;
         Ok((out, overlay.into_written()))

@@ -8,7 +8,7 @@ use std::sync::{Arc, LazyLock};
 
 use gridkv_cluster::{Slot, Token, ValueType};
 
-use super::{Cursor, STEP_SLOTS, WalkStep};
+use super::{Cursor, STEP_SLOTS, ScanStep};
 use crate::commands::failure::Failure;
 use crate::commands::{integer, is_word, text};
 use crate::glob;
@@ -170,7 +170,7 @@ impl Listing {
     /// # Errors
     ///
     /// Fails if matching the pattern took too long, or if the reply to KEYS is too large.
-    pub fn on_step(&mut self, (keys, next): WalkStep<Token>, cost: usize) -> Result<(), Failure> {
+    pub fn on_step(&mut self, (keys, next): ScanStep<Token>, cost: usize) -> Result<(), Failure> {
         if self.pattern.steps_left.load(Ordering::Relaxed) == 0 {
             return Err(Failure::text("ERR matching the keys against this pattern takes too long"));
         }
@@ -275,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scan_ends_only_where_a_cursor_stands() {
+    fn scan_ends_only_at_a_cursor_position() {
         let mut scan = Listing::parse(&["SCAN", "0", "COUNT", "1"], 0).unwrap();
         for next in [Token(1), Token(1 << 11)] {
             assert_eq!(scan.poll_step(Some).unwrap().budget, 1);

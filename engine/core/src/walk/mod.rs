@@ -27,7 +27,7 @@ pub const STEP_SLOTS: usize = 256;
 pub struct Cursor(u64);
 
 /// The number of low token bits that a cursor omits.
-const LEFT_OUT_BITS: u32 = 11;
+const OMITTED_BITS: u32 = 11;
 
 impl Cursor {
     /// The position before the first key.
@@ -37,16 +37,16 @@ impl Cursor {
     /// step ends at a representable position, because tokens that differ only in the omitted bits
     /// are rare.
     pub const fn before(token: Token) -> Option<Self> {
-        let is_exact = token.0.trailing_zeros() >= LEFT_OUT_BITS;
-        if is_exact { Some(Self(token.0 >> LEFT_OUT_BITS)) } else { None }
+        let is_exact = token.0.trailing_zeros() >= OMITTED_BITS;
+        if is_exact { Some(Self(token.0 >> OMITTED_BITS)) } else { None }
     }
 
     /// Returns the first token after this position, or `None` if the position is past all tokens.
     pub const fn token(self) -> Option<Token> {
-        if self.0 >> (u64::BITS - LEFT_OUT_BITS) > 0 {
+        if self.0 >> (u64::BITS - OMITTED_BITS) > 0 {
             return None;
         }
-        Some(Token(self.0 << LEFT_OUT_BITS))
+        Some(Token(self.0 << OMITTED_BITS))
     }
 }
 
@@ -65,7 +65,7 @@ impl FromStr for Cursor {
 }
 
 /// The keys of one step, and the position at which to resume, which is `None` at the end.
-pub type WalkStep<P> = (Vec<Vec<u8>>, Option<P>);
+pub type ScanStep<P> = (Vec<Vec<u8>>, Option<P>);
 
 /// Scans about `budget` index slots on the core that owns `from`. The next step may belong to
 /// another core.
@@ -78,7 +78,7 @@ pub fn by_token(
     from: Token,
     budget: usize,
     is_wanted: impl Fn(&[u8]) -> bool,
-) -> Result<WalkStep<Token>, Error> {
+) -> Result<ScanStep<Token>, Error> {
     let (shard, mut keys) = (shards.of(from), Vec::new());
     let next = shard.walk(from, budget, &mut |entry| {
         if is_wanted(entry.key) {
@@ -99,7 +99,7 @@ pub fn by_key(
     token: Token,
     range: &KeyRange,
     budget: usize,
-) -> Result<Option<WalkStep<Vec<u8>>>, Error> {
+) -> Result<Option<ScanStep<Vec<u8>>>, Error> {
     let mut keys = Vec::new();
     let next = shards.of(token).walk_range(range, budget, &mut |key| keys.push(key.to_vec()))?;
     Ok(next.map(|next| (keys, next)))
@@ -111,7 +111,7 @@ const STEP_BYTES: usize = 1 << 20;
 /// Merges, in key order, the steps that all shards have made from the same start key. The result
 /// ends at the earliest position at which one of them stopped.
 #[must_use]
-pub fn merge(steps: Vec<WalkStep<Vec<u8>>>) -> WalkStep<Vec<u8>> {
+pub fn merge(steps: Vec<ScanStep<Vec<u8>>>) -> ScanStep<Vec<u8>> {
     let mut stopped = steps.iter().filter_map(|(_, next)| next.as_ref()).min().cloned();
     let mut all: Vec<Vec<u8>> = steps.into_iter().flat_map(|(keys, _)| keys).collect();
     all.sort_unstable();
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn cursor_stands_only_where_it_leaves_out_nothing() {
+    fn cursor_exists_only_for_aligned_tokens() {
         assert_eq!(Cursor::before(Token(3 << 62)), Some(Cursor(3 << 51)));
         assert_eq!(Cursor::before(Token((3 << 62) + 1)), None);
         assert_eq!("18446744073709551615".parse::<Cursor>().unwrap().token(), None);

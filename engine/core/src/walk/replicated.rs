@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use gridkv_cluster::replication::{Quorums, Why};
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::wire::call::{Call, CallAnswer};
+use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::{NodeId, Token};
 use gridkv_storage::KeyRange;
 
@@ -25,7 +25,7 @@ use crate::error::Error;
 /// In a cluster of up to this many members, all are queried for a long range of tokens. In a larger
 /// cluster, only the replicas of the current tokens are queried, and that set changes every few
 /// slots.
-const ASKED_COUNT_MAX: usize = 8;
+const QUERY_ALL_MEMBERS_MAX: usize = 8;
 
 /// A position in a scan, ordered by token or by key alone.
 pub type Position = (Token, Vec<u8>);
@@ -45,9 +45,9 @@ pub struct ReplicatedStep {
     state: ClusterState,
     quorums: Quorums,
     call: Call,
-    unasked: VecDeque<NodeId>,
+    unqueried: VecDeque<NodeId>,
     answers_needed: usize,
-    walked: Vec<NodeId>,
+    responders: Vec<NodeId>,
     holders: BTreeMap<Position, Vec<NodeId>>,
     /// The earliest position at which a node stopped. Later keys belong to the next step.
     stopped: Option<Position>,
@@ -66,7 +66,9 @@ impl ReplicatedStep {
     ) -> Self {
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
         let call = |to: Token| Call::Walk { from: from.0, to: to.0, budget };
-        if state.topology.members.len() <= ASKED_COUNT_MAX || state.topology.moving_count() > 0 {
+        if state.topology.members.len() <= QUERY_ALL_MEMBERS_MAX
+            || state.topology.moving_count() > 0
+        {
             return Self::new(state, quorums, call(Token::MAX));
         }
         let sorted = |token| {
@@ -80,8 +82,8 @@ impl ReplicatedStep {
         }
         let mut step = Self::new(state, quorums, call(to));
         step.answers_needed = quorums.to_read(replicas.len());
-        step.unasked.retain(|node| replicas.contains(node));
-        step.unasked.make_contiguous().sort_by_key(|node| Some(*node) != step.state.own);
+        step.unqueried.retain(|node| replicas.contains(node));
+        step.unqueried.make_contiguous().sort_by_key(|node| Some(*node) != step.state.own);
         step.stopped = to.next().map(|token| (token, Vec::new()));
         step
     }
@@ -95,12 +97,12 @@ impl ReplicatedStep {
 
     fn new(state: ClusterState, quorums: Quorums, call: Call) -> Self {
         Self {
-            unasked: state.alive.iter().copied().collect(),
+            unqueried: state.alive.iter().copied().collect(),
             state,
             quorums,
             call,
             answers_needed: usize::MAX,
-            walked: Vec::new(),
+            responders: Vec::new(),
             holders: BTreeMap::new(),
             stopped: None,
             is_unordered: false,
@@ -110,18 +112,19 @@ impl ReplicatedStep {
     /// Returns the next node to query, or `None` if the step is complete. A node that fails is
     /// skipped.
     pub fn poll_call(&mut self) -> Option<(NodeId, Call)> {
-        let node = self.unasked.pop_front().filter(|_| self.walked.len() < self.answers_needed)?;
+        let node =
+            self.unqueried.pop_front().filter(|_| self.responders.len() < self.answers_needed)?;
         Some((node, self.call.clone()))
     }
 
     /// Handles the reply of a node.
-    pub fn on_answer(&mut self, node: NodeId, answer: CallAnswer) {
+    pub fn on_answer(&mut self, node: NodeId, answer: CallReply) {
         let (keys, next) = match answer {
-            CallAnswer::Keys(keys, next) => (keys, next.map(|next| (Token(next), Vec::new()))),
-            CallAnswer::Range(keys, next) => (keys, next.map(|next| (Token::MIN, next))),
-            other => return self.is_unordered |= other == CallAnswer::Unordered,
+            CallReply::Keys(keys, next) => (keys, next.map(|next| (Token(next), Vec::new()))),
+            CallReply::Range(keys, next) => (keys, next.map(|next| (Token::MIN, next))),
+            other => return self.is_unordered |= other == CallReply::Unordered,
         };
-        self.walked.push(node);
+        self.responders.push(node);
         let is_by_token = matches!(self.call, Call::Walk { .. });
         for key in keys {
             let token = if is_by_token { self.state.placement.token(&key) } else { Token::MIN };
@@ -166,17 +169,18 @@ impl ReplicatedStep {
         let placement = &self.state.placement;
         match self.call {
             Call::Walk { from, .. } => {
-                self.check_walked(Token(from), self.stopped.as_ref().map(|(token, _)| *token))?;
+                self.check_quorum(Token(from), self.stopped.as_ref().map(|(token, _)| *token))?;
             }
-            _ if self.walked.len() == self.state.topology.members.len() => {}
-            _ => self.check_walked(Token::MIN, None)?,
+            _ if self.responders.len() == self.state.topology.members.len() => {}
+            _ => self.check_quorum(Token::MIN, None)?,
         }
         let is_before_stop =
             |position: &Position| self.stopped.as_ref().is_none_or(|it| position < it);
         let shown = self.holders.into_iter().take_while(|(position, _)| is_before_stop(position));
         let candidates = shown.filter_map(|((_, key), holders)| {
             let token = placement.token(&key);
-            let mut asked = placement.replicas(token).iter().filter(|it| self.walked.contains(it));
+            let mut asked =
+                placement.replicas(token).iter().filter(|it| self.responders.contains(it));
             let is_doubtful = asked.any(|it| !holders.contains(it));
             is_wanted(token).then_some(Candidate { key, is_doubtful })
         });
@@ -184,11 +188,11 @@ impl ReplicatedStep {
     }
 
     /// Checks that a read quorum has replied for every token in `from..end`.
-    fn check_walked(&self, from: Token, end: Option<Token>) -> Result<(), Error> {
+    fn check_quorum(&self, from: Token, end: Option<Token>) -> Result<(), Error> {
         let (placement, mut next) = (&self.state.placement, Some(from));
         while let Some(token) = next.filter(|token| end.is_none_or(|end| *token < end)) {
             let replicas = placement.replicas(token);
-            let reachable = replicas.iter().filter(|it| self.walked.contains(it)).count();
+            let reachable = replicas.iter().filter(|it| self.responders.contains(it)).count();
             let needed = self.quorums.to_read(replicas.len());
             if reachable < needed {
                 return Err(Error::NotApplied { why: Why::TooFew { reachable, needed } });
@@ -245,7 +249,7 @@ mod tests {
 
     /// The new owner may reply before it has the keys, and the old owner after it has dropped them.
     #[test]
-    fn step_is_outdated_only_by_moved_copies() {
+    fn step_is_outdated_only_by_migrated_replicas() {
         let quorums = Quorums::default();
         let steps = [
             ReplicatedStep::by_token(state(1, 1), quorums, Token::MIN, 10, |_| true),

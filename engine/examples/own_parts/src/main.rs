@@ -69,14 +69,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn store_is_one() {
+    fn store_meets_the_contract() {
         gridkv::storage::contract::check(&|options| {
             Box::new(Counted::new(options, Arc::default()))
         });
     }
 
     #[test]
-    fn transport_is_one() {
+    fn transport_meets_the_contract() {
         let transport = Transport::new(Encryption::Optional, local_sockets::open);
         gridkv::transport::contract::check(&transport);
     }

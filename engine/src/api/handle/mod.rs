@@ -18,7 +18,9 @@ use gridkv_cluster::{ShardRange, Token, Version};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::equivalent::{self, Equivalent, Words};
 use gridkv_core::error::Error;
-use gridkv_core::job::{Access, Copies, JobHeader, JobResult, once, repeatable, repeatable_about};
+use gridkv_core::job::{
+    Access, JobHeader, JobResult, ReplicationHooks, once, repeatable, repeatable_about,
+};
 use gridkv_core::machine::{Core, OnEnd};
 use gridkv_core::resp::Value;
 use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard};
@@ -100,7 +102,7 @@ impl Handle {
         let bytes = value.len();
         let set = move |shard: &mut Shard, key: &[u8]| shard.set(key, &value);
         let header = KeyWork { access: Access::Write, key: key.as_ref().to_vec(), bytes };
-        self.with_owner(header, set, Copies::default()).await
+        self.with_owner(header, set, ReplicationHooks::default()).await
     }
 
     /// Sets `key` to a value with the expiry in `options`, if the condition in `options` holds. The
@@ -118,7 +120,7 @@ impl Handle {
         let (key, value) = (key.as_ref().to_vec(), value.into());
         let bytes = value.len();
         let words = || equivalent::set(&key, &value, &options);
-        let copies = Copies {
+        let copies = ReplicationHooks {
             stamp: Some(SetOutcome::stamp),
             ..self.as_command(words, equivalent::outcome)
         };
@@ -405,7 +407,7 @@ impl Handle {
         key: Vec<u8>,
         work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        self.with_owner(KeyWork { access, key, bytes: 0 }, work, Copies::default()).await
+        self.with_owner(KeyWork { access, key, bytes: 0 }, work, ReplicationHooks::default()).await
     }
 
     /// In a cluster, builds the equivalent command so that the call can be forwarded to another
@@ -414,9 +416,9 @@ impl Handle {
         &self,
         words: impl FnOnce() -> Option<Words>,
         read: fn(Value) -> Option<T>,
-    ) -> Copies<T> {
+    ) -> ReplicationHooks<T> {
         let words = if self.is_replicated() { words() } else { None };
-        Copies { stamp: None, equivalent: words.map(|words| Equivalent { words, read }) }
+        ReplicationHooks { stamp: None, equivalent: words.map(|words| Equivalent { words, read }) }
     }
 
     /// Like [`Handle::on_owner`], for work that holds `bytes` of payload in addition to the key.
@@ -424,7 +426,7 @@ impl Handle {
         &self,
         KeyWork { access, key, bytes }: KeyWork,
         mut work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
-        copies: Copies<T>,
+        copies: ReplicationHooks<T>,
     ) -> Result<T, Error> {
         let token = self.token_of(&key);
         let header = JobHeader { access, key: key.clone(), level: self.level, bytes };
@@ -440,17 +442,17 @@ impl Handle {
 
     /// Runs `work` with the shards of a core, and reruns it if it has to wait for the disk. Before
     /// failing with [`Error::Busy`], `work` must either change nothing or remember its progress.
-    pub(crate) async fn again_on<T: Send + 'static>(
+    pub(crate) async fn retry_on<T: Send + 'static>(
         &self,
         core: usize,
         work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let answer = self.start_again_on(core, work).await?;
+        let answer = self.start_retry_on(core, work).await?;
         self.wait_for(answer).await.map_err(|_| Error::Interrupted)?
     }
 
     /// Posts retryable `work` to a core and returns the receiver of its result.
-    pub(crate) async fn start_again_on<T: Send + 'static>(
+    pub(crate) async fn start_retry_on<T: Send + 'static>(
         &self,
         core: usize,
         work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,

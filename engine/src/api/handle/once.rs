@@ -1,7 +1,7 @@
 //! Idempotent calls, which take effect once however often they are retried.
 
 use gridkv_core::error::Error;
-use gridkv_core::job::{Access, Copies};
+use gridkv_core::job::{Access, ReplicationHooks};
 use gridkv_core::shard::{Current, RequestId, SetOptions, SetOutcome, Shard, Update};
 
 use super::{Handle, KeyWork};
@@ -163,7 +163,7 @@ impl Once {
             shard.once(shard.key(key), id, |shard| work(shard, key))
         };
         let header = KeyWork { access: Access::Write, key: key.to_vec(), bytes };
-        self.handle.with_owner(header, once, Copies::default()).await
+        self.handle.with_owner(header, once, ReplicationHooks::default()).await
     }
 }
 

@@ -1,7 +1,7 @@
 //! Application closures and tasks that run on the core that owns the data.
 
 use gridkv_core::error::Error;
-use gridkv_core::job::{Access, Copies, JobHeader, repeatable_about};
+use gridkv_core::job::{Access, JobHeader, ReplicationHooks, repeatable_about};
 use gridkv_core::shard::{Current, Shard, Update};
 use gridkv_core::shards::Shards;
 
@@ -140,7 +140,7 @@ impl Handle {
         let work =
             move |shards: &mut Shards| Ok(closure::transaction(shards.of(token), &key, &mut work));
         let (job, answer) =
-            repeatable_about(JobHeader::ANYTHING, Some(token), work, Copies::default());
+            repeatable_about(JobHeader::ANYTHING, Some(token), work, ReplicationHooks::default());
         self.post(core, Message::Job(job)).await?;
         self.wait_for(answer).await.map_err(|_| Error::Interrupted)??
     }

@@ -175,8 +175,8 @@ impl Keys {
             }
             let Some(rest) = &self.rest else { return Poll::Ready(None) };
             let begin = || Box::pin(step_over(self.handle.clone(), rest.clone())) as _;
-            let under_way: &mut Pin<Box<_>> = self.step.get_or_insert_with(begin);
-            let found = ready!(under_way.as_mut().poll(context));
+            let in_flight: &mut Pin<Box<_>> = self.step.get_or_insert_with(begin);
+            let found = ready!(in_flight.as_mut().poll(context));
             self.step = None;
             match found {
                 Ok((keys, rest)) => (self.found, self.rest) = (keys.into(), rest),

@@ -21,16 +21,16 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::ioctl_fionbio;
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use super::target::{ANSWER_BYTES_MAX, LOOK, Limits, Store, without_secrets};
+use super::target::{Limits, POLL_INTERVAL, RESPONSE_BYTES_MAX, Store, without_secrets};
 
 /// Maximum number of bytes retained from standard error.
-const SAID_BYTES_MAX: usize = 64 << 10;
+const STDERR_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum number of bytes read from a pipe between checks of the limits. No pipe buffers more.
-const TURN_BYTES_MAX: u64 = 1 << 20;
+const READ_BYTES_MAX: u64 = 1 << 20;
 
 /// Polling interval for a program that has closed its pipes and is about to exit.
-const ENDING: Duration = Duration::from_millis(1);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 pub(super) struct CommandStore {
     program: String,
@@ -60,15 +60,17 @@ impl CommandStore {
             command.env_remove(name);
         }
         let child = command.spawn().map_err(|error| failed(&error.to_string()))?;
-        let mut running = Running { child, input, output: Vec::new(), said: Vec::new() };
+        let mut running = Running { child, input, output: Vec::new(), error_output: Vec::new() };
         let status = running.finish(&self.limits).map_err(|error| {
             running.kill();
             failed(&error.to_string())
         })?;
         if !status.success() {
-            let said = String::from_utf8_lossy(&running.said);
-            let last =
-                said.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("no error output");
+            let error_output = String::from_utf8_lossy(&running.error_output);
+            let last = error_output
+                .lines()
+                .rfind(|line| !line.trim().is_empty())
+                .unwrap_or("no error output");
             return Err(failed(&format!("{status}: {}", without_secrets(last, &self.arguments))));
         }
         Ok(running.output)
@@ -102,7 +104,7 @@ struct Running<'a> {
     /// The input that has not been written yet.
     input: &'a [u8],
     output: Vec<u8>,
-    said: Vec<u8>,
+    error_output: Vec<u8>,
 }
 
 impl Running<'_> {
@@ -116,14 +118,14 @@ impl Running<'_> {
             // Check for exit first: everything written before the exit is then already in the
             // pipes.
             let status = self.child.try_wait()?;
-            self.give()?;
+            self.write_input()?;
             take(&mut self.child.stdout, &mut self.output)?;
-            take(&mut self.child.stderr, &mut self.said)?;
-            self.said.drain(..self.said.len().saturating_sub(SAID_BYTES_MAX));
+            take(&mut self.child.stderr, &mut self.error_output)?;
+            self.error_output.drain(..self.error_output.len().saturating_sub(STDERR_BYTES_MAX));
             if let Some(status) = status {
                 return Ok(status);
             }
-            if self.output.len() > ANSWER_BYTES_MAX {
+            if self.output.len() > RESPONSE_BYTES_MAX {
                 return Err(io::Error::other("its output exceeds the size limit"));
             }
             limits.check(begun_at).map_err(io::Error::other)?;
@@ -131,7 +133,7 @@ impl Running<'_> {
         }
     }
 
-    fn give(&mut self) -> io::Result<()> {
+    fn write_input(&mut self) -> io::Result<()> {
         let Some(pipe) = &mut self.child.stdin else { return Ok(()) };
         match pipe.write(self.input) {
             Ok(len) => self.input = &self.input[len..],
@@ -157,7 +159,8 @@ impl Running<'_> {
         let pipes = pipes.into_iter().flatten();
         let mut pipes: Vec<_> =
             pipes.map(|(it, flags)| PollFd::from_borrowed_fd(it, flags)).collect();
-        let limit = Timespec::try_from(if pipes.is_empty() { ENDING } else { LOOK });
+        let limit =
+            Timespec::try_from(if pipes.is_empty() { EXIT_POLL_INTERVAL } else { POLL_INTERVAL });
         // A signal only shortens the wait.
         let _ = poll(&mut pipes, Some(&limit.expect("the time is short")));
     }
@@ -175,8 +178,8 @@ impl Running<'_> {
 /// Reads the bytes currently available from a pipe.
 fn take(pipe: &mut Option<impl Read>, bytes: &mut Vec<u8>) -> io::Result<()> {
     let Some(open) = pipe else { return Ok(()) };
-    match open.take(TURN_BYTES_MAX).read_to_end(bytes) {
-        Ok(len) if (len as u64) < TURN_BYTES_MAX => *pipe = None,
+    match open.take(READ_BYTES_MAX).read_to_end(bytes) {
+        Ok(len) if (len as u64) < READ_BYTES_MAX => *pipe = None,
         Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error),
         _ => {}
     }

@@ -34,10 +34,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-pub use self::receipt::{Receipt, SentFile, SentPart, SnapshotId, list_parts, owner};
+pub use self::receipt::{Receipt, SnapshotId, UploadedFile, UploadedPart, list_parts, owner};
 pub(crate) use self::retention::SCHEDULED;
 pub use self::target::{SnapshotTarget, Store};
-pub(crate) use self::uploader::{UploadFigures, Uploader};
+pub(crate) use self::uploader::{UploadMetrics, Uploader};
 
 impl SnapshotTarget {
     /// Opens the store. Each call to it fails after `timeout`, or once `quit` is set.

@@ -24,7 +24,7 @@ const COMPLETE: &str = "complete";
 const DAMAGED: &str = "damaged";
 
 /// The label of a standalone node.
-const ALONE: &str = "node";
+const STANDALONE_LABEL: &str = "node";
 
 /// Number of digits of the directory ID in an owner name.
 const ID_DIGITS: usize = 12;
@@ -56,7 +56,7 @@ impl fmt::Display for SnapshotId {
 /// node.
 #[must_use]
 pub fn owner(member: &str, directory_id: &str) -> String {
-    let label = if member.is_empty() { ALONE.to_owned() } else { member_label(member) };
+    let label = if member.is_empty() { STANDALONE_LABEL.to_owned() } else { member_label(member) };
     format!("{label}-{directory_id:.ID_DIGITS$}")
 }
 
@@ -72,7 +72,7 @@ fn member_label(name: &str) -> String {
 
 /// The part of a snapshot that one node has uploaded.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct SentPart {
+pub struct UploadedPart {
     /// The snapshot.
     pub id: SnapshotId,
     /// The node that uploaded it. See [`owner`].
@@ -81,7 +81,7 @@ pub struct SentPart {
     pub is_damaged: bool,
 }
 
-impl SentPart {
+impl UploadedPart {
     /// Returns the [label](member_label) of the node.
     fn member(&self) -> &str {
         self.owner.rsplit_once('-').map_or(&self.owner, |(member, _)| member)
@@ -112,10 +112,10 @@ impl SentPart {
     /// # Errors
     ///
     /// Returns a one-line message.
-    pub fn fetch(&self, store: &dyn Store, file: &SentFile) -> Result<Vec<u8>, String> {
+    pub fn fetch(&self, store: &dyn Store, file: &UploadedFile) -> Result<Vec<u8>, String> {
         let key = self.key_of(&file.path);
         let bytes = store.get(&key)?;
-        if SentFile::of(&file.path, &bytes) != *file {
+        if UploadedFile::of(&file.path, &bytes) != *file {
             return Err(format!("{key} is damaged: it has changed since the upload"));
         }
         Ok(bytes)
@@ -127,12 +127,12 @@ impl SentPart {
 /// # Errors
 ///
 /// Returns a one-line message.
-pub fn list_parts(store: &dyn Store) -> Result<Vec<SentPart>, String> {
+pub fn list_parts(store: &dyn Store) -> Result<Vec<UploadedPart>, String> {
     let mut copies = Vec::new();
     for (folder, is_damaged) in [(COMPLETE, false), (DAMAGED, true)] {
         copies.extend(store.list(folder)?.iter().filter_map(|path| {
             let (id, owner) = path.split_once('/').filter(|(_, owner)| is_plain(owner))?;
-            Some(SentPart { id: SnapshotId::parse(id)?, owner: owner.to_owned(), is_damaged })
+            Some(UploadedPart { id: SnapshotId::parse(id)?, owner: owner.to_owned(), is_damaged })
         }));
     }
     copies.sort_unstable();
@@ -150,13 +150,13 @@ pub struct Receipt {
     /// The names of all members of the cluster. Empty for a standalone node.
     pub members: Vec<String>,
     /// The uploaded files.
-    pub files: Vec<SentFile>,
+    pub files: Vec<UploadedFile>,
 }
 
 /// An uploaded file of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct SentFile {
+pub struct UploadedFile {
     /// The path within the snapshot.
     pub path: String,
     /// The size in bytes.
@@ -164,7 +164,7 @@ pub struct SentFile {
     xxh3: String,
 }
 
-impl SentFile {
+impl UploadedFile {
     pub(super) fn of(path: &str, bytes: &[u8]) -> Self {
         let xxh3 = format!("{:032x}", xxh3_128(bytes));
         Self { path: path.to_owned(), bytes: bytes.len() as u64, xxh3 }
@@ -172,7 +172,7 @@ impl SentFile {
 }
 
 impl Receipt {
-    pub(super) const fn new(members: Vec<String>, files: Vec<SentFile>) -> Self {
+    pub(super) const fn new(members: Vec<String>, files: Vec<UploadedFile>) -> Self {
         Self { format: FORMAT, members, files }
     }
 
@@ -192,11 +192,11 @@ impl Receipt {
 
     /// Returns the members that have no undamaged part of the snapshot `id` among the given parts.
     #[must_use]
-    pub fn missing_members(&self, id: &SnapshotId, copies: &[SentPart]) -> Vec<&str> {
+    pub fn missing_members(&self, id: &SnapshotId, copies: &[UploadedPart]) -> Vec<&str> {
         let sound: Vec<&str> = copies
             .iter()
             .filter(|it| it.id == *id && !it.is_damaged)
-            .map(SentPart::member)
+            .map(UploadedPart::member)
             .collect();
         let names = self.members.iter().map(String::as_str);
         names.filter(|name| !sound.contains(&member_label(name).as_str())).collect()

@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::receipt::{Receipt, SentPart, SnapshotId, list_parts};
+use super::receipt::{Receipt, SnapshotId, UploadedPart, list_parts};
 use super::target::{Store, is_plain};
 
 /// Prefix of the names of scheduled snapshots.
@@ -30,21 +30,21 @@ type Files = BTreeMap<SnapshotId, BTreeSet<String>>;
 /// Returns a one-line message. The next call resumes the cleanup.
 pub(super) fn remove_old(
     store: &dyn Store,
-    sent: &SentPart,
+    sent: &UploadedPart,
     keep: usize,
 ) -> Result<Vec<SnapshotId>, String> {
     assert!(keep > 0);
     let (all, mut files) = (list_parts(store)?, files_of(store, &sent.owner)?);
-    let own: Vec<&SentPart> = all.iter().filter(|it| it.owner == sent.owner).collect();
+    let own: Vec<&UploadedPart> = all.iter().filter(|it| it.owner == sent.owner).collect();
     // If the listing omitted receipts, every snapshot would look like the remains of a failed
     // upload.
     if !own.iter().any(|it| it.id == sent.id) || !files.contains_key(&sent.id) {
         return Err(format!("the store does not list {}, which was just uploaded", sent.id));
     }
-    let (mut whole_count, mut removed) = (0, Vec::new());
+    let (mut complete_count, mut removed) = (0, Vec::new());
     for copy in own.iter().rev().filter(|it| it.id.name.starts_with(SCHEDULED)) {
-        if whole_count < keep {
-            whole_count += usize::from(is_whole(store, copy, &all, &files)?);
+        if complete_count < keep {
+            complete_count += usize::from(is_complete(store, copy, &all, &files)?);
             continue;
         }
         store.delete(&copy.receipt_key())?;
@@ -52,7 +52,7 @@ pub(super) fn remove_old(
         removed.push(copy.id.clone());
     }
     for (id, paths) in files.into_iter().filter(|(id, _)| own.iter().all(|it| it.id != *id)) {
-        let copy = SentPart { id, owner: sent.owner.clone(), is_damaged: false };
+        let copy = UploadedPart { id, owner: sent.owner.clone(), is_damaged: false };
         // The listing may be truncated, so also request the receipt by name.
         if store.get(&copy.receipt_key()).is_err() {
             remove_files(store, &copy, &paths)?;
@@ -73,10 +73,10 @@ fn files_of(store: &dyn Store, owner: &str) -> Result<Files, String> {
     Ok(files)
 }
 
-fn is_whole(
+fn is_complete(
     store: &dyn Store,
-    copy: &SentPart,
-    all: &[SentPart],
+    copy: &UploadedPart,
+    all: &[UploadedPart],
     files: &Files,
 ) -> Result<bool, String> {
     let Some(listed) = files.get(&copy.id).filter(|_| !copy.is_damaged) else { return Ok(false) };
@@ -87,7 +87,7 @@ fn is_whole(
 
 fn remove_files(
     store: &dyn Store,
-    copy: &SentPart,
+    copy: &UploadedPart,
     paths: &BTreeSet<String>,
 ) -> Result<(), String> {
     paths.iter().try_for_each(|path| store.delete(&copy.key_of(path)))

@@ -9,7 +9,7 @@ use object_store::path::Path;
 use object_store::{ClientConfigKey, ObjectStore as _, ObjectStoreExt as _, RetryConfig};
 use tokio::runtime::{Builder, Runtime};
 
-use super::target::{ANSWER_BYTES_MAX, LOOK, Limits, Store, without_secrets};
+use super::target::{Limits, POLL_INTERVAL, RESPONSE_BYTES_MAX, Store, without_secrets};
 
 /// Number of retries per request. The uploader also retries, and reports the failure in the
 /// meantime.
@@ -33,8 +33,10 @@ impl S3Store {
             humantime::format_duration(limits.timeout.saturating_add(Duration::from_secs(1)));
         let builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry);
         let key = AmazonS3ConfigKey::Client(ClientConfigKey::Timeout);
-        let store =
-            builder.with_config(key, timeout.to_string()).build().map_err(|it| told(&it))?;
+        let store = builder
+            .with_config(key, timeout.to_string())
+            .build()
+            .map_err(|it| describe_error(&it))?;
         let executor = Builder::new_current_thread().enable_all().build();
         let executor = Some(executor.map_err(|error| error.to_string())?);
         Ok(Self { store, prefix: prefix.to_owned(), limits, executor })
@@ -51,15 +53,15 @@ impl S3Store {
         work: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T, String> {
         let begun_at = Instant::now();
-        let given_up = async {
+        let aborted = async {
             loop {
                 self.limits.check(begun_at)?;
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let done = async { work.await.map_err(|error| told(&error)) };
+        let done = async { work.await.map_err(|error| describe_error(&error)) };
         let executor = self.executor.as_ref().expect("the store is not dropped");
-        let ended = executor.block_on(futures_lite::future::or(given_up, done));
+        let ended = executor.block_on(futures_lite::future::or(aborted, done));
         ended.map_err(|why| format!("{verb} {key}: {why}"))
     }
 }
@@ -78,7 +80,7 @@ impl Store for S3Store {
 
     fn get(&self, key: &str) -> Result<Vec<u8>, String> {
         let found = self.call("get", key, self.store.get(&self.path(key)))?;
-        if found.meta.size > ANSWER_BYTES_MAX as u64 {
+        if found.meta.size > RESPONSE_BYTES_MAX as u64 {
             return Err(format!("get {key}: the object is too large to be a snapshot file"));
         }
         self.call("get", key, found.bytes()).map(Vec::from)
@@ -99,7 +101,7 @@ impl Store for S3Store {
 
 /// Formats an error with its cause. Of an error response, only the code is included, because the
 /// body may echo the request and its token.
-fn told(error: &object_store::Error) -> String {
+fn describe_error(error: &object_store::Error) -> String {
     let text = error.to_string();
     let (head, body) = text.split_once('<').unwrap_or((&text, ""));
     let code = body.split_once("<Code>").and_then(|(_, rest)| rest.split_once('<'));

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// Maximum size of a file or listing read from a store, in bytes. A WAL segment is at most 64 MiB.
-pub(super) const ANSWER_BYTES_MAX: usize = 256 << 20;
+pub(super) const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 /// Interval at which a call checks its [`Limits`].
-pub(super) const LOOK: Duration = Duration::from_millis(50);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Maximum length of an error message from a store, in characters.
 const ERROR_CHARS_MAX: usize = 400;

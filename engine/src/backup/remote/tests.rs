@@ -33,15 +33,16 @@ impl Store for Memory {
     }
 }
 
-fn part(member: &str, name: &str, cut_ms: u64) -> SentPart {
+fn part(member: &str, name: &str, cut_ms: u64) -> UploadedPart {
     let id = SnapshotId { cut_ms, name: name.to_owned() };
-    SentPart { id, owner: owner(member, "0123456789abcdef"), is_damaged: false }
+    UploadedPart { id, owner: owner(member, "0123456789abcdef"), is_damaged: false }
 }
 
 impl Memory {
     /// Stores a part of a snapshot of the members `a` and `b`.
-    fn send(&self, part: &SentPart) {
-        let receipt = Receipt::new(vec!["a".into(), "b".into()], vec![SentFile::of("log", b"x")]);
+    fn send(&self, part: &UploadedPart) {
+        let receipt =
+            Receipt::new(vec!["a".into(), "b".into()], vec![UploadedFile::of("log", b"x")]);
         self.put(&part.key_of("log"), b"x").unwrap();
         self.put(&part.receipt_key(), receipt.to_text().as_bytes()).unwrap();
     }
@@ -75,13 +76,13 @@ fn retention_removes_own_scheduled_snapshots_only() {
 
 /// Each newer snapshot has a different defect, so only the first is restorable.
 #[test]
-fn retention_counts_whole_snapshots_only() {
+fn retention_counts_complete_snapshots_only() {
     let store = Memory::default();
     let of = |member, cut_ms| part(member, "auto-x", cut_ms);
     store.send_whole("auto-x", 1);
     store.send(&of("a", 2));
     for (cut_ms, damaged, sound) in [(3, "a", "b"), (4, "b", "a")] {
-        store.send(&SentPart { is_damaged: true, ..of(damaged, cut_ms) });
+        store.send(&UploadedPart { is_damaged: true, ..of(damaged, cut_ms) });
         store.send(&of(sound, cut_ms));
     }
     store.send_whole("auto-x", 5);
@@ -108,11 +109,11 @@ fn retention_distrusts_a_short_list() {
 }
 
 #[test]
-fn receipt_leads_out_of_no_folder() {
+fn receipt_paths_cannot_escape_the_snapshot() {
     for (path, is_valid) in
         [("shard-0000/1.log", true), ("../x", false), ("/x", false), ("", false)]
     {
-        let text = Receipt::new(Vec::new(), vec![SentFile::of(path, b"")]).to_text();
+        let text = Receipt::new(Vec::new(), vec![UploadedFile::of(path, b"")]).to_text();
         assert_eq!(Receipt::parse(text.as_bytes()).is_ok(), is_valid, "{path}");
     }
     let owners = ["a/b", "a_2fb", "..", "-r", "a b"].map(|name| owner(name, "00"));
@@ -137,27 +138,25 @@ fn shell(script: &str, timeout: Duration) -> command::CommandStore {
     command::CommandStore::new("sh", &arguments, target::Limits { timeout, quit: Arc::default() })
 }
 
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// More data than a pipe can buffer flows in both directions concurrently.
 #[test]
 fn command_is_served_on_all_pipes() {
-    let store = shell(
-        "head -c 3000000 /dev/zero >&2; tee /dev/stderr; head -c 3000000 /dev/zero",
-        PATIENCE,
-    );
+    let store =
+        shell("head -c 3000000 /dev/zero >&2; tee /dev/stderr; head -c 3000000 /dev/zero", TIMEOUT);
     store.put("key", &vec![7; 3_000_000]).unwrap();
     assert_eq!(store.get("key").unwrap().len(), 3_000_000);
 }
 
 #[test]
-fn command_fails_without_telling_its_secret() {
-    let failed = shell("echo first >&2; echo no key \"${0#*=}\" >&2; exit 3", PATIENCE).get("k");
+fn command_errors_redact_secrets() {
+    let failed = shell("echo first >&2; echo no key \"${0#*=}\" >&2; exit 3", TIMEOUT).get("k");
     assert_eq!(failed.unwrap_err(), "`sh get k`: exit status: 3: no key ***");
 }
 
 #[test]
-fn command_that_hangs_is_given_up() {
+fn hung_command_times_out() {
     let failed = shell("sleep 9999", Duration::from_millis(1)).put("k", &vec![0; 1 << 20]);
     assert_eq!(failed.unwrap_err(), "`sh put k`: timed out after 1ms");
 }
@@ -165,6 +164,6 @@ fn command_that_hangs_is_given_up() {
 /// The leftover process exits when its pipe is closed.
 #[test]
 fn command_ends_although_its_pipes_stay_open() {
-    let store = shell("(while echo >&2; do sleep 0.1; done) & printf value", PATIENCE);
+    let store = shell("(while echo >&2; do sleep 0.1; done) & printf value", TIMEOUT);
     assert_eq!(store.get("k").unwrap(), b"value");
 }

@@ -4,7 +4,7 @@ use gridkv_storage::directory::{SnapshotFiles, SnapshotName};
 #[cfg(feature = "file")]
 use gridkv_storage::file::has_damaged_records;
 
-use super::receipt::{Receipt, SentFile, SentPart, SnapshotId, owner};
+use super::receipt::{Receipt, SnapshotId, UploadedFile, UploadedPart, owner};
 use super::target::Store;
 
 /// Uploads the files of a snapshot and then its receipt. Returns the uploaded part and the number
@@ -20,9 +20,9 @@ pub(super) fn upload(
     store: &dyn Store,
     name: &SnapshotName,
     snapshot: &SnapshotFiles,
-) -> Result<(SentPart, u64), String> {
+) -> Result<(UploadedPart, u64), String> {
     let part = snapshot.note.part.as_ref();
-    let mut copy = SentPart {
+    let mut copy = UploadedPart {
         id: SnapshotId { cut_ms: snapshot.note.cut.wall().as_millis(), name: name.as_str().into() },
         owner: owner(part.map_or("", |part| &part.member), &snapshot.directory_id),
         is_damaged: false,
@@ -41,7 +41,7 @@ pub(super) fn upload(
             copy.is_damaged = true;
         }
         put_checked(store, &copy.key_of(path), &bytes)?;
-        files.push(SentFile::of(path, &bytes));
+        files.push(UploadedFile::of(path, &bytes));
     }
     let bytes = files.iter().map(|file| file.bytes).sum();
     let receipt = Receipt::new(part.map(|part| part.members.clone()).unwrap_or_default(), files);

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use gridkv_storage::directory::{SnapshotFiles, SnapshotName};
 
-use super::receipt::SentPart;
+use super::receipt::UploadedPart;
 use super::retention::remove_old;
 use super::target::Store;
 use super::upload::upload;
@@ -26,7 +26,7 @@ const NICE: i32 = 10;
 
 /// Upload metrics since startup.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct UploadFigures {
+pub(crate) struct UploadMetrics {
     pub(crate) sent_count: u64,
     pub(crate) sent_bytes: u64,
     pub(crate) failed_count: u64,
@@ -44,7 +44,7 @@ pub(crate) struct UploadFigures {
     current: Option<SnapshotName>,
 }
 
-impl UploadFigures {
+impl UploadMetrics {
     /// Describes any problem that needs an operator's attention.
     pub(crate) fn trouble(&self) -> Option<String> {
         let damaged = self.damaged.as_ref().filter(|(cut_ms, _)| *cut_ms >= self.newest_ms);
@@ -56,14 +56,14 @@ impl UploadFigures {
 
 #[derive(Default)]
 struct Shared {
-    figures: Mutex<UploadFigures>,
+    metrics: Mutex<UploadMetrics>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
 impl Shared {
     /// Locks the metrics. They are consistent after every update, so poisoning is harmless.
-    fn figures(&self) -> MutexGuard<'_, UploadFigures> {
-        self.figures.lock().unwrap_or_else(PoisonError::into_inner)
+    fn metrics(&self) -> MutexGuard<'_, UploadMetrics> {
+        self.metrics.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -91,7 +91,7 @@ impl Uploader {
             keep,
             shared: Arc::clone(&shared),
             quit: Arc::clone(&quit),
-            untidy: None,
+            cleanup_after: None,
         };
         let thread = std::thread::Builder::new().name("gridkv-upload".to_owned());
         let thread = thread.spawn(move || rounds.run(&parker))?;
@@ -101,21 +101,21 @@ impl Uploader {
 
     /// Notifies the thread of a new snapshot.
     pub(crate) fn on_snapshot(&self) {
-        self.shared.figures().waiting_count += 1;
+        self.shared.metrics().waiting_count += 1;
         self.unparker.unpark();
     }
 
-    pub(crate) fn figures(&self) -> UploadFigures {
-        self.shared.figures().clone()
+    pub(crate) fn metrics(&self) -> UploadMetrics {
+        self.shared.metrics().clone()
     }
 
     pub(crate) fn is_sending(&self, name: &SnapshotName) -> bool {
-        self.shared.figures().current.as_ref() == Some(name)
+        self.shared.metrics().current.as_ref() == Some(name)
     }
 
     /// Aborts the current upload and waits for the thread to exit.
     pub(crate) fn finish(&self) {
-        self.tell_to_quit();
+        self.request_quit();
         let thread = self.shared.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(thread) = thread {
             // A thread that panicked has already reported its panic.
@@ -123,7 +123,7 @@ impl Uploader {
         }
     }
 
-    fn tell_to_quit(&self) {
+    fn request_quit(&self) {
         self.quit.store(true, Ordering::Release);
         self.unparker.unpark();
     }
@@ -131,7 +131,7 @@ impl Uploader {
 
 impl Drop for Uploader {
     fn drop(&mut self) {
-        self.tell_to_quit();
+        self.request_quit();
     }
 }
 
@@ -143,7 +143,7 @@ struct Rounds {
     shared: Arc<Shared>,
     quit: Arc<AtomicBool>,
     /// The last uploaded part, until the snapshots it supersedes have been deleted.
-    untidy: Option<SentPart>,
+    cleanup_after: Option<UploadedPart>,
 }
 
 impl Rounds {
@@ -153,9 +153,9 @@ impl Rounds {
         let mut pause = RETRY_MIN;
         while !self.has_quit() {
             let failure = self.round();
-            let is_well = failure.is_none();
-            self.shared.figures().failure = failure;
-            if is_well {
+            let succeeded = failure.is_none();
+            self.shared.metrics().failure = failure;
+            if succeeded {
                 pause = RETRY_MIN;
                 parker.park();
             } else {
@@ -178,14 +178,14 @@ impl Rounds {
                 Ok(unsent) => unsent,
                 Err(error) => return self.fail("cannot list snapshots", &error.to_string()),
             };
-            let untidy = self.tidy();
-            self.shared.figures().waiting_count = unsent.len() as u64;
+            let cleanup_after = self.clean_up();
+            self.shared.metrics().waiting_count = unsent.len() as u64;
             let Some(name) = unsent.into_iter().find(|name| !tried.contains(name)) else {
-                return failure.or(untidy);
+                return failure.or(cleanup_after);
             };
-            self.shared.figures().current = Some(name.clone());
+            self.shared.metrics().current = Some(name.clone());
             let sent = self.send(&name);
-            self.shared.figures().current = None;
+            self.shared.metrics().current = None;
             if let Err(why) = sent {
                 let failed = self.fail(&format!("cannot upload snapshot {}", name.as_str()), &why);
                 failure = failure.or(failed);
@@ -203,24 +203,24 @@ impl Rounds {
         snapshot.mark_sent().map_err(|error| error.to_string())?;
         let (id, took) = (&copy.id, begun_at.elapsed());
         tracing::info!(%id, owner = copy.owner, bytes, ?took, "snapshot uploaded and verified");
-        let mut figures = self.shared.figures();
-        figures.sent_count += 1;
-        figures.sent_bytes += bytes;
+        let mut metrics = self.shared.metrics();
+        metrics.sent_count += 1;
+        metrics.sent_bytes += bytes;
         if copy.is_damaged {
-            figures.damaged = figures.damaged.take().max(Some((id.cut_ms, id.name.clone())));
+            metrics.damaged = metrics.damaged.take().max(Some((id.cut_ms, id.name.clone())));
         } else {
-            figures.newest_ms = figures.newest_ms.max(id.cut_ms);
+            metrics.newest_ms = metrics.newest_ms.max(id.cut_ms);
         }
-        self.untidy = Some(copy);
+        self.cleanup_after = Some(copy);
         Ok(())
     }
 
     /// Deletes old snapshots from the store if one was uploaded since the last cleanup. Returns the
     /// failure, if any.
-    fn tidy(&mut self) -> Option<String> {
-        match remove_old(&*self.store, self.untidy.as_ref()?, self.keep) {
+    fn clean_up(&mut self) -> Option<String> {
+        match remove_old(&*self.store, self.cleanup_after.as_ref()?, self.keep) {
             Ok(removed) => {
-                self.untidy = None;
+                self.cleanup_after = None;
                 for id in removed {
                     tracing::info!(%id, "removed an old snapshot from the remote store");
                 }
@@ -237,9 +237,9 @@ impl Rounds {
             return None;
         }
         tracing::error!(why, "{what}");
-        let mut figures = self.shared.figures();
-        figures.failed_count += 1;
-        figures.failure = Some(what.to_owned());
-        figures.failure.clone()
+        let mut metrics = self.shared.metrics();
+        metrics.failed_count += 1;
+        metrics.failure = Some(what.to_owned());
+        metrics.failure.clone()
     }
 }

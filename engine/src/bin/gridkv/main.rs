@@ -31,13 +31,13 @@ use self::allocator::Purger;
 use self::supervisor::Supervisor;
 
 /// Minimum interval between warnings about dropped log lines.
-const TELL_DROPPED: Duration = Duration::from_secs(10);
+const DROPPED_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Maximum number of log lines queued for writing.
 const LOG_LINES_MAX: usize = 8_192;
 
 /// Interval at which the main thread checks for signals and shutdown requests.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 fn main() -> ExitCode {
     let matches = match command().try_get_matches() {
@@ -131,7 +131,7 @@ fn hide_secrets(matches: &ArgMatches) -> Option<std::io::Error> {
 struct Log {
     dropped: ErrorCounter,
     /// The number of dropped lines last reported, and the time of that report.
-    told: Cell<(usize, Instant)>,
+    reported: Cell<(usize, Instant)>,
     guard: WorkerGuard,
     /// The current filter, and the function that replaces it.
     filter: RefCell<String>,
@@ -140,12 +140,12 @@ struct Log {
 
 impl Log {
     /// Warns about newly dropped log lines, rate-limited.
-    fn tell_dropped(&self) {
-        let (told, at) = self.told.get();
+    fn report_dropped(&self) {
+        let (reported, at) = self.reported.get();
         let count = self.dropped.dropped_lines();
-        if count > told && at.elapsed() >= TELL_DROPPED {
+        if count > reported && at.elapsed() >= DROPPED_WARNING_INTERVAL {
             tracing::warn!(count, "log lines were dropped because the log is read too slowly");
-            self.told.set((count, Instant::now()));
+            self.reported.set((count, Instant::now()));
         }
     }
 
@@ -164,7 +164,7 @@ impl Log {
 
     /// Flushes the remaining lines, waiting at most a second in case the reader is stuck.
     fn finish(self) {
-        self.tell_dropped();
+        self.report_dropped();
         drop(self.guard);
     }
 }
@@ -263,8 +263,8 @@ fn start_log(config: &Config) -> Result<Log, String> {
         let backtrace = std::backtrace::Backtrace::capture();
         tracing::error!(%panic, %backtrace, "a thread has panicked");
     }));
-    let (told, filter) = (Cell::new((0, Instant::now())), RefCell::new(config.log.clone()));
-    Ok(Log { dropped, told, guard, filter, refilter })
+    let (reported, filter) = (Cell::new((0, Instant::now())), RefCell::new(config.log.clone()));
+    Ok(Log { dropped, reported, guard, filter, refilter })
 }
 
 /// Runs a node until it is asked to stop. `configure` rereads the configuration on SIGHUP.
@@ -308,17 +308,17 @@ fn run(
         && !engine.shutdown_requested()
         && engine.handle().stopped_cores().is_empty()
     {
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
         purger.tick();
-        log.tell_dropped();
+        log.report_dropped();
         log.follow(engine.log_filter());
         if is_reload_asked.swap(false, Ordering::AcqRel) {
-            supervisor.tell_reloading();
+            supervisor.notify_reloading();
             reload(&engine, &configure);
         }
-        supervisor.tell();
+        supervisor.notify_health();
     }
-    supervisor.tell_stopping();
+    supervisor.notify_stopping();
     tracing::info!("stopping: sending outstanding replies to clients");
     let has_conflict = engine.has_identity_conflict();
     let ended = engine.shutdown();

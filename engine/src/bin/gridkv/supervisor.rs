@@ -15,7 +15,7 @@ const STEP: Duration = Duration::from_secs(1);
 /// The connection to the process supervisor, if there is one.
 pub(crate) struct Supervisor {
     /// The health check state; `None` if there is no supervisor.
-    asked: Option<Asked>,
+    check: Option<HealthCheck>,
     is_ready: bool,
     status: String,
     watchdog: Option<Duration>,
@@ -23,30 +23,30 @@ pub(crate) struct Supervisor {
 }
 
 /// An asynchronous health check of the engine, which may take arbitrarily long.
-struct Asked {
+struct HealthCheck {
     handle: Handle,
     answers: std::sync::mpsc::Receiver<gridkv::Health>,
-    under_way: Arc<AtomicUsize>,
+    in_flight: Arc<AtomicUsize>,
     sender: std::sync::mpsc::Sender<gridkv::Health>,
 }
 
 impl Supervisor {
     pub(crate) fn new(engine: &Engine) -> Self {
         let is_wanted = std::env::var_os("NOTIFY_SOCKET").is_some();
-        let asked = is_wanted.then(|| {
+        let check = is_wanted.then(|| {
             let (sender, answers) = std::sync::mpsc::channel();
-            Asked { handle: engine.handle(), answers, under_way: Arc::default(), sender }
+            HealthCheck { handle: engine.handle(), answers, in_flight: Arc::default(), sender }
         });
         let (is_ready, status, next_at) = (false, String::new(), Instant::now());
         let watchdog = sd_notify::watchdog_enabled();
-        Self { asked, is_ready, status, watchdog, next_at }
+        Self { check, is_ready, status, watchdog, next_at }
     }
 
     /// Reports the node's health periodically. If a core hangs, the health check does not complete
     /// and the watchdog is not pinged.
-    pub(crate) fn tell(&mut self) {
-        let Some(asked) = &self.asked else { return };
-        while let Ok(health) = asked.answers.try_recv() {
+    pub(crate) fn notify_health(&mut self) {
+        let Some(check) = &self.check else { return };
+        while let Ok(health) = check.answers.try_recv() {
             if !self.is_ready && health.verdict() != HealthVerdict::Down {
                 self.is_ready = true;
                 notify(&[NotifyState::Ready]);
@@ -60,14 +60,14 @@ impl Supervisor {
                 self.status = status;
             }
         }
-        if Instant::now() >= self.next_at && asked.under_way.load(Ordering::Acquire) == 0 {
+        if Instant::now() >= self.next_at && check.in_flight.load(Ordering::Acquire) == 0 {
             self.next_at = Instant::now() + self.watchdog.map_or(STEP, |it| STEP.min(it / 4));
-            asked.ask();
+            check.ask();
         }
     }
 
-    pub(crate) fn tell_reloading(&mut self) {
-        if self.asked.is_some() {
+    pub(crate) fn notify_reloading(&mut self) {
+        if self.check.is_some() {
             let now = NotifyState::monotonic_usec_now();
             notify(&[NotifyState::Reloading, now.unwrap_or(NotifyState::MonotonicUsec(0))]);
             // The node serves while it reloads.
@@ -75,25 +75,25 @@ impl Supervisor {
         }
     }
 
-    pub(crate) fn tell_stopping(&self) {
-        if self.asked.is_some() {
+    pub(crate) fn notify_stopping(&self) {
+        if self.check.is_some() {
             notify(&[NotifyState::Stopping]);
         }
     }
 }
 
-impl Asked {
+impl HealthCheck {
     /// Queries all cores from a separate thread, so that a hung core does not block the caller.
     fn ask(&self) {
         let (handle, sender) = (self.handle.clone(), self.sender.clone());
-        let under_way = Arc::clone(&self.under_way);
-        under_way.fetch_add(1, Ordering::AcqRel);
+        let in_flight = Arc::clone(&self.in_flight);
+        in_flight.fetch_add(1, Ordering::AcqRel);
         std::thread::spawn(move || {
             if let Ok(health) = block_on(handle.health()) {
                 // The receiver may have been dropped.
                 let _ = sender.send(health);
             }
-            under_way.fetch_sub(1, Ordering::AcqRel);
+            in_flight.fetch_sub(1, Ordering::AcqRel);
         });
     }
 }

@@ -18,7 +18,7 @@ type Step<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
 
 /// The scheduling priority of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Urgency {
+pub(crate) enum Priority {
     /// Short work that a client is waiting for. The core's event loop also runs at this priority.
     Client,
     /// Background work and long requests, which yield to everything else.
@@ -33,7 +33,7 @@ trait Scheduler {
     /// Runs tasks until `main` completes.
     fn run(&self, main: Step<'_>);
 
-    fn spawn(&self, urgency: Urgency, task: Step<'static>);
+    fn spawn(&self, priority: Priority, task: Step<'static>);
 
     fn sleep(&self, time: Duration) -> Step<'static>;
 
@@ -102,8 +102,8 @@ impl Executor {
     }
 }
 
-pub(crate) fn spawn(urgency: Urgency, task: impl Future<Output = ()> + 'static) {
-    current().spawn(urgency, Box::pin(task));
+pub(crate) fn spawn(priority: Priority, task: impl Future<Output = ()> + 'static) {
+    current().spawn(priority, Box::pin(task));
 }
 
 /// Suspends the current task for `time`.

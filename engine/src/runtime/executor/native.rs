@@ -1,4 +1,4 @@
-//! The glommio executor, with one task queue per [`Urgency`]. When all queues have work, full key
+//! The glommio executor, with one task queue per [`Priority`]. When all queues have work, full key
 //! scans get a tenth of the CPU share of clients. Application tasks may use glommio's files and
 //! sockets.
 //!
@@ -20,7 +20,7 @@ use glommio::{
     GlommioError, Latency, LocalExecutor, LocalExecutorBuilder, Placement, Shares, TaskQueueHandle,
 };
 
-use super::{Scheduler, Step, Urgency, Watched};
+use super::{Priority, Scheduler, Step, Watched};
 
 /// Maximum sleep time of the executor without tasks, and with tasks.
 const HEARTBEAT: Duration = Duration::from_millis(100);
@@ -43,9 +43,9 @@ impl Native {
     }
 }
 
-fn beat(interval: Duration, goes_on: impl Fn() -> bool + 'static) {
+fn beat(interval: Duration, keep_running: impl Fn() -> bool + 'static) {
     let heartbeat = async move {
-        while goes_on() {
+        while keep_running() {
             sleep(interval).await;
         }
     };
@@ -57,7 +57,7 @@ impl Scheduler for Native {
         self.executor.run(main);
     }
 
-    fn spawn(&self, urgency: Urgency, task: Step<'static>) {
+    fn spawn(&self, priority: Priority, task: Step<'static>) {
         let queues = self.queues.get_or_init(|| {
             beat(HEARTBEAT, || true);
             [(1_000, "client"), (100, "background"), (1_000, "service")].map(|(shares, name)| {
@@ -68,7 +68,7 @@ impl Scheduler for Native {
                 )
             })
         });
-        glommio::spawn_local_into(task, queues[urgency as usize])
+        glommio::spawn_local_into(task, queues[priority as usize])
             .expect("a queue lives as long as its core")
             .detach();
     }

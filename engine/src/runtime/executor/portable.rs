@@ -20,7 +20,7 @@ use futures_lite::future::{poll_fn, yield_now};
 use gridkv_net::ring::Doorbell;
 use rustix::event::{PollFd, PollFlags, Timespec};
 
-use super::{Scheduler, Step, Urgency, Watched};
+use super::{Priority, Scheduler, Step, Watched};
 
 /// Timer wakers, ordered by deadline and sequence number.
 type Timers = Rc<RefCell<BTreeMap<(Instant, u64), Waker>>>;
@@ -107,7 +107,7 @@ impl Scheduler for Portable {
         }
     }
 
-    fn spawn(&self, _: Urgency, task: Step<'static>) {
+    fn spawn(&self, _: Priority, task: Step<'static>) {
         self.tasks.spawn(task).detach();
     }
 

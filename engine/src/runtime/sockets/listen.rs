@@ -73,7 +73,7 @@ pub(crate) fn listen(address: SocketAddr, option: &'static str) -> Result<TcpLis
         socket.listen(BACKLOG)?;
         Ok(TcpListener::from(socket))
     };
-    once_free(open).map_err(failure(&address, option))
+    retry_while_in_use(open).map_err(failure(&address, option))
 }
 
 /// Listens for clients on `address`, and returns the address with its assigned port. A Unix-domain
@@ -91,7 +91,7 @@ fn listen_for_clients(
         }
         ClientAddress::Unix(path) => {
             let open = || listen_at_path(path, mode);
-            let (socket, file) = once_free(open).map_err(failure(address, option))?;
+            let (socket, file) = retry_while_in_use(open).map_err(failure(address, option))?;
             Ok((address.clone(), socket, Some(file)))
         }
     }
@@ -162,15 +162,13 @@ impl Drop for SocketFile {
 
 /// Retries `take` while the address is in use. After a process is killed, the kernel needs some
 /// time to tear down its io_uring instances and release their sockets.
-pub(crate) fn once_free<T>(take: impl Fn() -> io::Result<T>) -> io::Result<T> {
-    const PATIENCE: Duration = Duration::from_secs(1);
+pub(crate) fn retry_while_in_use<T>(take: impl Fn() -> io::Result<T>) -> io::Result<T> {
+    const TIMEOUT: Duration = Duration::from_secs(1);
     const PAUSE: Duration = Duration::from_millis(5);
     let began = Instant::now();
     loop {
         match take() {
-            Err(error)
-                if error.kind() == io::ErrorKind::AddrInUse && began.elapsed() < PATIENCE =>
-            {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && began.elapsed() < TIMEOUT => {
                 std::thread::sleep(PAUSE);
             }
             taken => return taken,

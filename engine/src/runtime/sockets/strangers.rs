@@ -77,16 +77,16 @@ pub(crate) struct UnidentifiedPeers<K, T> {
     /// The connections that have sent nothing, oldest first.
     silent: BTreeMap<u64, K>,
     /// The pool for unknown addresses, then the pool for known addresses.
-    places: [Places<K>; 2],
+    pools: [Pool<K>; 2],
     next_number: u64,
-    turned_away_count: u64,
+    evicted_count: u64,
     unreported_count: u64,
     may_report_at: Option<T>,
 }
 
 /// A pool of connections, grouped by network.
 #[derive(Debug)]
-struct Places<K> {
+struct Pool<K> {
     len: usize,
     by_network: BTreeMap<Network, BTreeMap<u64, K>>,
     /// For each network, its connection count and the sequence number of its oldest connection. The
@@ -97,15 +97,15 @@ struct Places<K> {
 
 impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers<K, T> {
     pub(crate) fn new(rules: Rules) -> Self {
-        let places = || Places { len: 0, by_network: BTreeMap::new(), fullest: BTreeSet::new() };
+        let pools = || Pool { len: 0, by_network: BTreeMap::new(), fullest: BTreeSet::new() };
         Self {
             rules,
             all: BTreeMap::new(),
             by_age: BTreeMap::new(),
             silent: BTreeMap::new(),
-            places: [places(), places()],
+            pools: [pools(), pools()],
             next_number: 0,
-            turned_away_count: 0,
+            evicted_count: 0,
             unreported_count: 0,
             may_report_at: None,
         }
@@ -116,19 +116,19 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers
     }
 
     /// Returns the total number of evicted connections.
-    pub(crate) const fn turned_away_count(&self) -> u64 {
-        self.turned_away_count
+    pub(crate) const fn evicted_count(&self) -> u64 {
+        self.evicted_count
     }
 
     /// Admits a new connection. Returns the connections evicted to make space for it.
     pub(crate) fn admit(&mut self, now: T, key: K, origin: Origin) -> Vec<K> {
         let network = Network::of(origin.address);
         let mut gone = Vec::new();
-        while let Some(key) = self.in_the_way(network, origin.is_known) {
+        while let Some(key) = self.eviction_candidate(network, origin.is_known) {
             self.remove(key);
             gone.push(key);
         }
-        self.turn_away(gone.len());
+        self.count_evictions(gone.len());
         let (number, is_known) = (self.next_number, origin.is_known);
         self.next_number += 1;
         let before =
@@ -136,45 +136,45 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers
         assert!(before.is_none(), "a connection is admitted only once");
         self.by_age.insert(number, key);
         self.silent.insert(number, key);
-        self.places[usize::from(is_known)].change(network, |its| its.insert(number, key).is_none());
+        self.pools[usize::from(is_known)].change(network, |its| its.insert(number, key).is_none());
         gone
     }
 
     /// Returns the connection to evict before another one from this network can be admitted, if
     /// any.
-    fn in_the_way(&self, network: Network, is_known: bool) -> Option<K> {
-        let places = &self.places[usize::from(is_known)];
-        let own = places.by_network.get(&network);
+    fn eviction_candidate(&self, network: Network, is_known: bool) -> Option<K> {
+        let pools = &self.pools[usize::from(is_known)];
+        let own = pools.by_network.get(&network);
         let own_count = own.map_or(0, BTreeMap::len);
-        let (most, _, fullest) = *places.fullest.last()?;
+        let (most, _, fullest) = *pools.fullest.last()?;
         let network = if own_count >= self.rules.count_per_address.max(1) {
             network
-        } else if places.len < self.rules.count_max.max(1) {
+        } else if pools.len < self.rules.count_max.max(1) {
             return None;
         } else if own_count >= most {
             network
         } else {
             fullest
         };
-        places.by_network[&network].first_key_value().map(|(_, key)| *key)
+        pools.by_network[&network].first_key_value().map(|(_, key)| *key)
     }
 
     /// Evicts and returns the oldest connection from the unknown address that has the most
     /// connections.
-    pub(crate) fn give_up(&mut self) -> Option<K> {
-        let places = &self.places[0];
-        let (_, _, fullest) = places.fullest.last()?;
-        let (_, key) = places.by_network[fullest].first_key_value()?;
+    pub(crate) fn evict_one(&mut self) -> Option<K> {
+        let pools = &self.pools[0];
+        let (_, _, fullest) = pools.fullest.last()?;
+        let (_, key) = pools.by_network[fullest].first_key_value()?;
         let key = *key;
         self.remove(key);
-        self.turn_away(1);
+        self.count_evictions(1);
         Some(key)
     }
 
     /// Records that a connection has sent data.
     pub(crate) fn on_heard(&mut self, key: K) {
-        if let Some(stranger) = self.all.get(&key) {
-            self.silent.remove(&stranger.number);
+        if let Some(peer) = self.all.get(&key) {
+            self.silent.remove(&peer.number);
         }
     }
 
@@ -185,7 +185,7 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers
         };
         self.by_age.remove(&number);
         self.silent.remove(&number);
-        self.places[usize::from(is_known)].change(network, |its| its.remove(&number).is_some());
+        self.pools[usize::from(is_known)].change(network, |its| its.remove(&number).is_some());
         true
     }
 
@@ -214,13 +214,13 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers
             self.remove(key);
             gone.push(key);
         }
-        self.turn_away(gone.len());
+        self.count_evictions(gone.len());
         gone
     }
 
     /// Counts evicted connections.
-    pub(crate) fn turn_away(&mut self, count: usize) {
-        self.turned_away_count += count as u64;
+    pub(crate) fn count_evictions(&mut self, count: usize) {
+        self.evicted_count += count as u64;
         self.unreported_count += count as u64;
     }
 
@@ -234,7 +234,7 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers
     }
 }
 
-impl<K> Places<K> {
+impl<K> Pool<K> {
     /// Adds or removes one connection of a network. `change` must return true to confirm that it
     /// did.
     fn change(&mut self, network: Network, change: impl FnOnce(&mut BTreeMap<u64, K>) -> bool) {
@@ -274,7 +274,7 @@ mod tests {
         patience: Duration::from_secs(3),
     };
 
-    const NOBODY: [u32; 0] = [];
+    const NO_EVICTIONS: [u32; 0] = [];
 
     fn peers() -> UnidentifiedPeers<u32, Instant> {
         UnidentifiedPeers::new(RULES)
@@ -289,17 +289,17 @@ mod tests {
     }
 
     #[test]
-    fn full_room_loses_oldest_of_fullest_address() {
+    fn full_pool_evicts_oldest_of_busiest_address() {
         let mut peers = peers();
         for (key, address) in [(1, "10.0.0.2"), (2, "10.0.0.1"), (3, "10.0.0.1"), (4, "10.0.0.3")] {
-            assert_eq!(peers.admit(at(0), key, from(address)), NOBODY);
+            assert_eq!(peers.admit(at(0), key, from(address)), NO_EVICTIONS);
         }
         assert_eq!(peers.admit(at(0), 5, from("10.0.0.4")), [2]);
         // Every address has one connection, so the oldest overall is evicted.
         assert_eq!(peers.admit(at(0), 6, from("10.0.0.5")), [1]);
         // An address that has as many connections as any other evicts only its own.
         assert_eq!(peers.admit(at(0), 7, from("10.0.0.3")), [4]);
-        assert_eq!((peers.len(), peers.turned_away_count()), (4, 3));
+        assert_eq!((peers.len(), peers.evicted_count()), (4, 3));
     }
 
     #[test]
@@ -307,10 +307,10 @@ mod tests {
         let mut peers = peers();
         for key in 0..3 {
             let address = format!("2001:db8::{key}");
-            assert_eq!(peers.admit(at(0), key, from(&address)), NOBODY);
+            assert_eq!(peers.admit(at(0), key, from(&address)), NO_EVICTIONS);
         }
         assert_eq!(peers.admit(at(0), 3, from("2001:db8::ffff:1")), [0]);
-        assert_eq!(peers.admit(at(0), 4, from("2001:db8:0:1::1")), NOBODY);
+        assert_eq!(peers.admit(at(0), 4, from("2001:db8:0:1::1")), NO_EVICTIONS);
         // The same IPv4 address, as reported by a dual-stack socket.
         for (key, address) in [(5, "::ffff:10.0.0.1"), (6, "10.0.0.1"), (7, "10.0.0.1")] {
             peers.admit(at(0), key, from(address));
@@ -319,10 +319,10 @@ mod tests {
     }
 
     #[test]
-    fn known_addresses_keep_their_places() {
+    fn known_addresses_have_their_own_pool() {
         let mut peers = peers();
         let known = Origin { is_known: true, ..from("10.0.0.9") };
-        assert_eq!(peers.admit(at(0), 0, known), NOBODY);
+        assert_eq!(peers.admit(at(0), 0, known), NO_EVICTIONS);
         for key in 1..100 {
             peers.admit(at(0), key, from(&format!("10.0.1.{key}")));
         }
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_cut_short_only_in_a_crowd() {
+    fn idle_timeout_applies_only_when_half_full() {
         let mut peers = peers();
         peers.admit(at(0), 1, from("10.0.0.1"));
         peers.admit(at(0), 2, from("10.0.0.1"));
@@ -340,15 +340,15 @@ mod tests {
         peers.admit(at(100), 3, from("10.0.0.2"));
         peers.on_heard(2);
         assert_eq!(peers.due_at(), Some(at(300)));
-        assert_eq!(peers.expire(at(299)), NOBODY);
+        assert_eq!(peers.expire(at(299)), NO_EVICTIONS);
         assert_eq!(peers.expire(at(500)), [1]);
-        assert_eq!(peers.expire(at(2_999)), NOBODY);
+        assert_eq!(peers.expire(at(2_999)), NO_EVICTIONS);
         assert_eq!(peers.expire(at(3_100)), [2, 3]);
         assert_eq!(peers.due_at(), None);
     }
 
     #[test]
-    fn turned_away_strangers_are_reported_together() {
+    fn evictions_are_reported_in_batches() {
         let mut peers = peers();
         assert_eq!(peers.report(at(0)), None);
         for key in 0..10 {

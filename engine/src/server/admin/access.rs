@@ -33,12 +33,12 @@ pub(super) struct Refusal {
     pub(super) status: u16,
     pub(super) text: String,
     /// True if the password was wrong, in which case the response must be delayed.
-    pub(super) is_guess: bool,
+    pub(super) is_wrong_password: bool,
 }
 
 impl Refusal {
     fn new(status: u16, text: impl Into<String>) -> Self {
-        Self { status, text: text.into(), is_guess: false }
+        Self { status, text: text.into(), is_wrong_password: false }
     }
 }
 
@@ -60,7 +60,7 @@ pub(super) fn check(
     if request.origin.as_deref().is_some_and(is_foreign) || is_foreign_order {
         return Err(Refusal::new(403, "cross-site requests are not allowed\n"));
     }
-    let is_open = node.server().users.are_open();
+    let is_open = node.server().users.allow_anonymous();
     if is_open {
         if !client.ip().to_canonical().is_loopback() && is_protected(handle) {
             let text = "this node has no password, so it accepts only local requests, except for /healthz and \
@@ -73,17 +73,21 @@ pub(super) fn check(
             return Err(Refusal::new(403, text));
         }
     }
-    if asks_for_users(handle) { check_user(request, handle) } else { Ok(()) }
+    if requires_authentication(handle) { check_user(request, handle) } else { Ok(()) }
 }
 
-fn asks_for_users(handle: &Handle) -> bool {
-    handle.node().config.admin_auth.unwrap_or_else(|| !handle.node().server().users.are_open())
+fn requires_authentication(handle: &Handle) -> bool {
+    handle
+        .node()
+        .config
+        .admin_auth
+        .unwrap_or_else(|| !handle.node().server().users.allow_anonymous())
 }
 
 /// Returns the user of a request that passed [`check`], for logging. Returns `None` if the port
 /// does not require authentication.
 pub(super) fn user_of(request: &HttpRequest, handle: &Handle) -> Option<String> {
-    let (name, _) = request.credentials.as_ref().filter(|_| asks_for_users(handle))?;
+    let (name, _) = request.credentials.as_ref().filter(|_| requires_authentication(handle))?;
     Some(name.escape_ascii().to_string())
 }
 
@@ -122,8 +126,8 @@ fn check_user(request: &HttpRequest, handle: &Handle) -> Result<(), Refusal> {
     let Some(user) = handle.node().server().users.authenticate(name, password) else {
         let text = "authentication required; with the gridkv command, set the password in \
                     GRIDKV_PASSWORD and the user with --admin USER@ADDR\n";
-        let is_guess = request.credentials.is_some();
-        return Err(Refusal { is_guess, ..Refusal::new(401, text) });
+        let is_wrong_password = request.credentials.is_some();
+        return Err(Refusal { is_wrong_password, ..Refusal::new(401, text) });
     };
     let word: &[u8] = if request.method == Method::Get { b"INFO" } else { b"SHUTDOWN" };
     let command = command_of(word, || None).expect("the command is in the table");

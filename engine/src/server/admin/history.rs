@@ -1,6 +1,6 @@
 //! The last few minutes of a node's metrics, for the status page.
 //!
-//! A thread takes a sample every [`STEP`] even while no page is open, so an operator who opens the
+//! A thread takes a sample every [`SAMPLE_INTERVAL`] even while no page is open, so an operator who opens the
 //! page during an incident can see when it started.
 
 use std::collections::VecDeque;
@@ -15,14 +15,14 @@ use super::verdicts::Verdicts;
 use crate::api::handle::Handle;
 use crate::peers::status::Status;
 use crate::runtime::clock::wall_time;
-use crate::server::commands::latency::taken;
+use crate::server::commands::latency::request_stats;
 use crate::telemetry::metrics::Totals;
-use crate::telemetry::requests::latencies::{Taken, Times};
+use crate::telemetry::requests::latencies::{CommandLatency, RequestStats};
 
 /// Interval between samples.
-const STEP: Duration = Duration::from_secs(2);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of samples between requests for the other members' reports.
-const REPORT_STEPS: u64 = 3;
+const SAMPLES_PER_REPORT: u64 = 3;
 /// Number of samples retained: five minutes.
 const SAMPLE_COUNT: usize = 150;
 
@@ -48,27 +48,27 @@ pub(super) struct Sample {
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct Samples {
     samples: VecDeque<Sample>,
     next_number: u64,
-    is_over: bool,
+    is_stopped: bool,
 }
 
 /// The most recent samples.
 #[derive(Clone, Debug, Default)]
-pub(super) struct History(Arc<(Mutex<Kept>, Condvar)>);
+pub(super) struct History(Arc<(Mutex<Samples>, Condvar)>);
 
 impl History {
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+    fn kept(&self) -> MutexGuard<'_, Samples> {
         // Poisoning is harmless: a panic under the lock leaves a sample either added or not.
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes samples until [`History::end`].
     pub(super) fn record(&self, handle: &Handle) {
-        let mut before = block_on(taken(handle)).unwrap_or_default();
+        let mut before = block_on(request_stats(handle)).unwrap_or_default();
         let mut verdicts = Verdicts::new(Instant::now());
-        while self.pause(STEP) {
+        while self.pause(SAMPLE_INTERVAL) {
             // A stopped or hung core yields no sample, and the page shows the gap.
             if let Ok((mut sample, now)) = block_on(look(handle, &before)) {
                 before = now;
@@ -83,10 +83,10 @@ impl History {
                 }
                 drop(kept);
                 self.0.1.notify_all();
-                let is_due = sample_number.is_multiple_of(REPORT_STEPS);
+                let is_due = sample_number.is_multiple_of(SAMPLES_PER_REPORT);
                 if is_due && handle.is_replicated() {
                     // This fails if the node has not joined a cluster yet.
-                    let _ = block_on(crate::peers::reports::ask_others(handle));
+                    let _ = block_on(crate::peers::reports::poll_reports(handle));
                 }
             }
             if let Ok(health) = block_on(handle.health()) {
@@ -97,22 +97,22 @@ impl History {
 
     /// Waits for `time`. Returns `false` if recording has stopped.
     fn pause(&self, time: Duration) -> bool {
-        let waited = self.0.1.wait_timeout_while(self.kept(), time, |kept| !kept.is_over);
-        !waited.unwrap_or_else(PoisonError::into_inner).0.is_over
+        let waited = self.0.1.wait_timeout_while(self.kept(), time, |kept| !kept.is_stopped);
+        !waited.unwrap_or_else(PoisonError::into_inner).0.is_stopped
     }
 
     /// Returns the samples from `number` on, waiting up to two intervals for one to arrive. Returns
     /// `None` if recording has stopped.
     pub(super) fn since(&self, number: u64) -> Option<Vec<Sample>> {
-        let is_none = |kept: &mut Kept| !kept.is_over && kept.next_number <= number;
-        let waited = self.0.1.wait_timeout_while(self.kept(), 2 * STEP, is_none);
+        let is_none = |kept: &mut Samples| !kept.is_stopped && kept.next_number <= number;
+        let waited = self.0.1.wait_timeout_while(self.kept(), 2 * SAMPLE_INTERVAL, is_none);
         let (kept, _) = waited.unwrap_or_else(PoisonError::into_inner);
         let new = kept.samples.iter().filter(|sample| sample.number >= number);
-        (!kept.is_over).then(|| new.cloned().collect())
+        (!kept.is_stopped).then(|| new.cloned().collect())
     }
 
     pub(super) fn end(&self) {
-        self.kept().is_over = true;
+        self.kept().is_stopped = true;
         self.0.1.notify_all();
     }
 }
@@ -131,13 +131,13 @@ impl Sample {
 }
 
 /// Takes a sample. `before` holds the cumulative latency histograms at the previous sample.
-async fn look(handle: &Handle, before: &Taken) -> Result<(Sample, Taken), Error> {
-    let (now, totals) = (taken(handle).await?, Totals::collect(handle).await?);
+async fn look(handle: &Handle, before: &RequestStats) -> Result<(Sample, RequestStats), Error> {
+    let (now, totals) = (request_stats(handle).await?, Totals::collect(handle).await?);
     let mut rates = [0.0; 3];
     let mut latencies = [None; 3];
     for (at, ((_, now), (_, before))) in now.families().iter().zip(before.families()).enumerate() {
         let since = since(now, &before);
-        rates[at] = count(&since) / STEP.as_secs_f64();
+        rates[at] = count(&since) / SAMPLE_INTERVAL.as_secs_f64();
         latencies[at] = (!since.histogram.is_empty()).then(|| quantiles(&since));
     }
     let members = match handle.is_replicated() {
@@ -160,7 +160,7 @@ async fn look(handle: &Handle, before: &Taken) -> Result<(Sample, Taken), Error>
 }
 
 /// Returns the difference between two histograms, or all of `now` if they were reset in between.
-fn since(now: &Times, before: &Times) -> Times {
+fn since(now: &CommandLatency, before: &CommandLatency) -> CommandLatency {
     let mut since = now.clone();
     if since.histogram.subtract(&before.histogram).is_err() {
         since = now.clone();
@@ -169,11 +169,11 @@ fn since(now: &Times, before: &Times) -> Times {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "f64 is precise enough")]
-fn count(times: &Times) -> f64 {
+fn count(times: &CommandLatency) -> f64 {
     times.histogram.len() as f64
 }
 
 #[expect(clippy::cast_precision_loss, reason = "f64 is precise enough")]
-fn quantiles(times: &Times) -> [f64; 3] {
+fn quantiles(times: &CommandLatency) -> [f64; 3] {
     [0.5, 0.99, 0.999].map(|it| times.histogram.value_at_quantile(it) as f64 / 1_000.0)
 }

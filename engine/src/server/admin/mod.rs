@@ -4,13 +4,13 @@
 //! Each request is served on its own thread, which calls the cores like any embedding application.
 //! A connection serves one request. Before it is served, a connection passes through these modules:
 //!
-//! - [`newcomers`]: a single thread watches all connections whose request has not arrived yet.
+//! - [`pending`]: a single thread watches all connections whose request has not arrived yet.
 //! - [`unidentified`]: limits the number and lifetime of connections without a complete request,
 //!   which also bounds the cost of a probe.
 //! - [`access`]: authentication and authorization.
 //!
 //! Only then does a request take one of the [`SERVED_COUNT_MAX`] slots. A client that does not read
-//! its response is disconnected after [`LIMIT`]. If the process runs out of file descriptors,
+//! its response is disconnected after [`WRITE_TIMEOUT`]. If the process runs out of file descriptors,
 //! `accept` is retried after a short delay.
 
 mod access;
@@ -18,8 +18,8 @@ mod access;
 mod fuzz;
 mod history;
 mod live;
-mod newcomers;
 mod overview;
+mod pending;
 mod unidentified;
 mod verdicts;
 
@@ -38,29 +38,29 @@ use percent_encoding::percent_decode_str;
 
 use self::access::{Refusal, check};
 use self::history::History;
-use self::newcomers::{Newcomer, Newcomers, Settled};
 use self::overview::Overview;
+use self::pending::{PendingConnection, PendingConnections, Settled};
 use self::unidentified::UnidentifiedClients;
 use crate::api::handle::Handle;
 use crate::api::health::Health;
 use crate::error::OpenError;
-use crate::peers::changes::Order;
+use crate::peers::changes::AdminRequest;
 use crate::runtime::clock::wall_time;
 use crate::runtime::sockets::listen::listen;
 use crate::runtime::sockets::tls::Identity;
 use crate::runtime::sockets::tls::identify;
 
 /// Timeouts for a single write and for a complete response.
-const LIMIT: Duration = Duration::from_secs(1);
-const ANSWER_LIMIT: Duration = Duration::from_secs(10);
-const PIECE_BYTES: usize = 64 << 10;
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+const CHUNK_BYTES: usize = 64 << 10;
 
 /// Nice value of the admin threads. At the priority of the cores, a few hundred unauthenticated
 /// connections per second would delay client requests.
 const NICE: i32 = 10;
 
 /// Maximum number of connections accepted before pending connections are polled again.
-const TURN_COUNT_MAX: usize = 64;
+const ACCEPT_BATCH_MAX: usize = 64;
 
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -139,8 +139,8 @@ impl Admin {
             probe_count,
             page_count,
         });
-        let newcomers = Newcomers::new(&accepting).map_err(failed)?;
-        let accepting = move || accept(&accepting, newcomers, &service, &stopping);
+        let pending = PendingConnections::new(&accepting).map_err(failed)?;
+        let accepting = move || accept(&accepting, pending, &service, &stopping);
         let unidentified = thread("gridkv-admin").spawn(accepting);
         admin.threads.push(unidentified.map_err(failed)?);
         Ok(admin)
@@ -168,7 +168,7 @@ impl Drop for Admin {
 /// Accepts connections until `is_stopping` is set, and closes those that miss their deadline.
 fn accept(
     listener: &TcpListener,
-    mut newcomers: Newcomers,
+    mut pending: PendingConnections,
     service: &Arc<Service>,
     is_stopping: &AtomicBool,
 ) {
@@ -177,14 +177,14 @@ fn accept(
     let _ = rustix::process::nice(NICE);
     while !is_stopping.load(Ordering::Acquire) {
         let due = service.unidentified.expire().map(|due| due.max(Duration::from_millis(1)));
-        match newcomers.wait(due) {
+        match pending.wait(due) {
             Ok(Settled { ready, gone }) => {
-                for newcomer in ready {
-                    service.unidentified.on_request(newcomer.number);
-                    start(newcomer, service);
+                for connection in ready {
+                    service.unidentified.on_request(connection.number);
+                    start(connection, service);
                 }
-                for newcomer in gone {
-                    service.unidentified.leave(newcomer.number);
+                for connection in gone {
+                    service.unidentified.leave(connection.number);
                 }
             }
             Err(error) => {
@@ -192,18 +192,18 @@ fn accept(
                 std::thread::sleep(ACCEPT_PAUSE);
             }
         }
-        for _ in 0..TURN_COUNT_MAX {
+        for _ in 0..ACCEPT_BATCH_MAX {
             match listener.accept() {
                 Ok((stream, client)) => {
                     let Some(number) = service.unidentified.admit(&stream, client) else {
                         continue;
                     };
-                    let newcomer = Newcomer { stream, client, number };
+                    let connection = PendingConnection { stream, client, number };
                     if service.tls.is_some() {
                         // An encrypted request cannot be peeked at, so it gets a thread
                         // immediately.
-                        start(newcomer, service);
-                    } else if let Err(error) = newcomers.add(newcomer) {
+                        start(connection, service);
+                    } else if let Err(error) = pending.add(connection) {
                         tracing::warn!(%error, "admin port: cannot register a connection with epoll");
                         service.unidentified.leave(number);
                     }
@@ -221,11 +221,11 @@ fn accept(
 }
 
 /// Serves a connection on its own thread.
-fn start(newcomer: Newcomer, service: &Arc<Service>) {
-    let Newcomer { stream, client, number } = newcomer;
+fn start(connection: PendingConnection, service: &Arc<Service>) {
+    let PendingConnection { stream, client, number } = connection;
     let own = Arc::clone(service);
     let started = std::thread::Builder::new().name("gridkv-admin".to_owned()).spawn(move || {
-        let served = stream.set_write_timeout(Some(LIMIT)).and_then(|()| match &own.tls {
+        let served = stream.set_write_timeout(Some(WRITE_TIMEOUT)).and_then(|()| match &own.tls {
             None => serve(stream, number, client, &own),
             Some(tls) => serve(tls.serve(stream), number, client, &own),
         });
@@ -267,12 +267,14 @@ fn serve(
         service.probe_count.fetch_sub(1, Ordering::AcqRel);
         return served;
     }
-    if let Err(Refusal { status, text, is_guess }) = check(&request, &service.handle, client) {
+    if let Err(Refusal { status, text, is_wrong_password }) =
+        check(&request, &service.handle, client)
+    {
         let reason = if status == 401 { Reason::Login } else { Reason::Command };
         let denied = Denied::new(reason, request.target.as_bytes());
         let refusals = &service.handle.node().server().users.refusals;
         refusals.note(denied, "admin", None, client.to_string(), Instant::now());
-        if is_guess {
+        if is_wrong_password {
             service.unidentified.delay(number, WRONG_PASSWORD_DELAY);
         }
         return respond(&mut stream, TEXT, status, &text);
@@ -350,8 +352,8 @@ fn respond(stream: &mut impl Write, kind: &str, status: u16, body: &str) -> io::
         body.len()
     );
     let begun = Instant::now();
-    for piece in std::iter::once(head.as_bytes()).chain(body.as_bytes().chunks(PIECE_BYTES)) {
-        if begun.elapsed() > ANSWER_LIMIT {
+    for piece in std::iter::once(head.as_bytes()).chain(body.as_bytes().chunks(CHUNK_BYTES)) {
+        if begun.elapsed() > RESPONSE_TIMEOUT {
             return Err(io::ErrorKind::TimedOut.into());
         }
         stream.write_all(piece)?;
@@ -492,19 +494,19 @@ fn order(target: &str, handle: &Handle) -> (u16, String) {
         };
     }
     let order = match (path, member()) {
-        ("/leave", _) => Order::Leave { is_forced },
-        ("/remove", Some(member)) => Order::Remove { member, is_forced, accepts_loss },
-        ("/revoke", Some(member)) => Order::Revoke { member, accepts_loss },
-        ("/cancel", Some(member)) => Order::Stay { member },
+        ("/leave", _) => AdminRequest::Leave { is_forced },
+        ("/remove", Some(member)) => AdminRequest::Remove { member, is_forced, accepts_loss },
+        ("/revoke", Some(member)) => AdminRequest::Revoke { member, accepts_loss },
+        ("/cancel", Some(member)) => AdminRequest::Stay { member },
         ("/replicas", _) => {
             let number = |name| value(name).map_or(Some(0), |text| text.parse::<u8>().ok());
             match (number("count"), number("min_copies")) {
-                (Some(count), Some(least)) => Order::Replicas(count, least),
+                (Some(count), Some(least)) => AdminRequest::Replicas(count, least),
                 _ => return (400, "expected count=N and optionally min_copies=M\n".to_owned()),
             }
         }
         ("/repair", _) => return repair(handle, value("id")),
-        ("/recover", _) => Order::AcceptLoss,
+        ("/recover", _) => AdminRequest::AcceptLoss,
         ("/remove" | "/revoke" | "/cancel", None) => {
             return (400, "missing parameter member=NAME\n".to_owned());
         }

@@ -34,7 +34,7 @@ pub(crate) struct Overview {
     /// Average number of busy cores.
     busy_cores: f64,
     /// Cluster-wide totals. `None` for a standalone node.
-    together: Option<Together>,
+    together: Option<ClusterTotals>,
     /// Recent events, newest first.
     events: Vec<Event>,
     #[serde(flatten)]
@@ -43,7 +43,7 @@ pub(crate) struct Overview {
 
 /// Cluster-wide totals, computed from the latest reports this node has received.
 #[derive(Clone, Debug, Serialize)]
-struct Together {
+struct ClusterTotals {
     commands_per_second: u64,
     /// p99 read and write latency of the slowest member, in microseconds, or 0 if there were no
     /// requests.
@@ -54,7 +54,7 @@ struct Together {
     copies: Option<(usize, usize)>,
 }
 
-impl Together {
+impl ClusterTotals {
     async fn collect(handle: &Handle, status: &Status) -> Result<Self, Error> {
         let others = handle.node().reports().latest().into_iter().map(|(_, report)| report);
         let all: Vec<Report> =
@@ -80,7 +80,7 @@ impl Overview {
         let memory_limit = |runtime: &mut ServerCore| runtime.state.settings.max_memory;
         let memory_limit = handle.on_core(0, memory_limit).await?;
         let together = match handle.is_replicated() {
-            true => Some(Together::collect(handle, &status).await?),
+            true => Some(ClusterTotals::collect(handle, &status).await?),
             false => None,
         };
         let (all, node) = (&totals.all, handle.node());

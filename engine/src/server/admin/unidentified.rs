@@ -88,7 +88,7 @@ impl UnidentifiedClients {
         let gone = waiting.unauthenticated.admit(now, number, origin);
         waiting.sockets.insert(number, socket);
         let gone = waiting.without_probes(now, gone);
-        self.turn_out(&mut waiting, now, gone);
+        self.evict(&mut waiting, now, gone);
         Some(number)
     }
 
@@ -109,11 +109,11 @@ impl UnidentifiedClients {
         let late = waiting.unauthenticated.expire(now);
         // On a busy machine a probe may reach its deadline while waiting for its thread.
         let late = waiting.without_probes(now, late);
-        self.turn_out(&mut waiting, now, late);
+        self.evict(&mut waiting, now, late);
         waiting.unauthenticated.due_at().map(|at| at.saturating_duration_since(now))
     }
 
-    fn turn_out(&self, waiting: &mut Waiting, now: Instant, gone: Vec<u64>) {
+    fn evict(&self, waiting: &mut Waiting, now: Instant, gone: Vec<u64>) {
         for number in &gone {
             if let Some(socket) = waiting.sockets.remove(number) {
                 // This fails if the client has already disconnected.
@@ -155,7 +155,7 @@ mod tests {
     /// The thread has read the request but is descheduled while unauthenticated connections fill
     /// all slots.
     #[test]
-    fn probe_that_was_read_keeps_its_place() {
+    fn probe_keeps_its_slot_after_being_read() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         for (target, stays) in [("/healthz", true), ("/metrics", false)] {
             let clients = UnidentifiedClients::new();

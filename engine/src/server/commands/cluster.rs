@@ -27,7 +27,7 @@ use crate::peers::status::Status;
 
 /// Number of index positions examined per step when scanning a slot, which covers 100 to 200 keys.
 /// At the end of the slot, the rest of the step is wasted on the keys that follow it.
-const STEP_PLACES: usize = 256;
+const STEP_POSITIONS: usize = 256;
 
 /// Encoding overhead of a key in a reply, in bytes.
 const KEY_OVERHEAD_BYTES: usize = 16;
@@ -129,7 +129,7 @@ fn range_text((first, last): &(u16, u16)) -> String {
 pub(crate) fn shards(call: TaskCall) -> Task {
     Box::pin(async move {
         let (status, redis_view) = redis_view(&call).await?;
-        call.client.scope.divide(status.leaders);
+        call.client.scope.mark_cluster_aware(status.leaders);
         let masters = redis_view.masters();
         call.reply(|reply| {
             reply.array(masters.len());
@@ -179,7 +179,7 @@ fn write_node(reply: &mut Reply<'_>, node: &Node, role: &str) {
 pub(crate) fn slots(call: TaskCall) -> Task {
     Box::pin(async move {
         let (status, redis_view) = redis_view(&call).await?;
-        call.client.scope.divide(status.leaders);
+        call.client.scope.mark_cluster_aware(status.leaders);
         let runs = redis_view.shown_runs();
         call.reply(|reply| {
             reply.array(runs.len());
@@ -204,7 +204,7 @@ pub(crate) fn slots(call: TaskCall) -> Task {
 /// routing because any node serves any key.
 pub(crate) fn no_effect(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
     check_enabled(&Handle::of_command(&call.state.node))?;
-    call.client.scope.divide(None);
+    call.client.scope.mark_cluster_aware(None);
     call.reply.ok();
     Ok(())
 }
@@ -280,14 +280,14 @@ async fn step<T: Send + 'static>(
     let slot = from.slot();
     let work = move |shards: &mut Shards| {
         let mut notes = Vec::new();
-        let next = shards.of(from).walk(from, STEP_PLACES, &mut |entry| {
+        let next = shards.of(from).walk(from, STEP_POSITIONS, &mut |entry| {
             if entry.token.slot() == slot {
                 notes.push(note(entry.key));
             }
         })?;
         Ok((notes, next.filter(|next| *next <= slot.last())))
     };
-    handle.again_on(handle.node().layout.core_of(from), work).await
+    handle.retry_on(handle.node().layout.core_of(from), work).await
 }
 
 /// `GRIDKV CONSISTENCY [one | quorum | all | linearizable | N]`: gets or sets the consistency level

@@ -21,16 +21,16 @@ use super::session;
 use super::sync;
 use super::transactions;
 use super::two_keys;
-use crate::runtime::executor::Urgency;
+use crate::runtime::executor::Priority;
 
 const fn task(run: RunTask) -> Handler {
-    Handler::Task(run, Urgency::Client)
+    Handler::Task(run, Priority::Client)
 }
 
 /// Creates the handler of a command whose cost grows with the size of the store or with the product
 /// of its values' sizes.
 const fn background(run: RunTask) -> Handler {
-    Handler::Task(run, Urgency::Background)
+    Handler::Task(run, Priority::Background)
 }
 
 /// Multi-key commands are listed with the task that runs them in a cluster.
@@ -155,7 +155,7 @@ const BY_NAME: &[(&str, Handler)] = &[
 ];
 
 /// Returns the handlers, indexed like the command table.
-pub(crate) fn by_place() -> Vec<Option<Handler>> {
+pub(crate) fn by_table_index() -> Vec<Option<Handler>> {
     let find = |name| BY_NAME.iter().find(|(its, _)| *its == name).map(|(_, handler)| *handler);
     let of = |command: &Command| match command.run {
         Run::Container => Some(Session(docs::container)),
@@ -170,7 +170,7 @@ mod tests {
 
     #[test]
     fn handlers_match_the_table() {
-        for (command, handler) in table::all().iter().zip(by_place()) {
+        for (command, handler) in table::all().iter().zip(by_table_index()) {
             let is_right = match command.run {
                 Run::Container | Run::Session => matches!(handler, Some(Session(_))),
                 Run::Task | Run::MultiKey(_) => matches!(handler, Some(Handler::Task(..))),

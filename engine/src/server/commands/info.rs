@@ -9,13 +9,13 @@ use gridkv_core::pubsub::TopicKind;
 use gridkv_storage::LogStats;
 
 use super::TaskCall;
-use super::latency::{taken, write_command_stats, write_latency_stats};
+use super::latency::{request_stats, write_command_stats, write_latency_stats};
 use super::node::{Task, redis_settings};
 use crate::runtime::clock::wall_time;
 use crate::server::driver::ServerCore;
 use crate::server::metrics::{cpu_seconds, peak_resident_bytes, total_memory_bytes};
 use crate::telemetry::metrics::{Totals, resident_bytes, space_amplification};
-use crate::telemetry::requests::latencies::Taken;
+use crate::telemetry::requests::latencies::RequestStats;
 use crate::telemetry::waits::Waits;
 
 /// `INFO [section ...]`
@@ -35,13 +35,13 @@ pub(super) fn info(call: TaskCall) -> Task {
                     it => it == name,
                 })
         };
-        let taken = match ON_REQUEST.iter().any(|name| is_wanted(name)) {
-            true => taken(&call.handle).await?,
-            false => Taken::default(),
+        let request_stats = match ON_REQUEST.iter().any(|name| is_wanted(name)) {
+            true => request_stats(&call.handle).await?,
+            false => RequestStats::default(),
         };
         let is_loading = call.handle.is_replicated()
             && !call.handle.cluster_state().await.is_ok_and(|state| state.own.is_some());
-        let figures = Figures { totals, settings, taken, is_loading };
+        let metrics = InfoData { totals, settings, request_stats, is_loading };
         let mut report = String::new();
         for (name, write) in SECTIONS {
             if is_wanted(name) {
@@ -52,7 +52,7 @@ pub(super) fn info(call: TaskCall) -> Task {
                 let capitals = if name == "cpu" { 3 } else { 1 };
                 title[..capitals].make_ascii_uppercase();
                 let _ = write!(report, "# {title}\r\n");
-                write(&mut report, &call, &figures);
+                write(&mut report, &call, &metrics);
             }
         }
         call.reply(|reply| reply.verbatim(*b"txt", report.as_bytes()));
@@ -61,16 +61,16 @@ pub(super) fn info(call: TaskCall) -> Task {
 }
 
 /// The inputs of `INFO`: totals over all cores and the current settings.
-struct Figures {
+struct InfoData {
     totals: Totals,
     settings: Vec<(&'static str, String)>,
     /// Command latencies, collected only if a section needs them.
-    taken: Taken,
+    request_stats: RequestStats,
     /// True while the node has not joined its cluster yet.
     is_loading: bool,
 }
 
-impl Figures {
+impl InfoData {
     /// Returns the value of a setting by its Redis name.
     fn setting(&self, name: &str) -> &str {
         let found = self.settings.iter().find(|(known, _)| *known == name);
@@ -78,7 +78,7 @@ impl Figures {
     }
 }
 
-type Section = (&'static str, fn(&mut String, &TaskCall, &Figures));
+type Section = (&'static str, fn(&mut String, &TaskCall, &InfoData));
 
 /// Sections that are shown only if requested by name or with `all`.
 const ON_REQUEST: [&str; 2] = ["commandstats", "latencystats"];
@@ -92,9 +92,9 @@ const SECTIONS: [Section; 13] = [
     ("turns", info_turns),
     ("replication", info_replication),
     ("cpu", info_cpu),
-    ("commandstats", |report, _, figures| write_command_stats(report, &figures.taken)),
+    ("commandstats", |report, _, metrics| write_command_stats(report, &metrics.request_stats)),
     ("errorstats", info_errors),
-    ("latencystats", |report, _, figures| write_latency_stats(report, &figures.taken)),
+    ("latencystats", |report, _, metrics| write_latency_stats(report, &metrics.request_stats)),
     ("cluster", info_cluster),
     ("keyspace", info_keyspace),
 ];
@@ -104,7 +104,7 @@ fn line(report: &mut String, name: &str, value: impl std::fmt::Display) {
     let _ = write!(report, "{name}:{value}\r\n");
 }
 
-fn info_server(report: &mut String, call: &TaskCall, _: &Figures) {
+fn info_server(report: &mut String, call: &TaskCall, _: &InfoData) {
     let node = call.handle.node();
     let uptime = node.started_at.elapsed().as_secs();
     line(report, "redis_version", REDIS_VERSION);
@@ -133,16 +133,16 @@ fn info_server(report: &mut String, call: &TaskCall, _: &Figures) {
     line(report, "storage", &node.config.storage);
 }
 
-fn info_clients(report: &mut String, _: &TaskCall, figures: &Figures) {
-    line(report, "connected_clients", figures.totals.all.client_count);
-    line(report, "maxclients", figures.setting("maxclients"));
+fn info_clients(report: &mut String, _: &TaskCall, metrics: &InfoData) {
+    line(report, "connected_clients", metrics.totals.all.client_count);
+    line(report, "maxclients", metrics.setting("maxclients"));
     line(report, "blocked_clients", 0);
-    line(report, "tracking_clients", figures.totals.all.tracking_counts[0]);
-    line(report, "pubsub_clients", figures.totals.all.subscriber_count);
+    line(report, "tracking_clients", metrics.totals.all.tracking_counts[0]);
+    line(report, "pubsub_clients", metrics.totals.all.subscriber_count);
 }
 
-fn info_memory(report: &mut String, _: &TaskCall, figures: &Figures) {
-    let totals = &figures.totals;
+fn info_memory(report: &mut String, _: &TaskCall, metrics: &InfoData) {
+    let totals = &metrics.totals;
     let used = totals.used_bytes();
     line(report, "used_memory", used);
     line(report, "used_memory_human", human(used));
@@ -165,20 +165,20 @@ fn info_memory(report: &mut String, _: &TaskCall, figures: &Figures) {
     #[expect(clippy::cast_precision_loss, reason = "f64 is precise enough")]
     let ratio = resident_bytes() as f64 / used.max(1) as f64;
     line(report, "mem_fragmentation_ratio", format!("{ratio:.2}"));
-    line(report, "maxmemory", figures.setting("maxmemory"));
-    line(report, "maxmemory_policy", figures.setting("maxmemory-policy"));
+    line(report, "maxmemory", metrics.setting("maxmemory"));
+    line(report, "maxmemory_policy", metrics.setting("maxmemory-policy"));
 }
 
 fn human(bytes: u64) -> String {
     bytesize::ByteSize::b(bytes).display().iec().to_string().replace(' ', "")
 }
 
-fn info_persistence(report: &mut String, call: &TaskCall, figures: &Figures) {
-    let log = figures.totals.all.log.unwrap_or_default();
+fn info_persistence(report: &mut String, call: &TaskCall, metrics: &InfoData) {
+    let log = metrics.totals.all.log.unwrap_or_default();
     let takes_writes = log.failed_count + log.full_count == 0;
-    line(report, "loading", u8::from(figures.is_loading));
+    line(report, "loading", u8::from(metrics.is_loading));
     line(report, "async_loading", 0);
-    let snapshots = call.handle.node().snapshots.figures();
+    let snapshots = call.handle.node().snapshots.metrics();
     let seconds = |time: Option<Duration>| {
         time.map_or(-1, |it| i64::try_from(it.as_secs()).unwrap_or(i64::MAX))
     };
@@ -186,19 +186,19 @@ fn info_persistence(report: &mut String, call: &TaskCall, figures: &Figures) {
     line(report, "rdb_changes_since_last_save", changes);
     line(report, "rdb_bgsave_in_progress", u8::from(snapshots.begun_at.is_some()));
     line(report, "rdb_last_save_time", snapshots.saved_at.as_millis() / 1_000);
-    line(report, "rdb_last_bgsave_status", if snapshots.is_well { "ok" } else { "err" });
+    line(report, "rdb_last_bgsave_status", if snapshots.succeeded { "ok" } else { "err" });
     line(report, "rdb_last_bgsave_time_sec", seconds(snapshots.took));
     let since_begun = snapshots.begun_at.map(|begun_at| begun_at.elapsed());
     line(report, "rdb_current_bgsave_time_sec", seconds(since_begun));
     line(report, "rdb_saves", snapshots.count);
-    line(report, "aof_enabled", u8::from(figures.totals.all.log.is_some()));
+    line(report, "aof_enabled", u8::from(metrics.totals.all.log.is_some()));
     line(report, "aof_rewrite_in_progress", 0);
     line(report, "aof_rewrite_scheduled", 0);
     line(report, "aof_last_rewrite_time_sec", -1);
     line(report, "aof_current_rewrite_time_sec", -1);
     line(report, "aof_last_bgrewrite_status", "ok");
     line(report, "aof_last_write_status", if takes_writes { "ok" } else { "err" });
-    if let Some(log) = &figures.totals.all.log {
+    if let Some(log) = &metrics.totals.all.log {
         line(report, "aof_current_size", log.disk_bytes);
         info_log(report, log);
     }
@@ -233,11 +233,11 @@ fn info_log(report: &mut String, log: &LogStats) {
     line(report, "gridkv_log_sync_usec_max", log.sync_nanos_max / 1_000);
 }
 
-fn info_stats(report: &mut String, call: &TaskCall, figures: &Figures) {
-    let (counters, store) = (&figures.totals.all.counters, &figures.totals.all.store);
+fn info_stats(report: &mut String, call: &TaskCall, metrics: &InfoData) {
+    let (counters, store) = (&metrics.totals.all.counters, &metrics.totals.all.store);
     line(report, "total_connections_received", counters.connections_received);
     line(report, "total_commands_processed", counters.commands);
-    let per_second = &figures.totals.all.per_second;
+    let per_second = &metrics.totals.all.per_second;
     line(report, "instantaneous_ops_per_sec", format!("{:.0}", per_second.commands));
     let kilobytes = |bytes: f64| format!("{:.2}", bytes / 1024.0);
     line(report, "instantaneous_input_kbps", kilobytes(per_second.input_bytes));
@@ -259,8 +259,8 @@ fn info_stats(report: &mut String, call: &TaskCall, figures: &Figures) {
         line(report, name, call.handle.node().pubsub.directory.topic_count(kind));
     }
     line(report, "gridkv_pubsub_unsent_batches", counters.unsent_messages);
-    line(report, "tracking_total_items", figures.totals.all.tracking_counts[1]);
-    line(report, "tracking_total_prefixes", figures.totals.all.tracking_counts[2]);
+    line(report, "tracking_total_items", metrics.totals.all.tracking_counts[1]);
+    line(report, "tracking_total_prefixes", metrics.totals.all.tracking_counts[2]);
     line(report, "total_error_replies", counters.errors.total);
     let refusals = &call.handle.node().server().users.refusals;
     for (name, reason) in [
@@ -277,40 +277,40 @@ fn info_stats(report: &mut String, call: &TaskCall, figures: &Figures) {
 
 /// Writes the waiting times and the longest event loop iterations by cause, which have no Redis
 /// equivalent.
-fn info_turns(report: &mut String, _: &TaskCall, figures: &Figures) {
+fn info_turns(report: &mut String, _: &TaskCall, metrics: &InfoData) {
     for (reason, key) in Waits::REASONS {
-        let waited = figures.totals.all.counters.waits.get(key);
+        let waited = metrics.totals.all.counters.waits.get(key);
         line(report, &format!("gridkv_wait_usec_{reason}"), waited.as_micros());
     }
-    for (cause, took) in figures.totals.all.longest.iter() {
+    for (cause, took) in metrics.totals.all.longest.iter() {
         let name = format!("gridkv_turn_usec_max_{}", cause.replace(':', "_"));
         line(report, &name, took.as_micros());
     }
 }
 
-fn info_errors(report: &mut String, _: &TaskCall, figures: &Figures) {
-    for (code, count) in figures.totals.all.counters.errors.by_code() {
+fn info_errors(report: &mut String, _: &TaskCall, metrics: &InfoData) {
+    for (code, count) in metrics.totals.all.counters.errors.by_code() {
         line(report, &format!("errorstat_{code}"), format_args!("count={count}"));
     }
 }
 
-fn info_replication(report: &mut String, _: &TaskCall, _: &Figures) {
+fn info_replication(report: &mut String, _: &TaskCall, _: &InfoData) {
     line(report, "role", "master");
     line(report, "connected_slaves", 0);
 }
 
-fn info_cpu(report: &mut String, _: &TaskCall, _: &Figures) {
+fn info_cpu(report: &mut String, _: &TaskCall, _: &InfoData) {
     let usage = cpu_seconds();
     line(report, "used_cpu_sys", format!("{:.6}", usage.system));
     line(report, "used_cpu_user", format!("{:.6}", usage.user));
 }
 
-fn info_cluster(report: &mut String, call: &TaskCall, _: &Figures) {
+fn info_cluster(report: &mut String, call: &TaskCall, _: &InfoData) {
     line(report, "cluster_enabled", u8::from(call.handle.is_replicated()));
 }
 
-fn info_keyspace(report: &mut String, _: &TaskCall, figures: &Figures) {
-    let store = &figures.totals.all.store;
+fn info_keyspace(report: &mut String, _: &TaskCall, metrics: &InfoData) {
+    let store = &metrics.totals.all.store;
     if store.key_count > 0 {
         let (keys, expires) = (store.key_count, store.expiring_key_count);
         let mean_expiry = store.expiry_sum_ms.checked_div(expires.into()).unwrap_or(0);

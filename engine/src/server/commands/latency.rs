@@ -12,16 +12,16 @@ use super::TaskCall;
 use super::node::Task;
 use crate::api::handle::Handle;
 use crate::server::driver::ServerCore;
-use crate::telemetry::requests::latencies::{Taken, Times};
+use crate::telemetry::requests::latencies::{CommandLatency, RequestStats};
 use crate::telemetry::requests::slowlog::{LogKind, SlowEntry};
 use crate::telemetry::spikes::Spikes;
 
 /// Returns the command latencies, summed over all cores.
-pub(crate) async fn taken(handle: &Handle) -> Result<Taken, Error> {
+pub(crate) async fn request_stats(handle: &Handle) -> Result<RequestStats, Error> {
     let cores = handle
-        .on_all_cores(|runtime: &mut ServerCore| runtime.state.latencies.taken().clone())
+        .on_all_cores(|runtime: &mut ServerCore| runtime.state.latencies.request_stats().clone())
         .await?;
-    let mut all = Taken::default();
+    let mut all = RequestStats::default();
     cores.iter().for_each(|core| all.add(core));
     Ok(all)
 }
@@ -41,7 +41,7 @@ pub(crate) fn number(value: impl TryInto<i64>) -> i64 {
 /// `LATENCY HISTOGRAM [command ...]`
 pub(crate) fn histogram(call: TaskCall) -> Task {
     Box::pin(async move {
-        let taken = taken(&call.handle).await?;
+        let request_stats = request_stats(&call.handle).await?;
         let wanted: Vec<String> =
             call.arguments[2..].iter().map(|it| text(it).to_ascii_lowercase()).collect();
         // The name of a container selects all its subcommands.
@@ -49,7 +49,8 @@ pub(crate) fn histogram(call: TaskCall) -> Task {
             let outer = name.split('|').next();
             wanted.is_empty() || wanted.iter().any(|it| it == name || Some(it.as_str()) == outer)
         };
-        let commands: Vec<_> = taken.commands().filter(|(it, _)| is_meant(it.name)).collect();
+        let commands: Vec<_> =
+            request_stats.commands().filter(|(it, _)| is_meant(it.name)).collect();
         call.reply(|reply| {
             reply.map(commands.len());
             for (command, times) in &commands {
@@ -67,7 +68,7 @@ pub(crate) fn histogram(call: TaskCall) -> Task {
 
 /// Writes the cumulative counts of requests that took up to 1, 2, 4, ... microseconds, from the
 /// first non-empty bucket to the one that includes all requests.
-fn write_buckets(reply: &mut Reply<'_>, times: &Times) {
+fn write_buckets(reply: &mut Reply<'_>, times: &CommandLatency) {
     let mut buckets: Vec<(u64, u64)> = Vec::new();
     for (at, exponent) in (0..).enumerate() {
         let micros = 1_u64 << exponent;
@@ -280,8 +281,8 @@ pub(crate) fn log_reset(call: TaskCall) -> Task {
 
 /// Writes the lines of `INFO commandstats`. Durations run until the reply has been sent.
 #[expect(clippy::cast_precision_loss, reason = "f64 is precise enough")]
-pub(crate) fn write_command_stats(report: &mut String, taken: &Taken) {
-    for (command, times) in taken.commands() {
+pub(crate) fn write_command_stats(report: &mut String, request_stats: &RequestStats) {
+    for (command, times) in request_stats.commands() {
         let (name, calls) = (command.name, times.histogram.len());
         let micros = times.nanos / 1_000;
         let average = times.nanos as f64 / 1_000.0 / calls.max(1) as f64;
@@ -297,8 +298,8 @@ pub(crate) fn write_command_stats(report: &mut String, taken: &Taken) {
 
 /// Writes the lines of `INFO latencystats`.
 #[expect(clippy::cast_precision_loss, reason = "latencies are printed with three decimals")]
-pub(crate) fn write_latency_stats(report: &mut String, taken: &Taken) {
-    for (command, times) in taken.commands() {
+pub(crate) fn write_latency_stats(report: &mut String, request_stats: &RequestStats) {
+    for (command, times) in request_stats.commands() {
         let micros = |quantile| times.histogram.value_at_quantile(quantile) as f64 / 1_000.0;
         let (p50, p99, p999) = (micros(0.5), micros(0.99), micros(0.999));
         let name = command.name;

@@ -34,7 +34,7 @@ use gridkv_core::resp::{Protocol, Reply};
 use self::scope::Caller;
 use super::session::Client;
 use crate::api::handle::Handle;
-use crate::runtime::executor::Urgency;
+use crate::runtime::executor::Priority;
 use crate::runtime::tasks::Pieces;
 use crate::server::state::ServerState;
 
@@ -47,7 +47,7 @@ pub(crate) type RunTask = fn(TaskCall) -> Pin<Box<dyn Future<Output = Result<(),
 #[derive(Clone, Copy)]
 pub(crate) enum Handler {
     Session(RunSession),
-    Task(RunTask, Urgency),
+    Task(RunTask, Priority),
 }
 
 /// The context of a connection or node command, which runs on the client's own core.

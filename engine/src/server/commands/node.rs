@@ -12,7 +12,7 @@ use gridkv_storage::Durability;
 
 use super::session::describe;
 use super::{SessionCall, TaskCall};
-use crate::api::settings::{NewValues, Unchanged};
+use crate::api::settings::{ChangeError, NewValues};
 use crate::config::{ClientAddress, Config};
 use crate::server::driver::ServerCore;
 use crate::server::session::Client;
@@ -169,8 +169,8 @@ pub(super) fn config_set(call: TaskCall) -> Task {
         }
         match call.handle.change(changes.clone()).await {
             Ok(()) => {}
-            Err(Unchanged::Failed(error)) => return Err(error.into()),
-            Err(Unchanged::Refused(at, why)) => {
+            Err(ChangeError::Failed(error)) => return Err(error.into()),
+            Err(ChangeError::Refused(at, why)) => {
                 let name = &names[at];
                 return Err(Failure::text(format!(
                     "ERR CONFIG SET failed (possibly related to argument '{name}') - {why}"

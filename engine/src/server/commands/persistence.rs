@@ -47,7 +47,7 @@ pub(super) fn save(call: TaskCall) -> Task {
 /// start time if there is none.
 pub(super) fn last_save(call: TaskCall) -> Task {
     Box::pin(async move {
-        let saved_at = call.handle.node().snapshots.figures().saved_at;
+        let saved_at = call.handle.node().snapshots.metrics().saved_at;
         let seconds = i64::try_from(saved_at.as_millis() / 1_000).unwrap_or(i64::MAX);
         call.reply(|reply| reply.integer(seconds));
         Ok(())

@@ -15,7 +15,7 @@ use gridkv_core::shard::KEY_BYTES_MAX;
 use super::node::Task;
 use super::{SessionCall, TaskCall};
 use crate::server::driver::ServerCore;
-use crate::server::feed::near_caches::PREFIX_COUNT_MAX;
+use crate::server::feed::invalidations::PREFIX_COUNT_MAX;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 

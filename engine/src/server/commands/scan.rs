@@ -135,7 +135,7 @@ async fn draw(handle: &Handle, shard: u16) -> Result<Option<Vec<u8>>, Error> {
     let layout = handle.node().layout;
     let first = ShardRange::new(shard, layout.shard_count).first();
     let work = move |shards: &mut Shards| shards.of(first).random_key();
-    handle.again_on(layout.core_of(first), work).await
+    handle.retry_on(layout.core_of(first), work).await
 }
 
 /// `DBSIZE`

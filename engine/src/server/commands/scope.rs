@@ -34,10 +34,10 @@ pub(crate) enum Scope {
 #[derive(Clone, Debug, Default)]
 enum Choice {
     #[default]
-    Open,
+    Undetermined,
     /// The client is cluster-aware. Holds the leaders that it last saw, or `None` if it has not
     /// seen any yet.
-    Divides(Option<Leaders>),
+    ClusterAware(Option<Leaders>),
     /// Set explicitly with `GRIDKV SCOPE`.
     Fixed(Scope),
 }
@@ -50,61 +50,63 @@ impl ScopeCell {
     /// Returns the scope, or `None` if it has not been determined.
     pub(crate) fn known(&self) -> Option<Scope> {
         match *self.0.borrow() {
-            Choice::Open => None,
-            Choice::Divides(_) => Some(Scope::Led),
+            Choice::Undetermined => None,
+            Choice::ClusterAware(_) => Some(Scope::Led),
             Choice::Fixed(scope) => Some(scope),
         }
     }
 
     /// Called when the client sends a command that marks it as cluster-aware.
-    pub(crate) fn divide(&self, told: Option<Leaders>) {
+    pub(crate) fn mark_cluster_aware(&self, known_leaders: Option<Leaders>) {
         let mut choice = self.0.borrow_mut();
-        let is_new = told.is_some() || matches!(*choice, Choice::Open);
+        let is_new = known_leaders.is_some() || matches!(*choice, Choice::Undetermined);
         if is_new && !matches!(*choice, Choice::Fixed(_)) {
-            *choice = Choice::Divides(told);
+            *choice = Choice::ClusterAware(known_leaders);
         }
     }
 
     /// Sets the scope explicitly, or resets it with `None`.
     pub(crate) fn fix(&self, scope: Option<Scope>) {
-        self.0.replace(scope.map_or(Choice::Open, Choice::Fixed));
+        self.0.replace(scope.map_or(Choice::Undetermined, Choice::Fixed));
     }
 }
 
 /// How long a scan continues for a client that has closed its sending side but may still be
 /// reading.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+const HALF_CLOSED_GRACE: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Debug, Default)]
-enum Stay {
+enum ConnectionState {
     #[default]
-    Here,
+    Connected,
     /// The client closed its sending side at this time.
-    Silent(Instant),
-    Gone,
+    HalfClosed(Instant),
+    Disconnected,
 }
 
 /// A client's connection state, shared by its session and its tasks.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Presence(Rc<Cell<Stay>>);
+pub(crate) struct Presence(Rc<Cell<ConnectionState>>);
 
 impl Presence {
     /// Records that the client has closed its sending side. A client that has exited is
     /// indistinguishable from one that is still reading.
-    pub(crate) fn fall_silent(&self, now: Instant) {
-        self.0.set(Stay::Silent(now));
+    pub(crate) fn mark_half_closed(&self, now: Instant) {
+        self.0.set(ConnectionState::HalfClosed(now));
     }
 
     pub(crate) fn leave(&self) {
-        self.0.set(Stay::Gone);
+        self.0.set(ConnectionState::Disconnected);
     }
 
     /// Returns true if a scan should be aborted at `now` because its client is presumed gone.
     pub(crate) fn is_over(&self, now: Instant) -> bool {
         match self.0.get() {
-            Stay::Here => false,
-            Stay::Silent(since) => now.saturating_duration_since(since) > SILENCE_MAX,
-            Stay::Gone => true,
+            ConnectionState::Connected => false,
+            ConnectionState::HalfClosed(since) => {
+                now.saturating_duration_since(since) > HALF_CLOSED_GRACE
+            }
+            ConnectionState::Disconnected => true,
         }
     }
 }
@@ -128,15 +130,15 @@ pub(crate) async fn leaders_of(call: &TaskCall) -> Result<Option<Leaders>, Failu
         return Ok(None);
     }
     let choice = call.client.scope.0.borrow().clone();
-    let told = match choice {
-        Choice::Open | Choice::Fixed(Scope::All) => return Ok(None),
+    let known_leaders = match choice {
+        Choice::Undetermined | Choice::Fixed(Scope::All) => return Ok(None),
         Choice::Fixed(Scope::Led) => None,
-        Choice::Divides(told) => told,
+        Choice::ClusterAware(known_leaders) => known_leaders,
     };
     let present = crate::peers::redis_view::leaders(&call.handle).await?;
-    if told.as_ref().is_some_and(|told| !told.are_same(&present)) {
+    if known_leaders.as_ref().is_some_and(|known_leaders| !known_leaders.are_same(&present)) {
         return Ok(None);
     }
-    call.client.scope.divide(Some(present.clone()));
+    call.client.scope.mark_cluster_aware(Some(present.clone()));
     Ok(Some(present))
 }

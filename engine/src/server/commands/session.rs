@@ -73,7 +73,7 @@ pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
     let users = &call.state.shared.users;
     let certified = call.client.certified.as_ref().and_then(|name| users.get(name));
     let certified = certified.filter(|user| user.is_on);
-    call.client.is_authenticated = certified.is_some() || users.are_open();
+    call.client.is_authenticated = certified.is_some() || users.allow_anonymous();
     call.client.user = certified.or_else(|| users.get(DEFAULT)).unwrap_or_default();
     call.client.reply_mode = ReplyMode::On;
     call.client.name.clear();
@@ -93,7 +93,7 @@ pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
 pub(super) fn auth(call: &mut SessionCall<'_, '_>) -> Result {
     match call.arguments[1..] {
         [password] => {
-            if call.state.shared.users.are_open() {
+            if call.state.shared.users.allow_anonymous() {
                 return Err(Failure::text(
                     "ERR AUTH <password> called without any password configured for the default \
                      user. Are you sure your configuration is correct?",

@@ -32,7 +32,7 @@ use crate::server::driver::ServerCore;
 /// The scan pauses while the client has this many unread bytes.
 const UNREAD_BYTES_MAX: usize = 1 << 20;
 /// Interval at which a paused scan checks again.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Number of keys read from other nodes concurrently.
 const READ_COUNT: usize = 8;
 
@@ -94,7 +94,7 @@ async fn read(
         })?;
         Ok((std::mem::take(&mut own), records))
     };
-    let (mut own, records) = handle.again_on(core, read).await?;
+    let (mut own, records) = handle.retry_on(core, read).await?;
     keys.extend(own.split_off(records.len()));
     Ok(own.into_iter().zip(records).collect())
 }
@@ -128,7 +128,7 @@ async fn send(call: &TaskCall, mut piece: Vec<u8>) -> Result<(), Failure> {
         match call.handle.on_core(call.core, stream).await? {
             None => return Err(Failure::text("ERR the client has disconnected")),
             Some(unread_bytes) if unread_bytes < UNREAD_BYTES_MAX => return Ok(()),
-            Some(_) => pause(LOOK).await,
+            Some(_) => pause(POLL_INTERVAL).await,
         }
         piece = Vec::new();
     }

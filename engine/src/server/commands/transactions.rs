@@ -156,7 +156,7 @@ async fn capture(handle: &Handle, keys: Vec<Vec<u8>>) -> std::result::Result<Vec
             }
             Ok((found, on_disk))
         };
-        answers.push(handle.start_again_on(core, find).await?);
+        answers.push(handle.start_retry_on(core, find).await?);
     }
     for answer in answers {
         let (found, on_disk) = handle.wait_for(answer).await.map_err(|_| Error::Interrupted)??;

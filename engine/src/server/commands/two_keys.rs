@@ -216,7 +216,7 @@ pub(super) fn longest_common_subsequence(call: TaskCall) -> Task {
             call.reply(|reply| reply.integer(len));
             return Ok(());
         }
-        let (common, matches) = lcs_walk(&table, &a, &b);
+        let (common, matches) = lcs_backtrack(&table, &a, &b);
         if options.wants_matches {
             call.reply(|reply| write_matches(reply, &options, &matches, len));
         } else {
@@ -295,7 +295,7 @@ async fn lcs_table(a: &[u8], b: &[u8]) -> Vec<u32> {
 }
 
 /// Backtracks through the table. Returns the subsequence and its contiguous matches, last first.
-fn lcs_walk(table: &[u32], a: &[u8], b: &[u8]) -> (Vec<u8>, Vec<Match>) {
+fn lcs_backtrack(table: &[u32], a: &[u8], b: &[u8]) -> (Vec<u8>, Vec<Match>) {
     let width = b.len() + 1;
     let (mut i, mut j) = (a.len(), b.len());
     let mut common = Vec::new();
@@ -350,11 +350,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn common_subsequence_of_redis_own_example_is_found() {
+    fn lcs_matches_the_redis_documentation_example() {
         let (a, b) = (b"ohmytext", b"mynewtext");
         let table = futures_lite::future::block_on(lcs_table(a, b));
         assert_eq!(table.last(), Some(&6));
-        let (common, matches) = lcs_walk(&table, a, b);
+        let (common, matches) = lcs_backtrack(&table, a, b);
         assert_eq!(common, b"mytext");
         assert_eq!(matches, [((4, 7), (5, 8), 4), ((2, 3), (0, 1), 2)]);
     }
@@ -362,6 +362,6 @@ mod tests {
     #[test]
     fn lcs_of_disjoint_values_is_empty() {
         let table = futures_lite::future::block_on(lcs_table(b"abc", b""));
-        assert_eq!(lcs_walk(&table, b"abc", b""), (Vec::new(), Vec::new()));
+        assert_eq!(lcs_backtrack(&table, b"abc", b""), (Vec::new(), Vec::new()));
     }
 }

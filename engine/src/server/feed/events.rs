@@ -15,25 +15,25 @@ use std::time::{Duration, Instant};
 use gridkv_cluster::ValueType;
 
 use super::messages::limits;
-use super::{Feed, Told};
-use crate::api::changes::FollowedItem;
+use super::{Feed, Notified};
+use crate::api::changes::ChangeItem;
 use crate::server::Server;
 use crate::server::state::ServerState;
 
 /// Maximum number of changes sent, and maximum time spent, per event loop iteration, so that other
 /// clients are still served.
-const CHANGE_COUNT_TURN: usize = 256;
-const TIME_TURN: Duration = Duration::from_micros(500);
+const CHANGE_COUNT_MAX: usize = 256;
+const TIME_MAX: Duration = Duration::from_micros(500);
 
 impl Server {
-    pub(super) fn tell_events(&mut self, state: &mut ServerState, told: &mut Told) {
+    pub(super) fn send_events(&mut self, state: &mut ServerState, notified: &mut Notified) {
         let (now, limits) = (state.instant(), limits(state));
         let Feed { changes: Some(changes), fanout, .. } = &mut state.feed else { return };
-        let mut queues = self.queues(&mut state.base.counters, state.base.now, told);
+        let mut queues = self.queues(&mut state.base.counters, state.base.now, notified);
         let begun_at = Instant::now();
-        for _ in (0..CHANGE_COUNT_TURN).take_while(|_| begun_at.elapsed() < TIME_TURN) {
+        for _ in (0..CHANGE_COUNT_MAX).take_while(|_| begun_at.elapsed() < TIME_MAX) {
             let found = changes.find(|found| match found {
-                FollowedItem::Changed(it) => {
+                ChangeItem::Changed(it) => {
                     let name: &[u8] = match (it.value, it.value_type) {
                         (None, _) => b"del",
                         (_, ValueType::Hash) => b"hset",
@@ -42,8 +42,8 @@ impl Server {
                     Ok(Some((it.key.to_vec(), name)))
                 }
                 // Redis sends no notification for a flush either.
-                FollowedItem::Cleared(_) => Ok(None),
-                FollowedItem::Lagged(_) => Err(()),
+                ChangeItem::Cleared(_) => Ok(None),
+                ChangeItem::Lagged(_) => Err(()),
             });
             match found {
                 None => return,

@@ -10,7 +10,7 @@ use gridkv_core::replies::shared::{SharedBacklog, SharedFrame};
 use gridkv_core::reply_to::ReplySlot;
 use gridkv_net::ring::ConnectionId;
 
-use super::{Told, listening};
+use super::{Notified, listening};
 use crate::server::Server;
 use crate::server::session::Session;
 use crate::server::state::ServerState;
@@ -27,12 +27,12 @@ pub(super) fn limits(state: &ServerState) -> Limits {
     }
 }
 
-/// The output queues of a server's sessions. Sessions that receive output are added to `told`.
+/// The output queues of a server's sessions. Sessions that receive output are added to `notified`.
 pub(super) struct Queues<'a> {
     server: &'a mut Server,
     counters: &'a mut Counters,
     now: Instant,
-    told: &'a mut Told,
+    notified: &'a mut Notified,
 }
 
 impl Queues<'_> {
@@ -40,7 +40,7 @@ impl Queues<'_> {
         let session =
             self.server.sessions[id.slot()].as_deref_mut().expect("the connection has a session");
         session.replies.lend(&mut self.server.pool);
-        self.told.add(session);
+        self.notified.add(session);
         session
     }
 }
@@ -89,9 +89,9 @@ impl Server {
         &'a mut self,
         counters: &'a mut Counters,
         now: Instant,
-        told: &'a mut Told,
+        notified: &'a mut Notified,
     ) -> Queues<'a> {
-        Queues { server: self, counters, now, told }
+        Queues { server: self, counters, now, notified }
     }
 
     /// Publishes the messages attached to a transaction's reply, even if its client has
@@ -118,31 +118,31 @@ impl Server {
     /// Handles a batch from a router. Invalidations are sent immediately instead of queueing behind
     /// messages.
     pub(crate) fn on_delivery(&mut self, state: &mut ServerState, mut delivery: Delivery) {
-        let mut told = Told::default();
+        let mut notified = Notified::default();
         if delivery.is_flushed || !delivery.changes.is_empty() {
             let changes = std::mem::take(&mut delivery.changes);
-            self.tell_changes(
+            self.send_invalidations(
                 state,
                 Some(&changes[..]).filter(|_| !delivery.is_flushed),
-                &mut told,
+                &mut notified,
             );
         }
         delivery
             .redirects
             .drain(..)
-            .for_each(|redirect| self.on_redirect(state, redirect, &mut told));
+            .for_each(|redirect| self.on_redirect(state, redirect, &mut notified));
         state.feed.fanout.on_delivery(delivery);
-        self.send_told(state, told);
+        self.flush_notified(state, notified);
     }
 
-    pub(super) fn tell_messages(&mut self, state: &mut ServerState, told: &mut Told) {
+    pub(super) fn send_messages(&mut self, state: &mut ServerState, notified: &mut Notified) {
         let (now, limits) = (state.instant(), limits(state));
         let was_backlogged = state.base.routing.router.is_backlogged();
         state.base.core.effort().renew();
         state.feed.fanout.deliver(
             now,
             limits,
-            &mut self.queues(&mut state.base.counters, state.base.now, told),
+            &mut self.queues(&mut state.base.counters, state.base.now, notified),
         );
         if was_backlogged {
             state.base.node.ports.iter().for_each(|port| port.bell().ring());

@@ -1,19 +1,19 @@
-//! Server pushes: pub/sub [`messages`], keyspace [`events`], and [`near_caches`] for client-side
+//! Server pushes: pub/sub [`messages`], keyspace [`events`], and [`invalidations`] for client-side
 //! caching. The logic is in [`gridkv_core::pubsub`]; this module connects it to sessions.
 
 mod events;
+pub(crate) mod invalidations;
 mod messages;
-pub(crate) mod near_caches;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use gridkv_core::account::Effort;
+use gridkv_core::account::WorkBudget;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::pubsub::TopicKind;
 use gridkv_core::pubsub::directory::Directory;
 use gridkv_core::pubsub::fanout::Fanout;
-use gridkv_core::pubsub::subscriptions::{Applicant, is_for_events};
+use gridkv_core::pubsub::subscriptions::{SubscribingClient, is_for_events};
 use gridkv_core::pubsub::tracking::Trackers;
 use gridkv_net::ring::ConnectionId;
 
@@ -35,7 +35,7 @@ pub(crate) struct Feed {
 }
 
 impl Feed {
-    pub(crate) fn new(core: usize, directory: Arc<Directory>, effort: Effort) -> Self {
+    pub(crate) fn new(core: usize, directory: Arc<Directory>, effort: WorkBudget) -> Self {
         Self {
             core,
             fanout: Fanout::new(core, Arc::clone(&directory), effort),
@@ -72,7 +72,7 @@ impl Feed {
             }
         }
         let user = (!client.user.is_free()).then_some(&client.user.name[..]);
-        let applicant = Applicant { client: client.id, connection, user, owner };
+        let applicant = SubscribingClient { client: client.id, connection, user, owner };
         let subscribed = feed.fanout.subscriptions.subscribe(now, &applicant, kind, name);
         feed.drop_unused_changes();
         subscribed
@@ -102,11 +102,11 @@ impl Feed {
 
     /// Returns true if the client's user has permission for all of its subscriptions.
     pub(crate) fn may_keep(&self, client: &Client) -> bool {
-        client.user.has_all_rights()
+        client.user.has_all_permissions()
             || self
                 .fanout
                 .subscriptions
-                .all(client.id, |kind, name| client.user.may_hear(kind, name))
+                .all(client.id, |kind, name| client.user.may_subscribe(kind, name))
     }
 }
 
@@ -119,12 +119,12 @@ fn listening(sessions: &mut [Option<Box<Session>>], id: ConnectionId) -> Option<
 
 /// The connections that received pushes in this iteration, without duplicates.
 #[derive(Debug, Default)]
-struct Told(Vec<ConnectionId>);
+struct Notified(Vec<ConnectionId>);
 
-impl Told {
+impl Notified {
     #[inline]
     fn add(&mut self, session: &mut Session) {
-        if !std::mem::replace(&mut session.is_told, true) {
+        if !std::mem::replace(&mut session.is_notified, true) {
             self.0.push(session.connection);
         }
     }
@@ -133,7 +133,7 @@ impl Told {
 impl Server {
     /// Applies changes to users to all clients, disconnecting those whose user was removed, even if
     /// they only listen. Called in every iteration.
-    pub(crate) fn visit_users(&mut self, state: &mut ServerState) {
+    pub(crate) fn refresh_users(&mut self, state: &mut ServerState) {
         let version = state.shared.users.version();
         if self.users_version == version {
             return;
@@ -142,8 +142,8 @@ impl Server {
         let mut gone = Vec::new();
         for session in self.sessions.iter_mut().flatten() {
             // A client in the TLS handshake is checked when it sends its first request.
-            let is_served = session.phase == Phase::Serving && !session.is_beginning();
-            if is_served && !session.follow_users(state) {
+            let is_served = session.phase == Phase::Serving && !session.is_handshaking();
+            if is_served && !session.refresh_user(state) {
                 gone.push(session.connection);
             }
         }
@@ -155,24 +155,24 @@ impl Server {
 
     /// Sends pending pushes, up to the limits of one iteration.
     #[inline]
-    pub(crate) fn tell_subscribers(&mut self, state: &mut ServerState) {
+    pub(crate) fn notify_subscribers(&mut self, state: &mut ServerState) {
         if state.feed.has_more() {
-            let mut told = Told::default();
-            self.tell_messages(state, &mut told);
-            self.tell_events(state, &mut told);
+            let mut notified = Notified::default();
+            self.send_messages(state, &mut notified);
+            self.send_events(state, &mut notified);
             if state.feed.trackers.is_overfull() {
-                self.tell_changes(state, None, &mut told);
+                self.send_invalidations(state, None, &mut notified);
             }
-            self.send_told(state, told);
+            self.flush_notified(state, notified);
         }
     }
 
     /// Queues the output of these connections for sending, and closes those with too much unread
     /// output.
-    fn send_told(&mut self, state: &mut ServerState, told: Told) {
-        for id in told.0 {
+    fn flush_notified(&mut self, state: &mut ServerState, notified: Notified) {
+        for id in notified.0 {
             let mut session = self.take(id).expect("the subscriber has a session");
-            session.is_told = false;
+            session.is_notified = false;
             let unread_bytes = session.queued_bytes();
             self.put_bounded(state, session, unread_bytes);
         }

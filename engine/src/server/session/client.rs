@@ -11,7 +11,7 @@ use gridkv_core::resp::Protocol;
 use crate::config::ClientAddress;
 use crate::server::commands::scope::{Caller, Presence, ScopeCell};
 use crate::server::commands::transactions::{Multi, Watches};
-use crate::server::feed::near_caches::Tracking;
+use crate::server::feed::invalidations::Tracking;
 
 /// The `CLIENT REPLY` mode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -8,7 +8,7 @@
 //!   replies are limited by `output_limit`; beyond it no request is served, and soon none is read.
 //!   If all clients together leave too much unread, those above their share pause earlier.
 //! - A single reply above `output_limit` closes the connection. `MGET` counts as one reply per key.
-//! - A connection's requests are served in steps of bounded work ([`Effort`]).
+//! - A connection's requests are served in steps of bounded work ([`WorkBudget`]).
 //! - A malformed request closes the connection, after an error that gives the reason.
 
 mod client;
@@ -22,14 +22,14 @@ mod transaction;
 use std::time::Instant;
 
 use gridkv_cluster::Token;
-use gridkv_core::account::Effort;
+use gridkv_core::account::WorkBudget;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::table::command_of;
 use gridkv_core::commands::{Command, Flag};
 use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::replies::shared::Deferred;
 use gridkv_core::replies::{Complete, Replies};
-use gridkv_core::reply_to::Part;
+use gridkv_core::reply_to::ReplyPart;
 use gridkv_core::resp::{Arguments, Limits, Parser, Reply, Step};
 use gridkv_core::shard::KEY_BYTES_MAX;
 use gridkv_core::wait::DurablePoint;
@@ -42,7 +42,7 @@ use self::transaction::Steps;
 use super::secure::Seal;
 use crate::server::state::ServerState;
 use crate::server::state::Sizes;
-use crate::telemetry::requests::latencies::{Begun, HeldRequests};
+use crate::telemetry::requests::latencies::{HeldRequests, RequestStart};
 
 pub(crate) use self::client::{Client, ReplyMode};
 
@@ -51,14 +51,14 @@ const BATCH_COUNT: usize = 32;
 
 /// Number of keys, and bytes of keys and values, that a command handles before it yields.
 const KEY_COUNT_MAX: usize = 256;
-const KEY_BYTES_TURN: usize = 1 << 20;
+const STEP_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum number of arguments of a command without keys, which runs in one step.
-const WORD_COUNT_MAX: usize = 10_000;
+const ARGUMENT_COUNT_MAX: usize = 10_000;
 /// The limit for a command that writes atomically. `MSET`, `MGET` and `DEL` run key by key.
-const ATOMIC_WORD_COUNT_MAX: usize = 32_768;
+const ATOMIC_ARGUMENT_COUNT_MAX: usize = 32_768;
 /// The limit for a command on the fields of one hash. A field costs much less than a key.
-const HASH_WORD_COUNT_MAX: usize = 262_144;
+const HASH_ARGUMENT_COUNT_MAX: usize = 262_144;
 
 /// Initial and maximum number of replies from other cores that one connection may wait for.
 const WINDOW_START: usize = 16;
@@ -112,13 +112,13 @@ pub(super) enum Pause {
     /// Replies must first be sent, or arrive from other cores or tasks.
     Replies,
     /// A link to another core is full, the client publishes too fast, or clients are paused.
-    Room,
+    Blocked,
     /// Too many requests are waiting in the core.
     Full,
     /// Unread replies exceed the core's limit, and this client has more than its share.
-    Crowded,
+    UnreadLimit,
     /// The session has more to do, and yields to other connections.
-    Turn,
+    Yield,
 }
 
 pub(crate) struct Session {
@@ -136,7 +136,7 @@ pub(crate) struct Session {
     pub(super) is_ready: bool,
     pub(super) is_stalled: bool,
     /// True if the session received pushes in this iteration.
-    pub(super) is_told: bool,
+    pub(super) is_notified: bool,
     /// Pushes that are waiting for the end of a reply.
     deferred: Deferred,
     pub(super) publisher: Publisher,
@@ -145,13 +145,13 @@ pub(crate) struct Session {
     /// Bytes of unread replies that the core has accounted to this session.
     pub(super) counted_bytes: usize,
     /// Set while it counts as unauthenticated, and the input bytes accounted as such.
-    pub(super) is_stranger: bool,
-    pub(super) stranger_bytes: usize,
+    pub(super) is_pre_auth: bool,
+    pub(super) pre_auth_bytes: usize,
     /// Bytes of the output being sent that the kernel had not accepted at the last check.
     pub(super) unsent_bytes: usize,
     /// The time when unsent replies last made progress.
     pub(super) output_moved_at: Instant,
-    pub(super) replies: Replies<Begun, HeldRequests>,
+    pub(super) replies: Replies<RequestStart, HeldRequests>,
     /// The WAL sync that the output is waiting for, as registered with the core.
     pub(super) held_for: Option<DurablePoint>,
     parser: Parser,
@@ -185,13 +185,13 @@ impl Session {
             is_queued: false,
             is_ready: false,
             is_stalled: false,
-            is_told: false,
+            is_notified: false,
             deferred: Deferred::default(),
             publisher: Publisher::default(),
             sending_bytes: 0,
             counted_bytes: 0,
-            is_stranger: false,
-            stranger_bytes: 0,
+            is_pre_auth: false,
+            pre_auth_bytes: 0,
             unsent_bytes: 0,
             output_moved_at: now,
             replies: Replies::default(),
@@ -239,17 +239,17 @@ impl Session {
         let mut consumed = 0;
         loop {
             if self.steps.is_some() {
-                return (consumed, Pause::Turn);
+                return (consumed, Pause::Yield);
             }
             // A command that changes users ends its batch.
-            if self.phase != Phase::Serving || !self.follow_users(state) {
+            if self.phase != Phase::Serving || !self.refresh_user(state) {
                 return (input.len(), Pause::Input);
             }
             // With no input left, avoid pausing the socket, which costs two ring operations.
             if consumed == input.len() && self.barrier.is_some() {
                 return (consumed, Pause::Input);
             }
-            if let Some(pause) = self.hindrance(state) {
+            if let Some(pause) = self.pause_reason(state) {
                 self.parser = Parser::new();
                 return (consumed, pause);
             }
@@ -260,7 +260,7 @@ impl Session {
                     return (consumed, pause);
                 }
                 let Some(len) = self.advance_piecewise(state, &input[consumed..]) else {
-                    return (consumed, Pause::Turn);
+                    return (consumed, Pause::Yield);
                 };
                 consumed += len;
                 self.end_request();
@@ -295,7 +295,7 @@ impl Session {
 
     /// Returns the reason why no request of any kind may start now.
     #[inline]
-    fn hindrance(&self, state: &ServerState) -> Option<Pause> {
+    fn pause_reason(&self, state: &ServerState) -> Option<Pause> {
         if self.piecewise.as_ref().is_some_and(|it| it.has_one_reply()) {
             // A command must not wait for its own reply, which is short.
             return None;
@@ -306,13 +306,13 @@ impl Session {
             return Some(Pause::Replies);
         }
         let limit = state.settings.waiting_limit;
-        let is_crowded = state.unread.leave_no_room(self.private_bytes(), limit);
-        is_crowded.then_some(Pause::Crowded)
+        let is_crowded = state.unread.must_pause(self.private_bytes(), limit);
+        is_crowded.then_some(Pause::UnreadLimit)
     }
 
     /// Returns true if a session that paused for its replies can resume.
-    pub(super) fn may_go_on(&self, state: &ServerState) -> bool {
-        self.hindrance(state).is_none()
+    pub(super) fn can_resume(&self, state: &ServerState) -> bool {
+        self.pause_reason(state).is_none()
     }
 
     /// Returns true if the buffered and outstanding replies allow no further request.
@@ -423,11 +423,11 @@ impl Session {
                 return None;
             }
             let joins_reads = self.joins_reads(state, parsed.command, parsed.arguments.len());
-            if self.hindrance(state).is_some() {
+            if self.pause_reason(state).is_some() {
                 return Some((parsed.start, None));
             }
             if state.core.effort().is_spent() {
-                return Some((parsed.start, Some(Pause::Turn)));
+                return Some((parsed.start, Some(Pause::Yield)));
             }
             if let Some(command) = parsed.command
                 && let Some(pause) = blocks(state, command, parsed.token)
@@ -437,7 +437,7 @@ impl Session {
             if state.routing.router.is_congested()
                 && parsed.command.is_some_and(|it| self.is_throttled(state, it))
             {
-                return Some((parsed.start, Some(Pause::Room)));
+                return Some((parsed.start, Some(Pause::Blocked)));
             }
             self.awaits_all = !joins_reads && self.must_await_all(state, parsed);
             if self.awaits_all {
@@ -446,7 +446,7 @@ impl Session {
             let request = &input[parsed.start..parsed.end];
             let arguments: SmallVec<[&[u8]; 8]> = parsed.arguments.iter(request).collect();
             state.counters.commands += 1;
-            state.core.effort().add(Effort::REQUEST + request.len());
+            state.core.effort().add(WorkBudget::REQUEST + request.len());
             self.replies.begin();
             let Some(command) = parsed.command.filter(|it| !it.has(Flag::Internal)) else {
                 self.refuse_unknown(state, &arguments);
@@ -485,7 +485,7 @@ impl Session {
         arguments: &[&[u8]],
         request_bytes: usize,
     ) {
-        if let Some(failure) = self.obstacle(command, arguments.len()) {
+        if let Some(failure) = self.precheck(command, arguments.len()) {
             self.refuse(state, &failure);
         } else if (!self.client.user.is_free() || command.has_channels())
             && let Err(denied) = self.client.user.check(command, arguments)
@@ -506,11 +506,12 @@ impl Session {
     /// cores by separate paths and could otherwise overtake them.
     #[inline]
     fn must_await_all(&self, state: &ServerState, parsed: &Parsed) -> bool {
-        let has_own_way = |command: &Command| {
-            command.has_own_way() || reads::is_isolated(state, command, parsed.arguments.len())
+        let may_take_another_path = |command: &Command| {
+            command.may_take_another_path()
+                || reads::is_isolated(state, command, parsed.arguments.len())
         };
         self.replies.waiting_count() > 0
-            && (self.is_in_steps || parsed.command.is_some_and(has_own_way))
+            && (self.is_in_steps || parsed.command.is_some_and(may_take_another_path))
     }
 
     /// Called when all parts of a request have started.
@@ -543,9 +544,9 @@ impl Session {
     pub(super) fn deliver(
         &mut self,
         sequence: u64,
-        part: Part,
+        part: ReplyPart,
         bytes: &[u8],
-    ) -> Option<Complete<Begun>> {
+    ) -> Option<Complete<RequestStart>> {
         let expected = WINDOW_BYTES / bytes.len().max(1);
         self.window = (self.window + 1).min(WINDOW_MAX).min(expected.max(1));
         let complete = self.replies.deliver(sequence, part, bytes);
@@ -560,7 +561,7 @@ impl Session {
         &mut self,
         sequence: u64,
         pieces: Vec<Vec<u8>>,
-    ) -> Complete<Begun> {
+    ) -> Complete<RequestStart> {
         if self.barrier == Some(sequence) {
             self.barrier = None;
         }
@@ -570,7 +571,7 @@ impl Session {
     /// Reloads the client's user if the user table has changed. Returns `false` if the client is
     /// being disconnected.
     #[inline]
-    pub(super) fn follow_users(&mut self, state: &ServerState) -> bool {
+    pub(super) fn refresh_user(&mut self, state: &ServerState) -> bool {
         if state.shared.users.version() != self.client.users_version {
             self.look_up_user(state);
         }
@@ -621,12 +622,12 @@ impl Session {
 
     /// Returns true if no request is running and all output has been sent.
     pub(super) fn is_finished(&self) -> bool {
-        self.piecewise.is_none() && self.steps.is_none() && self.replies.are_over()
+        self.piecewise.is_none() && self.steps.is_none() && self.replies.is_drained()
     }
 
     /// Returns the time since which the client has neither read nor sent anything. Sending counts
     /// because a pipelining client may read no replies until it has sent everything.
-    pub(super) fn still_since(&self) -> Instant {
+    pub(super) fn inactive_since(&self) -> Instant {
         self.output_moved_at.max(self.client.active_at)
     }
 
@@ -661,7 +662,7 @@ fn blocks(state: &ServerState, command: &Command, token: Token) -> Option<Pause>
     if let Some(paused) = state.paused
         && paused.holds_up(command)
     {
-        return Some(Pause::Room);
+        return Some(Pause::Blocked);
     }
     if command.keys.first == 0 {
         return None;
@@ -673,7 +674,7 @@ fn blocks(state: &ServerState, command: &Command, token: Token) -> Option<Pause>
         return None;
     }
     let core = state.core.shards.core_of(token);
-    if state.core.has_room_for(core) { None } else { Some(Pause::Room) }
+    if state.core.has_capacity_for(core) { None } else { Some(Pause::Blocked) }
 }
 
 enum Stop {

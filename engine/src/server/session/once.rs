@@ -5,7 +5,7 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::key_transaction::{parse_sequence, words_of};
 use gridkv_core::commands::table::command_of;
 use gridkv_core::commands::{Command, Flag, Run, is_word};
-use gridkv_core::reply_to::{Part, ReplyTo};
+use gridkv_core::reply_to::{ReplyPart, ReplyTo};
 use gridkv_core::transaction::{Transaction, Words};
 use gridkv_core::wait::Done;
 
@@ -39,7 +39,7 @@ impl Session {
         };
         let key = named.keys_of(request)[0];
         let block = words_of(&transaction, key, &self.client.user, Some((words[2], sequence)));
-        self.run_block(state, &block.iter().map(Vec::as_slice).collect::<Words<'_>>());
+        self.run_key_transaction(state, &block.iter().map(Vec::as_slice).collect::<Words<'_>>());
     }
 
     /// Returns the sequence number, and the wrapped command and its arguments.
@@ -57,7 +57,7 @@ impl Session {
         let command = request.first().and_then(|name| command_of(name, || request.get(1).copied()));
         let command = command.filter(|it| it.has(Flag::Write) && !it.has(Flag::Internal));
         let command = command.ok_or_else(unfit)?;
-        if let Some(failure) = self.obstacle(command, request.len()) {
+        if let Some(failure) = self.precheck(command, request.len()) {
             return Err(failure);
         }
         let is_atomic = command.runs_in_transaction() || matches!(command.run, Run::Digest);
@@ -69,7 +69,7 @@ impl Session {
 
     /// Runs a single-key transaction that is encoded as a command on that key. Later requests wait
     /// for its reply.
-    fn run_block(&mut self, state: &mut ServerState, words: &[&[u8]]) {
+    fn run_key_transaction(&mut self, state: &mut ServerState, words: &[&[u8]]) {
         let command = command_of(words[0], || Some(words[1])).expect("it is in the table");
         let header = self.header(command, state.core.shards.token_key().token(words[2]));
         let reply_slot = self.reply_slot(self.replies.next_sequence());
@@ -78,9 +78,9 @@ impl Session {
         let Some(Done { result, hold }) =
             state.core.run(header, words, ReplyTo::Client(reply_slot), out)
         else {
-            return assert_eq!(self.wait_alone(state, words), reply_slot);
+            return assert_eq!(self.wait_with_barrier(state, words), reply_slot);
         };
-        if result == Part::Reply {
+        if result == ReplyPart::Reply {
             let reply_len = state.publish_attached(&mut self.publisher, &out[before..]).len();
             out.truncate(before + reply_len);
             state.counters.errors.count_reply(&out[before..]);

@@ -9,13 +9,13 @@
 use gridkv_core::commands::Command;
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::replies::Gather;
-use gridkv_core::reply_to::{Part, ReplySlot};
+use gridkv_core::reply_to::{ReplyPart, ReplySlot};
 use gridkv_core::resp::Parser;
 use gridkv_core::transaction::Transaction;
 use gridkv_core::wait::Done;
 
 use super::transaction::Steps;
-use super::{ATOMIC_WORD_COUNT_MAX, ReplyMode, Session};
+use super::{ATOMIC_ARGUMENT_COUNT_MAX, ReplyMode, Session};
 use crate::server::state::ServerState;
 
 /// Maximum total size of the values in one isolated read.
@@ -34,7 +34,7 @@ pub(super) enum Reads {
 #[inline]
 pub(super) fn is_isolated(state: &ServerState, command: &Command, word_count: usize) -> bool {
     command.reads_each()
-        && (3..=ATOMIC_WORD_COUNT_MAX).contains(&word_count)
+        && (3..=ATOMIC_ARGUMENT_COUNT_MAX).contains(&word_count)
         && !state.is_replicated()
 }
 
@@ -85,13 +85,13 @@ impl Session {
         let before = out.len();
         match state
             .core
-            .attempt_atomic(AtomicRequest { command, words, protocol, rights: None }, out)
+            .attempt_atomic(AtomicRequest { command, words, protocol, permissions: None }, out)
         {
             Some(_) if out.len() - before > bytes_max => {
                 out.truncate(before);
                 return false;
             }
-            Some(Done { hold, .. }) => self.end_local(state, before, Part::Reply, hold),
+            Some(Done { hold, .. }) => self.end_local(state, before, ReplyPart::Reply, hold),
             None => {
                 let mut reads = Box::new(Transaction::of(command, words));
                 (reads.protocol, reads.declined_above) = (protocol, Some(bytes_max));

@@ -6,23 +6,26 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{Command, Flag, Run, text};
 use gridkv_core::resp::Reply;
 
-use super::{ATOMIC_WORD_COUNT_MAX, HASH_WORD_COUNT_MAX, Session, WORD_COUNT_MAX, subscribing};
+use super::{
+    ARGUMENT_COUNT_MAX, ATOMIC_ARGUMENT_COUNT_MAX, HASH_ARGUMENT_COUNT_MAX, Session, subscribing,
+};
 use crate::server::state::ServerState;
 
 impl Session {
     /// Returns the error for a request that this client may not send, independent of its user's
     /// permissions.
     #[inline]
-    pub(super) fn obstacle(&self, command: &Command, word_count: usize) -> Option<Failure> {
+    pub(super) fn precheck(&self, command: &Command, word_count: usize) -> Option<Failure> {
         if !self.client.is_authenticated && !command.has(Flag::NoAuth) {
             return Some(Failure::text("NOAUTH Authentication required."));
         }
         let has_keys = command.keys.first > 0 || matches!(command.run, Run::With | Run::Once);
-        if !has_keys && word_count > WORD_COUNT_MAX {
-            let text = format!("ERR a command without keys has at most {WORD_COUNT_MAX} arguments");
+        if !has_keys && word_count > ARGUMENT_COUNT_MAX {
+            let text =
+                format!("ERR a command without keys has at most {ARGUMENT_COUNT_MAX} arguments");
             return Some(Failure::text(text));
         }
-        if word_count > ATOMIC_WORD_COUNT_MAX
+        if word_count > ATOMIC_ARGUMENT_COUNT_MAX
             && let Some(failure) = check_word_count(command, word_count)
         {
             return Some(failure);
@@ -30,8 +33,9 @@ impl Session {
         if !command.takes(word_count) {
             return Some(Failure::Arity(command.name.to_owned()));
         }
-        let is_deaf = self.client.only_listens() && !subscribing::is_heard(command);
-        is_deaf.then(|| subscribing::deaf_to(command))
+        let is_disallowed =
+            self.client.only_listens() && !subscribing::is_allowed_when_subscribed(command);
+        is_disallowed.then(|| subscribing::subscribed_mode_error(command))
     }
 
     /// Replies to a request for an unknown command.
@@ -49,11 +53,16 @@ impl Session {
     #[cold]
     pub(super) fn deny(&mut self, state: &mut ServerState, denied: Denied) {
         let failure = denied.failure(&self.client.user);
-        self.note_refusal(state, denied, "toplevel");
+        self.record_refusal(state, denied, "toplevel");
         self.refuse(state, &failure);
     }
 
-    pub(super) fn note_refusal(&self, state: &ServerState, denied: Denied, context: &'static str) {
+    pub(super) fn record_refusal(
+        &self,
+        state: &ServerState,
+        denied: Denied,
+        context: &'static str,
+    ) {
         state.shared.users.refusals.note(
             denied,
             context,
@@ -80,8 +89,8 @@ fn check_word_count(command: &Command, word_count: usize) -> Option<Failure> {
     let (what, max) = match command.run {
         // The inner command of `With` and `Once` is checked once it has been parsed.
         Run::Each(_) | Run::With | Run::Once => return None,
-        _ if command.group == "hash" => ("a hash command", HASH_WORD_COUNT_MAX),
-        _ => ("an atomic command", ATOMIC_WORD_COUNT_MAX),
+        _ if command.group == "hash" => ("a hash command", HASH_ARGUMENT_COUNT_MAX),
+        _ => ("an atomic command", ATOMIC_ARGUMENT_COUNT_MAX),
     };
     (word_count > max).then(|| Failure::text(format!("ERR {what} has at most {max} arguments")))
 }

@@ -10,15 +10,15 @@ use gridkv_core::commands::table::place_of;
 use gridkv_core::commands::{Command, Each, Flag, Run, text};
 use gridkv_core::error::Error;
 use gridkv_core::replies::Gather;
-use gridkv_core::reply_to::{Part, ReplySlot, ReplyTo};
+use gridkv_core::reply_to::{ReplyPart, ReplySlot, ReplyTo};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Arguments, Reply};
 use gridkv_core::wait::{Done, DurablePoint};
 use smallvec::SmallVec;
 
-use super::{BATCH_COUNT, KEY_BYTES_TURN, KEY_COUNT_MAX, Session, reads};
+use super::{BATCH_COUNT, KEY_COUNT_MAX, STEP_BYTES_MAX, Session, reads};
 use crate::api::handle::Handle;
-use crate::runtime::executor::{Urgency, pause};
+use crate::runtime::executor::{Priority, pause};
 use crate::server::commands::{Handler, SessionCall, TaskCall};
 use crate::server::state::ServerState;
 
@@ -117,7 +117,11 @@ impl Session {
     }
 
     /// Reserves a slot for a deferred reply that acts as a barrier: later requests wait for it.
-    pub(super) fn wait_alone(&mut self, state: &mut ServerState, words: &[&[u8]]) -> ReplySlot {
+    pub(super) fn wait_with_barrier(
+        &mut self,
+        state: &mut ServerState,
+        words: &[&[u8]],
+    ) -> ReplySlot {
         let reply_slot = self.wait(state, Gather::One, 1, words);
         self.barrier = Some(reply_slot.sequence);
         reply_slot
@@ -152,12 +156,12 @@ impl Session {
         arguments: &[&[u8]],
     ) {
         let handler = state.shared.handlers[place_of(command)];
-        let (run, urgency) = match handler.expect("every session or task command has a handler") {
+        let (run, priority) = match handler.expect("every session or task command has a handler") {
             Handler::Session(run) => return self.run_session(state, arguments, run),
-            Handler::Task(run, urgency) => (run, urgency),
+            Handler::Task(run, priority) => (run, priority),
         };
         let protocol = self.client.protocol;
-        let reply_slot = self.wait_alone(state, arguments);
+        let reply_slot = self.wait_with_barrier(state, arguments);
         let call = TaskCall {
             reply_slot,
             core: state.id,
@@ -169,7 +173,7 @@ impl Session {
             out: Rc::default(),
             pieces: Rc::default(),
         };
-        state.tasks.spawn(reply_slot, urgency, command.name, call.reply_of(run));
+        state.tasks.spawn(reply_slot, priority, command.name, call.reply_of(run));
     }
 
     /// Replies to a failed authentication, with a delay that grows with each failure.
@@ -177,10 +181,10 @@ impl Session {
         let delay = WRONG_PASSWORD_DELAY * self.client.wrong_password_count.min(20);
         self.client.wrong_password_count += 1;
         let protocol = self.client.protocol;
-        let reply_slot = self.wait_alone(state, &[]);
+        let reply_slot = self.wait_with_barrier(state, &[]);
         let mut reply = Vec::new();
         Reply::new(&mut reply, protocol).error(failure);
-        state.tasks.spawn(reply_slot, Urgency::Client, "auth", async move {
+        state.tasks.spawn(reply_slot, Priority::Client, "auth", async move {
             pause(delay).await;
             vec![reply]
         });
@@ -248,7 +252,7 @@ impl Session {
                     state.complete(begun, reply_bytes, &self.client);
                 }
             }
-            Some(done) => state.core.answer_when_durable(reply_to, &done, &out),
+            Some(done) => state.core.reply_when_durable(reply_to, &done, &out),
         }
     }
 
@@ -259,10 +263,10 @@ impl Session {
         &mut self,
         state: &mut ServerState,
         before: usize,
-        part: Part,
+        part: ReplyPart,
         hold: Option<DurablePoint>,
     ) {
-        if part == Part::Failed {
+        if part == ReplyPart::Failed {
             let out = self.replies.buffer();
             state.counters.errors.count(&out[before..]);
             let failure = text(&out[before..]);
@@ -314,7 +318,7 @@ impl Session {
         };
         let mut next = 1;
         if key_count <= KEY_COUNT_MAX {
-            next += self.treat_keys(state, command, &arguments[1..], sequence);
+            next += self.process_keys(state, command, &arguments[1..], sequence);
             if next == arguments.len() {
                 return;
             }
@@ -336,11 +340,11 @@ impl Session {
         let count = keys.min(KEY_COUNT_MAX * command.keys.step);
         let arguments: Vec<&[u8]> =
             (next..next + count).map(|index| piecewise.request.get(index, input)).collect();
-        let treated = self.treat_keys(state, command, &arguments, sequence);
-        if treated == keys {
+        let processed = self.process_keys(state, command, &arguments, sequence);
+        if processed == keys {
             return Some(len);
         }
-        piecewise.next += treated;
+        piecewise.next += processed;
         self.piecewise = Some(piecewise);
         None
     }
@@ -348,7 +352,7 @@ impl Session {
     /// Processes keys, each with its value if it has one, on this core or on the cores that own
     /// them. Returns the number of arguments consumed. Stops early when the budget of this event
     /// loop iteration is spent or when replies must be sent first.
-    fn treat_keys(
+    fn process_keys(
         &mut self,
         state: &mut ServerState,
         command: &'static Command,
@@ -365,10 +369,10 @@ impl Session {
                 // The first key is always processed, because the caller has already checked the
                 // limits.
                 let core = state.core.shards.core_of(token);
-                let is_over = bytes >= KEY_BYTES_TURN
+                let is_over = bytes >= STEP_BYTES_MAX
                     || state.core.effort().is_spent()
                     || state.is_full()
-                    || !state.core.has_room_for(core);
+                    || !state.core.has_capacity_for(core);
                 if next > 0 && (is_over || (sequence.is_none() && self.is_full(state))) {
                     return next;
                 }

@@ -21,14 +21,14 @@ use crate::server::feed::Feed;
 use crate::server::state::ServerState;
 
 /// Returns whether a RESP2 client in subscribed mode may send this command.
-pub(super) fn is_heard(command: &Command) -> bool {
+pub(super) fn is_allowed_when_subscribed(command: &Command) -> bool {
     matches!(command.run, Run::Subscribe { .. })
         || matches!(command.name, "ping" | "quit" | "reset")
 }
 
 /// Builds the error for a command that is not allowed in subscribed mode.
 #[cold]
-pub(super) fn deaf_to(command: &Command) -> Failure {
+pub(super) fn subscribed_mode_error(command: &Command) -> Failure {
     Failure::text(format!(
         "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
         command.name

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use gridkv_cluster::Token;
 use gridkv_cluster::replication::Level;
-use gridkv_core::account::Weight;
+use gridkv_core::account::ChargeGuard;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::key_transaction::words_of;
-use gridkv_core::commands::scope::Rights;
+use gridkv_core::commands::scope::PermissionCheck;
 use gridkv_core::commands::table::command_of;
 use gridkv_core::commands::{Command, Flag, Run};
 use gridkv_core::machine::AtomicRequest;
-use gridkv_core::reply_to::Part;
+use gridkv_core::reply_to::ReplyPart;
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Reply, encode_command};
 use gridkv_core::transaction::{Transaction, Words};
@@ -37,12 +37,12 @@ pub(super) struct Steps {
     /// The consistency level of the requests.
     pub(super) level: Level,
     /// Accounts for the memory of the requests.
-    _weight: Weight,
+    _weight: ChargeGuard,
 }
 
 impl Steps {
     pub(super) fn new(state: &ServerState, bytes: Vec<u8>, level: Level) -> Self {
-        let weight = state.kept.all.weigh(bytes.len());
+        let weight = state.kept.all.charge(bytes.len());
         Self { bytes, at: 0, level, _weight: weight }
     }
 }
@@ -171,14 +171,14 @@ impl Session {
             let text = "EXECABORT Transaction discarded because of: ERR WATCH cannot be used with administrative commands";
             return self.refuse(state, &Failure::text(text));
         }
-        if !self.client.user.has_all_rights() {
-            self.check_again(state, &mut multi.transaction);
+        if !self.client.user.has_all_permissions() {
+            self.recheck_permissions(state, &mut multi.transaction);
         }
         self.run_transaction(state, multi.transaction);
     }
 
     /// Rejects the queued requests for which the client's user has since lost permission.
-    fn check_again(&self, state: &ServerState, transaction: &mut Transaction) {
+    fn recheck_permissions(&self, state: &ServerState, transaction: &mut Transaction) {
         for index in 0..transaction.request_count() {
             let Err(denied) =
                 self.client.user.check(transaction.named(index), &transaction.words(index))
@@ -187,7 +187,7 @@ impl Session {
             };
             let mut refusal = Vec::new();
             Reply::new(&mut refusal, self.client.protocol).error(denied.failure_at_exec());
-            self.note_refusal(state, denied, "multi");
+            self.record_refusal(state, denied, "multi");
             transaction.set_reply(index, refusal);
         }
     }
@@ -202,8 +202,9 @@ impl Session {
         if state.is_replicated() {
             return self.run_transaction(state, Transaction::of(command, words));
         }
-        let (rights, protocol) = (self.rights(), self.client.protocol);
-        let request = AtomicRequest { command, words, protocol, rights: rights.as_deref() };
+        let (permissions, protocol) = (self.permissions(), self.client.protocol);
+        let request =
+            AtomicRequest { command, words, protocol, permissions: permissions.as_deref() };
         state.core.shards.changed().set_writer(self.header(command, Token::MIN).writer);
         let out = self.replies.buffer();
         let before = out.len();
@@ -213,18 +214,18 @@ impl Session {
             let reply_len = state.publish_attached(&mut self.publisher, &out[before..]).len();
             out.truncate(before + reply_len);
             state.counters.errors.count_reply(&out[before..]);
-            return self.end_local(state, before, Part::Reply, hold);
+            return self.end_local(state, before, ReplyPart::Reply, hold);
         }
         let mut transaction = Transaction::of(command, words);
-        (transaction.rights, transaction.protocol) = (rights, protocol);
-        let reply_slot = self.wait_alone(state, &[]);
+        (transaction.permissions, transaction.protocol) = (permissions, protocol);
+        let reply_slot = self.wait_with_barrier(state, &[]);
         state.core.begin(transaction, reply_slot);
     }
 
     /// Returns the permissions that apply to the client's scripts, or `None` if they are
     /// unrestricted.
-    fn rights(&self) -> Option<Arc<dyn Rights>> {
-        if self.client.user.has_all_rights() { None } else { Some(self.client.user.clone()) }
+    fn permissions(&self) -> Option<Arc<dyn PermissionCheck>> {
+        if self.client.user.has_all_permissions() { None } else { Some(self.client.user.clone()) }
     }
 
     /// Runs a transaction atomically, or in steps if that is not possible.
@@ -233,20 +234,20 @@ impl Session {
         if (state.is_replicated() && transaction.keys().next().is_some())
             || !transaction.is_atomic()
         {
-            return self.run_apart(state, transaction);
+            return self.run_non_atomic(state, transaction);
         }
-        transaction.rights = self.rights();
+        transaction.permissions = self.permissions();
         self.run_keyless(state, &mut transaction);
         transaction.protocol = self.client.protocol;
         let reply_slot = self.reply_slot(self.replies.next_sequence());
         let Some(Done { result, hold }) = state.core.transact(transaction, reply_slot) else {
-            return assert_eq!(self.wait_alone(state, &[]), reply_slot);
+            return assert_eq!(self.wait_with_barrier(state, &[]), reply_slot);
         };
         let result = state.publish_attached(&mut self.publisher, &result);
         state.counters.errors.count_reply(result);
         let before = self.replies.buffer().len();
         self.replies.buffer().extend_from_slice(result);
-        self.end_local(state, before, Part::Reply, hold);
+        self.end_local(state, before, ReplyPart::Reply, hold);
     }
 
     /// Runs the keyless requests of a transaction within one event loop iteration. Slow requests
@@ -264,7 +265,7 @@ impl Session {
             let before = self.replies.buffer().len();
             // Reading this clock is a system call, which costs more than a fast request.
             if !command.has(Flag::Fast) && !is_late {
-                let taken = state.core.effort().clock().processor();
+                let taken = state.core.effort().clock().cpu_time();
                 is_late = taken > *deadline.get_or_insert(taken + KEYLESS_TIME_MAX);
             }
             if is_late && !command.has(Flag::Fast) {
@@ -280,12 +281,12 @@ impl Session {
 
     /// Runs a transaction in a cluster, or one that contains a multi-step command. In a cluster, a
     /// single-key transaction runs as one read-modify-write; any other runs request by request.
-    fn run_apart(&mut self, state: &mut ServerState, transaction: Transaction) {
+    fn run_non_atomic(&mut self, state: &mut ServerState, transaction: Transaction) {
         if state.is_replicated()
             && let Some(key) = only_key(&transaction)
         {
             let key = key.to_vec();
-            return self.run_as_change(state, transaction, &key);
+            return self.run_as_read_modify_write(state, transaction, &key);
         }
         if !transaction.is_multi() {
             return self.run_handler(state, transaction.command(0), &transaction.words(0));
@@ -310,7 +311,12 @@ impl Session {
     }
 
     /// Runs a single-key transaction as one read-modify-write of that key.
-    fn run_as_change(&mut self, state: &mut ServerState, mut transaction: Transaction, key: &[u8]) {
+    fn run_as_read_modify_write(
+        &mut self,
+        state: &mut ServerState,
+        mut transaction: Transaction,
+        key: &[u8],
+    ) {
         self.run_keyless(state, &mut transaction);
         let words = words_of(&transaction, key, &self.client.user, None);
         let words: SmallVec<[&[u8]; 8]> = words.iter().map(Vec::as_slice).collect();

@@ -86,7 +86,7 @@ impl Users {
     }
 
     /// Returns whether connections may send commands without authenticating.
-    pub(crate) fn are_open(&self) -> bool {
+    pub(crate) fn allow_anonymous(&self) -> bool {
         self.get(DEFAULT).is_some_and(|user| user.is_on && user.needs_no_password)
     }
 
@@ -257,7 +257,7 @@ mod tests {
     proptest! {
         /// Any accepted set of rules yields the same users after a save and reload.
         #[test]
-        fn saved_users_are_loaded_as_same(
+        fn saved_users_reload_unchanged(
             all in vec((any_name(), vec(any_rule(), 0..8)), 1..5)
         ) {
             let place = tempfile::tempdir().unwrap();
@@ -271,10 +271,10 @@ mod tests {
             }
             let shown = || users.all().iter().map(|it| (it.name.clone(), it.describe())).collect::<Vec<_>>();
             let allowed = || {
-                let rights = |user: &Arc<User>| {
+                let permissions = |user: &Arc<User>| {
                     gridkv_core::commands::table::all().iter().map(|it| user.check(it, &[]).is_ok()).collect()
                 };
-                users.all().iter().map(rights).collect::<Vec<Vec<bool>>>()
+                users.all().iter().map(permissions).collect::<Vec<Vec<bool>>>()
             };
             let before = (shown(), allowed());
             users.save().unwrap();

@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn largest_stay() {
+    fn largest_keys_are_retained() {
         let mut keys = HotKeys::new(Instant::now());
         assert!(!keys.is_large(100));
         for bytes in (2_000..2_200).chain([5_000, 4_000, 5_000]) {

@@ -31,7 +31,7 @@ const SIZE_COUNT: usize = 33;
 
 /// A request whose reply is deferred.
 #[derive(Clone, Debug)]
-pub(crate) struct Begun {
+pub(crate) struct RequestStart {
     /// `None` for all but the first part of a request that was split.
     pub(crate) command: Option<&'static Command>,
     pub(crate) at: Instant,
@@ -39,7 +39,7 @@ pub(crate) struct Begun {
     key_len: usize,
 }
 
-impl Begun {
+impl RequestStart {
     /// Returns the key, unless it was truncated.
     pub(crate) fn whole_key(&self) -> Option<&[u8]> {
         (self.key_len > 0 && self.key_len == self.key.len()).then_some(&self.key[..])
@@ -67,7 +67,7 @@ pub(crate) struct HeldRequests {
 
 /// Latency statistics of one command, for one or more cores.
 #[derive(Clone, Debug)]
-pub(crate) struct Times {
+pub(crate) struct CommandLatency {
     /// Latencies in nanoseconds.
     pub(crate) histogram: Histogram<u64>,
     pub(crate) nanos: u64,
@@ -75,7 +75,7 @@ pub(crate) struct Times {
     pub(crate) failed_count: u64,
 }
 
-impl Times {
+impl CommandLatency {
     fn new() -> Self {
         let histogram = Histogram::new_with_bounds(NANOS_MIN, NANOS_MAX, DIGITS);
         Self { histogram: histogram.expect("the bounds are in order"), nanos: 0, failed_count: 0 }
@@ -124,14 +124,14 @@ impl Sizes {
 
 /// Statistics of all commands, for one or more cores.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Taken {
+pub(crate) struct RequestStats {
     /// Indexed like the command table. `None` for commands without requests.
-    commands: Vec<Option<Box<Times>>>,
+    commands: Vec<Option<Box<CommandLatency>>>,
     pub(crate) requests: Sizes,
     pub(crate) replies: Sizes,
 }
 
-impl Taken {
+impl RequestStats {
     /// Adds the statistics of another core.
     pub(crate) fn add(&mut self, other: &Self) {
         self.commands.resize(all().len(), None);
@@ -147,14 +147,14 @@ impl Taken {
     }
 
     /// Iterates over the commands that had requests, in name order.
-    pub(crate) fn commands(&self) -> impl Iterator<Item = (&'static Command, &Times)> {
+    pub(crate) fn commands(&self) -> impl Iterator<Item = (&'static Command, &CommandLatency)> {
         let known = self.commands.iter().enumerate();
         known.filter_map(|(place, times)| Some((&all()[place], times.as_deref()?)))
     }
 
     /// Returns the totals for read commands, write commands and all others.
-    pub(crate) fn families(&self) -> [(&'static str, Times); 3] {
-        let mut families = ["read", "write", "other"].map(|name| (name, Times::new()));
+    pub(crate) fn families(&self) -> [(&'static str, CommandLatency); 3] {
+        let mut families = ["read", "write", "other"].map(|name| (name, CommandLatency::new()));
         for (command, times) in self.commands() {
             let family = match command {
                 _ if command.has(Flag::ReadOnly) => 0,
@@ -169,7 +169,7 @@ impl Taken {
 
 /// Records the request latencies of one core.
 pub(crate) struct Latencies {
-    taken: Taken,
+    request_stats: RequestStats,
     /// The start of the current event loop iteration.
     now: Instant,
     /// The command of the current request, until its reply is deferred.
@@ -184,9 +184,10 @@ pub(crate) struct Latencies {
 
 impl Latencies {
     pub(crate) fn new(now: Instant) -> Self {
-        let taken = Taken { commands: vec![None; all().len()], ..Taken::default() };
+        let request_stats =
+            RequestStats { commands: vec![None; all().len()], ..RequestStats::default() };
         let counts = vec![0; all().len()];
-        Self { taken, now, begun: None, counts, counted: Vec::new(), late: Vec::new() }
+        Self { request_stats, now, begun: None, counts, counted: Vec::new(), late: Vec::new() }
     }
 
     pub(crate) fn begin_turn(&mut self, now: Instant) {
@@ -202,9 +203,9 @@ impl Latencies {
     /// Called when the current request has run and written `reply_bytes` of reply.
     #[inline]
     pub(crate) fn end(&mut self, request_bytes: usize, reply_bytes: usize, has_failed: bool) {
-        self.taken.requests.record(request_bytes);
+        self.request_stats.requests.record(request_bytes);
         let Some(command) = self.begun.take() else { return };
-        self.taken.replies.record(reply_bytes);
+        self.request_stats.replies.record(reply_bytes);
         let place = place_of(command);
         let count = &mut self.counts[place];
         if *count == 0 {
@@ -224,7 +225,7 @@ impl Latencies {
 
     /// Called when the reply to the current request is deferred. `words` are the arguments of the
     /// request or of one of its parts.
-    pub(crate) fn later(&mut self, words: &[&[u8]]) -> Begun {
+    pub(crate) fn later(&mut self, words: &[&[u8]]) -> RequestStart {
         let command = self.begun.take();
         // The arguments of a command without keys could be anything, including a password.
         let shown = command.filter(|it| it.keys.first > 0 || it.has(Flag::ReadOnly));
@@ -236,7 +237,7 @@ impl Latencies {
         let key = shown.and_then(|it| words.get(place(it)));
         let key = key.copied().unwrap_or_default();
         let kept = SmallVec::from_slice(&key[..key.len().min(KEY_BYTES_KEPT)]);
-        Begun { command, at: self.now, key: kept, key_len: key.len() }
+        RequestStart { command, at: self.now, key: kept, key_len: key.len() }
     }
 
     /// Called when held replies are released to be sent at the end of this iteration.
@@ -247,9 +248,9 @@ impl Latencies {
     }
 
     /// Called when a deferred reply is complete.
-    pub(crate) fn complete(&mut self, begun: &Begun, reply_bytes: usize) {
+    pub(crate) fn complete(&mut self, begun: &RequestStart, reply_bytes: usize) {
         if let Some(command) = begun.command {
-            self.taken.replies.record(reply_bytes);
+            self.request_stats.replies.record(reply_bytes);
             self.late.push((place_of(command), begun.at, 1));
         }
     }
@@ -267,17 +268,17 @@ impl Latencies {
         }
     }
 
-    fn times(&mut self, place: usize) -> &mut Times {
-        let times = &mut self.taken.commands[place];
-        times.get_or_insert_with(|| Box::new(Times::new()))
+    fn times(&mut self, place: usize) -> &mut CommandLatency {
+        let times = &mut self.request_stats.commands[place];
+        times.get_or_insert_with(|| Box::new(CommandLatency::new()))
     }
 
-    pub(crate) fn taken(&self) -> &Taken {
-        &self.taken
+    pub(crate) fn request_stats(&self) -> &RequestStats {
+        &self.request_stats
     }
 
     pub(crate) fn reset(&mut self) {
-        self.taken = Self::new(self.now).taken;
+        self.request_stats = Self::new(self.now).request_stats;
     }
 }
 
@@ -294,7 +295,7 @@ mod tests {
 
     /// Counts the requests of a command whose latency was between half and twice `took`.
     fn count(latencies: &Latencies, name: &str, took: Duration) -> u64 {
-        let mut known = latencies.taken().commands();
+        let mut known = latencies.request_stats().commands();
         let Some((_, times)) = known.find(|(command, _)| command.name == name) else { return 0 };
         let nanos = u64::try_from(took.as_nanos()).unwrap();
         times.histogram.count_between(nanos / 2, nanos * 2)
@@ -302,7 +303,7 @@ mod tests {
 
     /// A request completed within one iteration gets the duration of that iteration.
     #[test]
-    fn immediate_answer_takes_its_turns_time() {
+    fn immediate_reply_gets_the_iteration_duration() {
         let start = Instant::now();
         let mut latencies = Latencies::new(start);
         for _ in 0..3 {
@@ -314,10 +315,10 @@ mod tests {
         latencies.end_turn(start + MILLI);
         assert_eq!(count(&latencies, "get", MILLI), 3);
         assert_eq!(count(&latencies, "set", MILLI), 1);
-        let taken = latencies.taken();
-        assert_eq!((taken.requests.bytes, taken.replies.bytes), (190, 35));
-        assert_eq!((taken.requests.counts[5], taken.requests.counts[7]), (3, 1));
-        let [reads, writes, _] = taken.families();
+        let request_stats = latencies.request_stats();
+        assert_eq!((request_stats.requests.bytes, request_stats.replies.bytes), (190, 35));
+        assert_eq!((request_stats.requests.counts[5], request_stats.requests.counts[7]), (3, 1));
+        let [reads, writes, _] = request_stats.families();
         assert_eq!((reads.1.histogram.len(), writes.1.failed_count), (3, 1));
     }
 
@@ -337,7 +338,7 @@ mod tests {
         latencies.complete(&second, 7);
         latencies.end_turn(start + 51 * MILLI);
         assert_eq!(count(&latencies, "mget", 51 * MILLI), 1);
-        assert_eq!(latencies.taken().commands().count(), 1);
+        assert_eq!(latencies.request_stats().commands().count(), 1);
     }
 
     /// A long key is truncated, and a password is not retained.

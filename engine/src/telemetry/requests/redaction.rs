@@ -8,7 +8,7 @@ const REDACTED: &[u8] = b"(redacted)";
 
 /// Returns the arguments of a request with passwords, scripts, values and message payloads
 /// redacted.
-pub(crate) fn shown_words<'w>(words: &[&'w [u8]]) -> Vec<&'w [u8]> {
+pub(crate) fn redacted_arguments<'w>(words: &[&'w [u8]]) -> Vec<&'w [u8]> {
     let command = words.first().and_then(|name| command_of(name, || words.get(1).copied()));
     let Some(command) = command else { return words[..words.len().min(1)].to_vec() };
     let has_payload = matches!(command.run, Run::Publish(_))
@@ -38,7 +38,7 @@ mod tests {
     use gridkv_core::commands::text;
 
     #[test]
-    fn shown_words_have_no_secrets() {
+    fn redacted_arguments_contain_no_secrets() {
         for (request, expected, short) in [
             ("GET k", "GET k", "GET k"),
             ("GETRANGE k 0 9", "GETRANGE k 0 9", "GETRANGE k"),
@@ -62,7 +62,7 @@ mod tests {
         ] {
             let words: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
             let joined = |words: Vec<&[u8]>| text(&words.join(&b' '));
-            assert_eq!(joined(shown_words(&words)), expected);
+            assert_eq!(joined(redacted_arguments(&words)), expected);
             assert_eq!(joined(name_and_keys(&words)), short);
         }
     }

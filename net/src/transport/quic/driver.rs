@@ -16,9 +16,9 @@ use quinn_proto::{
 use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
 
-use super::super::strays::Strays;
+use super::super::mismatch::MismatchLog;
+use super::bridge::{Bridge, Progress};
 use super::config::Configs;
-use super::joint::{After, Joint};
 use super::name::Name;
 use super::packets::{Origin, Packets};
 use super::peer::{GREETING, Peer, fail_dial};
@@ -27,21 +27,21 @@ use super::{ACCEPTED_COUNT_MAX, CONNECTED, Command, DATAGRAM_COUNT_MAX, Options,
 /// The epoll tokens of the descriptors that do not belong to a bridge.
 const PACKETS: u64 = 0;
 const COMMANDS: u64 = 1;
-const STRAYS: u64 = 2;
-const FIRST_JOINT: u64 = 16;
+const TCP_LISTENER: u64 = 2;
+const FIRST_BRIDGE: u64 = 16;
 
 /// Maximum number of receive calls per event loop iteration.
 const RECEIVE_COUNT_MAX: usize = 4;
 /// The number of bytes that a bridge copies at once.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Maximum number of connections. `BEGINNER_COUNT_MAX` bounds those that are still in their
+/// Maximum number of connections. `HANDSHAKE_COUNT_MAX` bounds those that are still in their
 /// handshake.
 const PEER_COUNT_MAX: usize = 4_096;
-const BEGINNER_COUNT_MAX: usize = 128;
+const HANDSHAKE_COUNT_MAX: usize = 128;
 
 /// The log message for a peer that uses TCP or plain UDP.
-const STRAY: &str = "a node without QUIC is refused";
+const MISMATCH_MESSAGE: &str = "a node without QUIC is refused";
 
 /// The QUIC endpoint with its sockets and connections.
 pub(super) struct Driver {
@@ -49,20 +49,20 @@ pub(super) struct Driver {
     packets: Packets,
     /// Accepts connections from nodes that use TCP, only to log the mismatch.
     tcp: TcpListener,
-    strays: Strays,
+    mismatch: MismatchLog,
     epoll: OwnedFd,
     endpoint: Endpoint,
     client: ClientConfig,
     /// A random number that identifies this endpoint.
     run: u64,
     /// Idle time after which a peer is probed.
-    silence: Duration,
+    probe_interval: Duration,
     /// The handshake timeout.
-    patience: Duration,
+    handshake_timeout: Duration,
     pub(super) peers: BTreeMap<ConnectionHandle, Peer>,
     /// The connection that new streams and datagrams to an address use.
     by_address: BTreeMap<SocketAddr, ConnectionHandle>,
-    joints: BTreeMap<u64, (ConnectionHandle, Joint)>,
+    bridges: BTreeMap<u64, (ConnectionHandle, Bridge)>,
     next_number: u64,
     /// The connections that need processing. `ready` holds the bridges that do.
     due: BTreeSet<ConnectionHandle>,
@@ -83,7 +83,7 @@ impl Driver {
         for (descriptor, name) in [
             (packets.as_fd(), PACKETS),
             (shared.commands.descriptor().as_fd(), COMMANDS),
-            (tcp.as_fd(), STRAYS),
+            (tcp.as_fd(), TCP_LISTENER),
         ] {
             let name = epoll::EventData::new_u64(name);
             epoll::add(&epoll, descriptor, name, epoll::EventFlags::IN)?;
@@ -94,18 +94,18 @@ impl Driver {
         Ok(Self {
             shared,
             tcp,
-            strays: Strays::default(),
+            mismatch: MismatchLog::default(),
             epoll,
-            endpoint: Endpoint::new(endpoint, Some(server), packets.are_whole(), None),
+            endpoint: Endpoint::new(endpoint, Some(server), packets.is_unfragmented(), None),
             packets,
             client,
             run: u64::from_le_bytes(run),
-            silence: options.keepalive.min(options.peer_timeout / 3),
-            patience: options.peer_timeout,
+            probe_interval: options.keepalive.min(options.peer_timeout / 3),
+            handshake_timeout: options.peer_timeout,
             peers: BTreeMap::new(),
             by_address: BTreeMap::new(),
-            joints: BTreeMap::new(),
-            next_number: FIRST_JOINT,
+            bridges: BTreeMap::new(),
+            next_number: FIRST_BRIDGE,
             due: BTreeSet::new(),
             ready: BTreeSet::new(),
             unfinished: BTreeSet::new(),
@@ -124,10 +124,10 @@ impl Driver {
                 match event.data.u64() {
                     PACKETS => self.receive(),
                     COMMANDS => is_over |= self.take_commands(),
-                    STRAYS => self.refuse_strays(),
+                    TCP_LISTENER => self.refuse_tcp_peers(),
                     number => {
-                        if let Some((_, joint)) = self.joints.get_mut(&number) {
-                            joint.on_ready(event.flags);
+                        if let Some((_, bridge)) = self.bridges.get_mut(&number) {
+                            bridge.on_ready(event.flags);
                             self.ready.insert(number);
                         }
                     }
@@ -158,7 +158,7 @@ impl Driver {
     pub(super) fn work(&mut self) {
         while !self.ready.is_empty() || !self.due.is_empty() {
             for number in std::mem::take(&mut self.ready) {
-                self.carry(number);
+                self.pump(number);
             }
             for handle in std::mem::take(&mut self.due) {
                 self.drive(handle);
@@ -166,18 +166,18 @@ impl Driver {
         }
     }
 
-    fn carry(&mut self, number: u64) {
-        let Some((handle, joint)) = self.joints.get_mut(&number) else { return };
+    fn pump(&mut self, number: u64) {
+        let Some((handle, bridge)) = self.bridges.get_mut(&number) else { return };
         let peer = self.peers.get_mut(handle).expect("a bridge is removed with its connection");
         self.due.insert(*handle);
-        match joint.carry(&mut peer.connection, &mut self.piece) {
-            After::Wait => {}
-            After::Again => {
+        match bridge.pump(&mut peer.connection, &mut self.piece) {
+            Progress::Wait => {}
+            Progress::Again => {
                 self.unfinished.insert(number);
             }
-            After::Over => {
-                peer.joints.remove(&joint.stream());
-                self.joints.remove(&number);
+            Progress::Done => {
+                peer.bridges.remove(&bridge.stream());
+                self.bridges.remove(&number);
             }
         }
     }
@@ -218,20 +218,20 @@ impl Driver {
         match self.endpoint.handle(now, from, to, mark, packet, &mut self.out) {
             Some(DatagramEvent::ConnectionEvent(handle, event)) => {
                 if let Some(peer) = self.peers.get_mut(&handle) {
-                    peer.on_heard(now, self.silence);
+                    peer.on_heard(now, self.probe_interval);
                     peer.connection.handle_event(event);
                     self.due.insert(handle);
                 }
             }
-            Some(DatagramEvent::NewConnection(incoming)) => self.on_beginner(now, incoming),
-            _ if is_plain => self.strays.tell(from, STRAY),
+            Some(DatagramEvent::NewConnection(incoming)) => self.on_incoming(now, incoming),
+            _ if is_plain => self.mismatch.report(from, MISMATCH_MESSAGE),
             Some(DatagramEvent::Response(transmit)) => self.packets.send(&transmit, &self.out),
             None => {}
         }
     }
 
     /// Handles a request for a new connection.
-    fn on_beginner(&mut self, now: Instant, incoming: Incoming) {
+    fn on_incoming(&mut self, now: Instant, incoming: Incoming) {
         let from = incoming.remote_address();
         self.out.clear();
         if !incoming.remote_address_validated() {
@@ -242,9 +242,9 @@ impl Driver {
             }
             return;
         }
-        let beginner_count = self.peers.values().filter(|peer| peer.is_beginning()).count();
+        let handshake_count = self.peers.values().filter(|peer| peer.is_handshaking()).count();
         let is_full = self.peers.len() >= PEER_COUNT_MAX;
-        if is_full || beginner_count >= BEGINNER_COUNT_MAX {
+        if is_full || handshake_count >= HANDSHAKE_COUNT_MAX {
             if is_full {
                 self.close_unused();
             }
@@ -257,7 +257,7 @@ impl Driver {
                 let number = self.next_number();
                 self.peers.insert(
                     handle,
-                    Peer::new(connection, canonical(from), number, now + self.patience),
+                    Peer::new(connection, canonical(from), number, now + self.handshake_timeout),
                 );
                 self.due.insert(handle);
             }
@@ -300,8 +300,10 @@ impl Driver {
                 let begun = self.endpoint.connect(now, self.client.clone(), to, "node");
                 let (handle, connection) = begun.map_err(|error| error.to_string())?;
                 let number = self.next_number();
-                self.peers
-                    .insert(handle, Peer::new(connection, address, number, now + self.patience));
+                self.peers.insert(
+                    handle,
+                    Peer::new(connection, address, number, now + self.handshake_timeout),
+                );
                 self.by_address.insert(address, handle);
                 handle
             }
@@ -310,9 +312,9 @@ impl Driver {
         Ok(self.peers.get_mut(&handle).expect("an address maps to an existing connection"))
     }
 
-    fn refuse_strays(&mut self) {
+    fn refuse_tcp_peers(&mut self) {
         while let Ok((_, from)) = self.tcp.accept() {
-            self.strays.tell(from, STRAY);
+            self.mismatch.report(from, MISMATCH_MESSAGE);
         }
     }
 
@@ -328,7 +330,7 @@ impl Driver {
     fn drive(&mut self, handle: ConnectionHandle) {
         let now = Instant::now();
         let Some(peer) = self.peers.get_mut(&handle) else { return };
-        peer.run_timers(now, self.silence);
+        peer.run_timers(now, self.probe_interval);
         if peer.is_late(now) {
             self.end(handle, "the QUIC handshake timed out");
         }
@@ -395,12 +397,12 @@ impl Driver {
                 }
             }
             Event::Stream(StreamEvent::Readable { id } | StreamEvent::Writable { id }) => {
-                self.ready.extend(peer.joints.get(&id));
+                self.ready.extend(peer.bridges.get(&id));
             }
             Event::Stream(StreamEvent::Stopped { id, .. }) => {
-                let Some(number) = peer.joints.get(&id) else { return };
-                if let Some((_, joint)) = self.joints.get_mut(number) {
-                    joint.stop_sending(&mut peer.connection);
+                let Some(number) = peer.bridges.get(&id) else { return };
+                if let Some((_, bridge)) = self.bridges.get_mut(number) {
+                    bridge.stop_sending(&mut peer.connection);
                     self.ready.insert(*number);
                 }
             }
@@ -450,10 +452,10 @@ impl Driver {
             refuse(peer, id);
             return false;
         }
-        peer.joints.insert(id, number);
-        self.joints.insert(
+        peer.bridges.insert(id, number);
+        self.bridges.insert(
             number,
-            (handle, Joint::new(socket, id, if is_dialled { 0 } else { GREETING.len() })),
+            (handle, Bridge::new(socket, id, if is_dialled { 0 } else { GREETING.len() })),
         );
         self.ready.insert(number);
         true
@@ -462,7 +464,7 @@ impl Driver {
     /// Closes one connection without streams, so that idle peers cannot exhaust the connection
     /// limit.
     fn close_unused(&mut self) {
-        let is_unused = |peer: &Peer| peer.joints.is_empty() && !peer.connection.is_closed();
+        let is_unused = |peer: &Peer| peer.bridges.is_empty() && !peer.connection.is_closed();
         let unused = self.peers.iter().find(|(_, peer)| is_unused(peer)).map(|(it, _)| *it);
         if let Some(handle) = unused {
             self.end(handle, "the connection limit is reached");
@@ -482,8 +484,8 @@ impl Driver {
     fn lose(&mut self, handle: ConnectionHandle, reason: &str) {
         let peer = self.peers.get_mut(&handle).expect("the caller has looked it up");
         peer.fail(reason);
-        for number in std::mem::take(&mut peer.joints).into_values() {
-            self.joints.remove(&number);
+        for number in std::mem::take(&mut peer.bridges).into_values() {
+            self.bridges.remove(&number);
         }
         if self.by_address.get(&peer.address) == Some(&handle) {
             self.by_address.remove(&peer.address);

@@ -21,10 +21,10 @@
 //!   no memory and one reply of at most three times the size of its packet. The numbers of
 //!   handshakes in progress and of connections are bounded.
 
+mod bridge;
 mod config;
 mod driver;
 mod inbox;
-mod joint;
 mod name;
 mod packets;
 mod peer;
@@ -96,7 +96,7 @@ pub(super) fn open(options: &Options) -> io::Result<Endpoint> {
     let quic = Arc::new(Quic { shared, thread });
     Ok(Endpoint {
         streams: Arc::clone(&quic) as Arc<dyn Streams>,
-        datagrams: Box::new(Letters(quic)),
+        datagrams: Box::new(QuicDatagrams(quic)),
     })
 }
 
@@ -159,9 +159,9 @@ impl Streams for Quic {
 }
 
 /// The datagrams of an endpoint.
-struct Letters(Arc<Quic>);
+struct QuicDatagrams(Arc<Quic>);
 
-impl Datagrams for Letters {
+impl Datagrams for QuicDatagrams {
     fn descriptor(&self) -> &Arc<OwnedFd> {
         self.0.shared.datagrams.descriptor()
     }

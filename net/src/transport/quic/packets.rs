@@ -20,7 +20,7 @@ const SOCKET_BYTES: usize = 4 << 20;
 /// Maximum bytes that the kernel segments into packets in one call.
 const SEND_BYTES_MAX: usize = 60_000;
 /// Time to wait for space in a full socket before dropping the packet.
-const SEND_PATIENCE: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000_000 };
+const SEND_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000_000 };
 
 /// Where a packet came from.
 #[derive(Clone, Copy, Debug)]
@@ -56,7 +56,7 @@ impl Packets {
     }
 
     /// Returns true if packets cannot be fragmented, which MTU discovery requires.
-    pub(super) fn are_whole(&self) -> bool {
+    pub(super) fn is_unfragmented(&self) -> bool {
         !self.kernel.may_fragment()
     }
 
@@ -108,7 +108,7 @@ impl Packets {
         // Sending fails only if the socket is full.
         while self.kernel.send((&self.socket).into(), &transmit).is_err() {
             let mut waiting = [PollFd::new(&self.socket, PollFlags::OUT)];
-            if !poll(&mut waiting, Some(&SEND_PATIENCE)).is_ok_and(|count| count > 0) {
+            if !poll(&mut waiting, Some(&SEND_TIMEOUT)).is_ok_and(|count| count > 0) {
                 return;
             }
         }

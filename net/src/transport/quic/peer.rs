@@ -33,13 +33,13 @@ pub(super) struct Peer {
     /// Datagrams that wait until the connection is open.
     held: Vec<Vec<u8>>,
     /// The number of each stream's bridge.
-    pub(super) joints: BTreeMap<StreamId, u64>,
+    pub(super) bridges: BTreeMap<StreamId, u64>,
     /// Datagrams that arrive as streams.
     long: BTreeMap<StreamId, Vec<u8>>,
     /// The deadline of the handshake.
     until: Instant,
     /// When to probe the peer, if it stays idle and has streams.
-    test_at: Instant,
+    probe_at: Instant,
     /// The next timer.
     pub(super) due_at: Option<Instant>,
 }
@@ -59,45 +59,45 @@ impl Peer {
             key: None,
             dials: VecDeque::new(),
             held: Vec::new(),
-            joints: BTreeMap::new(),
+            bridges: BTreeMap::new(),
             long: BTreeMap::new(),
             until,
-            test_at: until,
+            probe_at: until,
             due_at: None,
         }
     }
 
     /// Records that a packet has arrived.
-    pub(super) fn on_heard(&mut self, now: Instant, silence: Duration) {
-        self.test_at = now + silence;
+    pub(super) fn on_heard(&mut self, now: Instant, probe_interval: Duration) {
+        self.probe_at = now + probe_interval;
     }
 
     /// Runs the timers that are due, and sets the next one.
-    pub(super) fn run_timers(&mut self, now: Instant, silence: Duration) {
+    pub(super) fn run_timers(&mut self, now: Instant, probe_interval: Duration) {
         if self.connection.poll_timeout().is_some_and(|at| at <= now) {
             self.connection.handle_timeout(now);
         }
         // A connection without streams may time out, unless datagrams keep it alive.
-        if !self.joints.is_empty() && self.test_at <= now {
+        if !self.bridges.is_empty() && self.probe_at <= now {
             self.connection.ping();
-            self.test_at = now + silence;
+            self.probe_at = now + probe_interval;
         }
     }
 
     /// Returns true if the handshake has missed its deadline. Without one, a peer could prolong it
     /// indefinitely.
     pub(super) fn is_late(&self, now: Instant) -> bool {
-        self.is_beginning() && self.until <= now
+        self.is_handshaking() && self.until <= now
     }
 
-    pub(super) fn is_beginning(&self) -> bool {
+    pub(super) fn is_handshaking(&self) -> bool {
         self.key.is_none() && !self.connection.is_closed()
     }
 
     /// Computes the time of the next timer.
     pub(super) fn set_timer(&mut self) {
-        let test = (!self.joints.is_empty()).then_some(self.test_at);
-        let until = self.is_beginning().then_some(self.until);
+        let test = (!self.bridges.is_empty()).then_some(self.probe_at);
+        let until = self.is_handshaking().then_some(self.until);
         let timers = [self.connection.poll_timeout(), test, until];
         self.due_at = timers.into_iter().flatten().min();
     }

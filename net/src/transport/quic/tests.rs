@@ -42,7 +42,7 @@ fn first_packet() -> Vec<u8> {
 }
 
 #[test]
-fn stranger_costs_short_answer_and_leaves_nothing_behind() {
+fn unvalidated_peer_gets_no_state_or_amplification() {
     let mut driver = driver();
     let mut random = fastrand::Rng::with_seed(1);
     let first = first_packet();

@@ -56,7 +56,7 @@ pub(super) enum CreationProgress {
     /// The next operation to submit.
     Next(Work),
     /// The file exists and is durable.
-    Made(Rc<OwnedFd>),
+    Created(Rc<OwnedFd>),
     /// The file was not created. The caller must close the descriptor, if any.
     Failed(io::Error, Option<Rc<OwnedFd>>),
 }
@@ -117,7 +117,7 @@ impl Creation {
     }
 
     /// Handles the completion of an operation.
-    pub(super) fn on_ended(&mut self, work: Work, result: io::Result<()>) -> CreationProgress {
+    pub(super) fn on_completed(&mut self, work: Work, result: io::Result<()>) -> CreationProgress {
         if let Work::Open { opened: Some(opened), .. } = work {
             self.descriptor = Some(Rc::new(opened));
             self.step = Step::Reserve;
@@ -145,7 +145,7 @@ impl Creation {
                 self.sync_directory()
             }
             Step::SyncDirectory => {
-                CreationProgress::Made(self.descriptor.take().expect("an open file is synced"))
+                CreationProgress::Created(self.descriptor.take().expect("an open file is synced"))
             }
             Step::Remove => {
                 self.step = Step::SyncRemoval;
@@ -248,7 +248,7 @@ mod tests {
     fn opened(it: &mut Creation) -> Work {
         let work = it.clear();
         assert!(matches!(work, Work::Unlink { .. }));
-        let work = next(it.on_ended(work, Err(Errno::NOENT.into())));
+        let work = next(it.on_completed(work, Err(Errno::NOENT.into())));
         let Work::Open { directory, name, flags, .. } = work else { panic!("it is opened") };
         assert!(flags.contains(OFlags::EXCL));
         assert!(!flags.contains(OFlags::TRUNC));
@@ -268,11 +268,11 @@ mod tests {
         let bytes = 2 * ZEROS_BYTES + 4096;
         let mut it = creation(bytes, true);
         let open = opened(&mut it);
-        let mut work = next(it.on_ended(open, Ok(())));
+        let mut work = next(it.on_completed(open, Ok(())));
         assert!(matches!(work, Work::Reserve { bytes: of, .. } if of == bytes));
         let mut written = Vec::new();
         loop {
-            work = next(it.on_ended(work, Ok(())));
+            work = next(it.on_completed(work, Ok(())));
             let Work::Write { offset, buffer, durable: Some(_), .. } = &work else { break };
             assert!(buffer.iter().all(|byte| *byte == 0));
             written.push((*offset, buffer.len() as u64));
@@ -280,22 +280,22 @@ mod tests {
         let pieces = [(0, ZEROS_BYTES), (ZEROS_BYTES, ZEROS_BYTES), (2 * ZEROS_BYTES, 4096)];
         assert_eq!(written, pieces);
         assert!(matches!(work, Work::Sync { is_data_only: false, .. }));
-        work = next(it.on_ended(work, Ok(())));
+        work = next(it.on_completed(work, Ok(())));
         assert!(matches!(work, Work::Sync { is_data_only: false, .. }));
-        assert!(matches!(it.on_ended(work, Ok(())), CreationProgress::Made(_)));
+        assert!(matches!(it.on_completed(work, Ok(())), CreationProgress::Created(_)));
     }
 
     /// A file that does not fit on the disk is removed, and the original error is reported.
     #[test]
-    fn file_without_room_is_removed_and_reported() {
+    fn file_without_space_is_removed_and_reported() {
         let mut it = creation(4096, false);
         let open = opened(&mut it);
-        let work = next(it.on_ended(open, Ok(())));
-        let work = next(it.on_ended(work, Err(Errno::NOSPC.into())));
+        let work = next(it.on_completed(open, Ok(())));
+        let work = next(it.on_completed(work, Err(Errno::NOSPC.into())));
         assert!(matches!(work, Work::Unlink { .. }));
-        let work = next(it.on_ended(work, Ok(())));
+        let work = next(it.on_completed(work, Ok(())));
         assert!(matches!(work, Work::Sync { .. }));
-        let CreationProgress::Failed(error, Some(_)) = it.on_ended(work, Err(Errno::IO.into()))
+        let CreationProgress::Failed(error, Some(_)) = it.on_completed(work, Err(Errno::IO.into()))
         else {
             panic!("it has failed, with a descriptor to close");
         };
@@ -307,7 +307,7 @@ mod tests {
     fn creation_leaves_an_unremovable_file_alone() {
         let mut it = creation(4096, true);
         let clear = it.clear();
-        let CreationProgress::Failed(error, None) = it.on_ended(clear, Err(Errno::BUSY.into()))
+        let CreationProgress::Failed(error, None) = it.on_completed(clear, Err(Errno::BUSY.into()))
         else {
             panic!("it has failed, with nothing to close");
         };
@@ -320,14 +320,14 @@ mod tests {
     fn creation_falls_back_to_buffered_writes() {
         let mut it = creation(4096, false);
         let clear = it.clear();
-        let open = next(it.on_ended(clear, Ok(())));
-        let work = next(it.on_ended(open, Err(Errno::INVAL.into())));
+        let open = next(it.on_completed(clear, Ok(())));
+        let work = next(it.on_completed(open, Err(Errno::INVAL.into())));
         assert!(matches!(&work, Work::Open { flags, .. } if !flags.contains(OFlags::DIRECT)));
         assert!(!it.is_direct);
         let Work::Open { directory, name, flags, .. } = work else { panic!("it is opened") };
         let open = Work::Open { directory, name, flags, opened: Some(descriptor()) };
-        let work = next(it.on_ended(open, Ok(())));
-        let work = next(it.on_ended(work, Err(Errno::OPNOTSUPP.into())));
+        let work = next(it.on_completed(open, Ok(())));
+        let work = next(it.on_completed(work, Err(Errno::OPNOTSUPP.into())));
         assert!(matches!(work, Work::Write { .. }));
     }
 }

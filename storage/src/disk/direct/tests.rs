@@ -2,7 +2,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 
 use super::*;
-use crate::disk::contract::{self, create, done, end_all, read, run, write};
+use crate::disk::contract::{self, create, done, read, run, wait_all, write};
 
 const METHODS: [SyncMethod; 2] = [SyncMethod::Fdatasync, SyncMethod::Dsync];
 const FILE: FileId = FileId(7);
@@ -12,7 +12,7 @@ fn open(directory: &Path, method: SyncMethod) -> DirectDisk {
 }
 
 #[test]
-fn direct_disk_is_a_disk() {
+fn direct_disk_satisfies_the_contract() {
     for method in METHODS {
         let mut directories = Vec::new();
         contract::check(|| {
@@ -71,21 +71,21 @@ fn removed_file_is_freed_in_steps() {
     assert!(target.starts_with(directory.path()));
     let reading = disk.start(read(0, 64));
     let deleting = disk.start(Op::Delete { file: FILE });
-    end_all(&mut disk, &[reading, deleting]);
+    wait_all(&mut disk, &[reading, deleting]);
     let blocks = || std::fs::metadata(&link).unwrap().blocks();
     let mut left = blocks();
     while disk.free_some(16 * BLOCK_BYTES as u64) {
         // Truncation steps produce no completions.
-        while !disk.under_way.is_empty() {
+        while !disk.in_progress.is_empty() {
             disk.port.drive(true).unwrap();
             disk.advance();
         }
-        assert!(disk.ended.is_empty());
+        assert!(disk.completed.is_empty());
         left -= 16 * BLOCK_BYTES as u64 / 512;
         assert_eq!(blocks(), left);
     }
     assert_eq!(left, 16 * BLOCK_BYTES as u64 / 512);
-    while !disk.under_way.is_empty() {
+    while !disk.in_progress.is_empty() {
         disk.port.drive(true).unwrap();
         disk.advance();
     }
@@ -95,7 +95,7 @@ fn removed_file_is_freed_in_steps() {
 
 /// A snapshot holds hard links to WAL segments, so removing a segment must not truncate it.
 #[test]
-fn removed_file_stays_whole_under_its_other_name() {
+fn removed_file_stays_intact_through_hard_link() {
     let (directory, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut disk = open(directory.path(), SyncMethod::Fdatasync);
     done(&mut disk, create(64, true));
@@ -103,8 +103,8 @@ fn removed_file_stays_whole_under_its_other_name() {
     let copy = other.path().join("copy");
     std::fs::hard_link(directory.path().join(disk.name(FILE)), &copy).unwrap();
     done(&mut disk, Op::Delete { file: FILE });
-    while disk.free_some(BLOCK_BYTES as u64) || !disk.under_way.is_empty() {
-        disk.port.drive(!disk.under_way.is_empty()).unwrap();
+    while disk.free_some(BLOCK_BYTES as u64) || !disk.in_progress.is_empty() {
+        disk.port.drive(!disk.in_progress.is_empty()).unwrap();
         disk.advance();
     }
     assert!(std::fs::read(copy).unwrap() == [3; 64 * BLOCK_BYTES]);
@@ -124,7 +124,7 @@ fn disks_on_one_port_get_own_completions() {
         .each_mut()
         .map(|disk| (0..8).map(|block| disk.start(write(block, 1, 1, true))).collect::<Vec<_>>());
     for (disk, ids) in disks.iter_mut().zip(ids) {
-        assert_eq!(end_all(disk, &ids).len(), 8);
+        assert_eq!(wait_all(disk, &ids).len(), 8);
     }
     assert_eq!(port.in_flight(), 0);
     assert!(!port.has_submissions());
@@ -180,7 +180,7 @@ fn recreated_file_spares_the_snapshots_link() {
 }
 
 #[test]
-fn disk_without_io_uring_is_a_disk() {
+fn disk_without_io_uring_satisfies_the_contract() {
     for method in METHODS {
         let mut directories = Vec::new();
         contract::check(|| {

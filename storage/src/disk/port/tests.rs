@@ -35,7 +35,7 @@ impl World {
     }
 
     /// Reports the completion of an operation, and returns what is delivered to the disk's inbox.
-    fn complete(&self, token: u64, result: i32) -> Option<Ended> {
+    fn complete(&self, token: u64, result: i32) -> Option<CompletedWork> {
         // SAFETY: the operation was never submitted to a ring, and none of these tests completes an
         // open.
         unsafe { self.port.complete(token, result) };
@@ -87,7 +87,7 @@ fn short_transfer_resumes_at_a_sector() {
 }
 
 #[test]
-fn interruptions_are_tried_again_and_failures_are_not() {
+fn interruptions_are_retried_but_failures_are_not() {
     let world = World::new();
     world.start(1, world.read(4096));
     for errno in [libc::EINTR, libc::EAGAIN] {
@@ -101,7 +101,7 @@ fn interruptions_are_tried_again_and_failures_are_not() {
 }
 
 #[test]
-fn sync_that_fails_behind_its_write_fails_write() {
+fn failed_sync_fails_its_write() {
     let world = World::new();
     world.start(1, world.write(4096, Some(SyncMethod::Fdatasync)));
     let token = world.next().token;
@@ -138,7 +138,7 @@ fn dropped_port_frees_nothing_that_kernel_may_use() {
 
 #[test]
 #[should_panic(expected = "an operation completes only once")]
-fn token_is_told_of_once() {
+fn token_completes_only_once() {
     let world = World::new();
     world.start(1, world.read(4096));
     let token = world.next().token;

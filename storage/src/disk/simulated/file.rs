@@ -90,7 +90,7 @@ impl File {
 
     /// Applies a failed write. Any of its sectors may be written, and any of its blocks may become
     /// visible to reads without ever becoming durable.
-    pub(super) fn write_badly(&mut self, offset: usize, bytes: &[u8], now: u64, rng: &mut Rng) {
+    pub(super) fn write_failed(&mut self, offset: usize, bytes: &[u8], now: u64, rng: &mut Rng) {
         assert!(offset + bytes.len() <= self.len());
         for (chunk, index) in bytes.chunks_exact(BLOCK_BYTES).zip(offset / BLOCK_BYTES..) {
             if rng.bool() {
@@ -149,7 +149,7 @@ impl File {
 
     /// Applies a failed sync that started at `started_at`. Each block that it covers becomes
     /// durable, is marked as clean without being written, or stays unchanged.
-    pub(super) fn sync_badly(&mut self, started_at: u64, rng: &mut Rng, counts: &mut Counts) {
+    pub(super) fn sync_failed(&mut self, started_at: u64, rng: &mut Rng, counts: &mut Counts) {
         let indices: Vec<usize> = self.volatile.keys().copied().collect();
         for index in indices {
             match rng.u8(..4) {

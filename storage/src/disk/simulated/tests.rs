@@ -73,7 +73,7 @@ fn operations_complete_in_any_order() {
                 order.push(ids.iter().position(|id| *id == completion.id).unwrap());
             }
         }
-        assert_eq!(disk.under_way_count(), 0);
+        assert_eq!(disk.in_flight_count(), 0);
         orders.insert(order);
     }
     assert_eq!(orders.len(), 6);
@@ -93,7 +93,7 @@ fn waiting_for_nothing_is_refused() {
 }
 
 #[test]
-fn read_sees_the_writes_that_ended_before() {
+fn read_sees_completed_writes() {
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 4);
         done(&mut disk, write(1, filled(2, 7), false));
@@ -196,7 +196,7 @@ fn sync_keeps_its_version_of_rewritten_block() {
         done(&mut disk, write(0, filled(1, 1), false));
         disk.start(SYNC);
         disk.start(write(0, filled(1, 2), false));
-        while disk.under_way_count() > 0 {
+        while disk.in_flight_count() > 0 {
             disk.poll();
         }
         disk.crash();
@@ -220,7 +220,7 @@ fn durable_write_makes_itself_durable_and_nothing_else() {
 }
 
 #[test]
-fn crash_tears_writes_under_way_by_sectors() {
+fn crash_tears_in_flight_writes_by_sectors() {
     let mut mixed = 0;
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 1);
@@ -237,7 +237,7 @@ fn crash_tears_writes_under_way_by_sectors() {
 }
 
 #[test]
-fn crash_drops_operations_under_way() {
+fn crash_drops_in_flight_operations() {
     let mut disk = disk(3, 1);
     let mut store = disk.clone();
     store.start(write(0, filled(1, 9), true));
@@ -251,7 +251,7 @@ fn crash_drops_operations_under_way() {
     assert!(store.wait().is_err());
     assert!(store.poll().is_none());
     assert!(store.read_now(FILE, 0, &mut zeroed(BLOCK_BYTES)).is_err());
-    assert_eq!(disk.under_way_count(), 0);
+    assert_eq!(disk.in_flight_count(), 0);
     assert_eq!(disk.bytes(FILE), before);
     // A handle cloned after the crash works.
     let mut next = disk.clone();
@@ -332,7 +332,7 @@ fn read_outlives_removal_of_its_file() {
         done(&mut disk, write(0, filled(1, 6), false));
         let reading = disk.start(read(0, 1));
         disk.start(DELETE);
-        while disk.under_way_count() > 0 {
+        while disk.in_flight_count() > 0 {
             let Some(completion) = disk.poll() else { continue };
             if completion.id == reading {
                 assert_eq!(completion.buffer.unwrap()[0], 6);
@@ -343,7 +343,7 @@ fn read_outlives_removal_of_its_file() {
 
 /// Blocks dropped by a failed sync remain readable, but the next sync does not make them durable.
 #[test]
-fn failed_sync_loses_its_blocks_for_good() {
+fn failed_sync_loses_its_blocks_permanently() {
     let mut lost = 0;
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 8);
@@ -364,7 +364,7 @@ fn failed_sync_loses_its_blocks_for_good() {
 }
 
 #[test]
-fn failed_write_may_be_there_in_any_part() {
+fn failed_write_may_be_partially_applied() {
     let faults = [
         Faults { write_failure: 1.0, ..Faults::NONE },
         Faults { sync_failure: 1.0, ..Faults::NONE },
@@ -385,7 +385,7 @@ fn failed_write_may_be_there_in_any_part() {
 }
 
 #[test]
-fn reads_fail_when_told_to() {
+fn read_failures_are_injected() {
     let mut disk = disk(1, 1);
     disk.set_faults(Faults { read_failure: 1.0, ..Faults::NONE });
     let failed = run(&mut disk, read(0, 1));
@@ -397,7 +397,7 @@ fn reads_fail_when_told_to() {
 
 /// Creating a file that does not fit fails and leaves no file.
 #[test]
-fn file_without_room_is_refused() {
+fn file_without_space_is_refused() {
     let mut disk = disk(1, 2);
     disk.set_faults(Faults { capacity_bytes: Some(3 * BLOCK), ..Faults::NONE });
     let other = FileId(2);
@@ -429,7 +429,7 @@ fn slow_operation_takes_many_polls() {
 /// Killing the process preserves written data, whether or not it is durable.
 #[test]
 fn killed_process_keeps_unsynced_writes() {
-    let (mut under_way_seen, mut lost_later) = (false, false);
+    let (mut in_flight_seen, mut lost_later) = (false, false);
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 2);
         done(&mut disk, write(0, filled(1, 1), false));
@@ -437,11 +437,11 @@ fn killed_process_keeps_unsynced_writes() {
         disk.kill();
         assert!(disk.wait().is_err());
         assert_eq!(firsts(&disk)[0], 1);
-        under_way_seen |= firsts(&disk)[1] == 2;
+        in_flight_seen |= firsts(&disk)[1] == 2;
         disk.crash();
         lost_later |= firsts(&disk)[0] == 0;
     }
-    assert!(under_way_seen);
+    assert!(in_flight_seen);
     assert!(lost_later);
 }
 
@@ -487,7 +487,7 @@ fn image_reproduces_the_durable_disk() {
 }
 
 /// Runs a random workload that triggers every kind of event.
-fn story(seed: u64) -> (u64, Counts, Image) {
+fn random_run(seed: u64) -> (u64, Counts, Image) {
     let mut rng = Rng::with_seed(seed);
     let faults = Faults {
         sync_failure: 0.1,
@@ -516,9 +516,9 @@ fn story(seed: u64) -> (u64, Counts, Image) {
 
 #[test]
 fn same_seed_is_the_same_run() {
-    let first = story(42);
-    assert_eq!(first, story(42));
-    assert_ne!(first.0, story(43).0);
+    let first = random_run(42);
+    assert_eq!(first, random_run(42));
+    assert_ne!(first.0, random_run(43).0);
     let counts = first.1;
     assert!(counts.crash_count > 0);
     assert!(counts.failed_sync_count > 0);
@@ -532,7 +532,7 @@ fn same_seed_is_the_same_run() {
 
 #[test]
 #[should_panic(expected = "cannot create a file with operations in flight")]
-fn file_is_not_made_while_it_is_read() {
+fn create_during_read_panics() {
     let mut disk = disk(1, 1);
     disk.start(read(0, 1));
     disk.start(create(1));
@@ -540,12 +540,12 @@ fn file_is_not_made_while_it_is_read() {
 
 #[test]
 #[should_panic(expected = "must not extend its file")]
-fn write_behind_the_end_is_the_callers_mistake() {
+fn write_past_end_of_file_panics() {
     disk(1, 1).start(write(1, filled(1, 1), false));
 }
 
 #[test]
-fn simulated_disk_is_a_disk() {
+fn simulated_disk_satisfies_the_contract() {
     for seed in 0..20 {
         crate::disk::contract::check(|| Box::new(SimulatedDisk::new(seed, Faults::NONE)));
     }

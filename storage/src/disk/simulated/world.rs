@@ -24,7 +24,7 @@ const POLL_COUNT_MAX: u64 = 8;
 const SLOW_POLL_COUNT_MAX: u64 = 1_000;
 
 /// An in-flight operation.
-struct UnderWay {
+struct InFlight {
     id: OpId,
     op: Op,
     started_at: u64,
@@ -36,7 +36,7 @@ struct UnderWay {
 
 /// The cause of an interruption.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum Interruption {
     /// The machine loses power.
     Crash,
     /// The process is killed while the machine keeps running.
@@ -59,8 +59,8 @@ pub(super) struct DiskState {
     now: u64,
     next_id: u64,
     /// In-flight operations, ordered by the poll at which they complete, with random tie-breaking.
-    under_way: BTreeMap<(u64, u64, OpId), UnderWay>,
-    ended: VecDeque<Completion>,
+    in_flight: BTreeMap<(u64, u64, OpId), InFlight>,
+    completed: VecDeque<Completion>,
 }
 
 impl DiskState {
@@ -76,8 +76,8 @@ impl DiskState {
             rng: Rng::with_seed(seed),
             now: 0,
             next_id: 0,
-            under_way: BTreeMap::new(),
-            ended: VecDeque::new(),
+            in_flight: BTreeMap::new(),
+            completed: VecDeque::new(),
         }
     }
 
@@ -86,17 +86,18 @@ impl DiskState {
         OpId(self.next_id)
     }
 
-    pub(super) fn under_way_count(&self) -> usize {
-        self.under_way.len()
+    pub(super) fn in_flight_count(&self) -> usize {
+        self.in_flight.len()
     }
 
     pub(super) fn is_quiet(&self) -> bool {
-        self.under_way.is_empty() && self.ended.is_empty()
+        self.in_flight.is_empty() && self.completed.is_empty()
     }
 
     pub(super) fn is_ending(&self) -> bool {
-        let next = self.under_way.first_key_value();
-        !self.ended.is_empty() || next.is_some_and(|((ends_at, ..), _)| *ends_at <= self.now + 1)
+        let next = self.in_flight.first_key_value();
+        !self.completed.is_empty()
+            || next.is_some_and(|((ends_at, ..), _)| *ends_at <= self.now + 1)
     }
 
     pub(super) fn start(&mut self, op: Op) -> OpId {
@@ -104,7 +105,7 @@ impl DiskState {
         self.assert_order(&op);
         self.count(&op);
         let refusal = self.refusal(&op);
-        let mut it = UnderWay { id, op, started_at: self.now, refusal, is_filled: false };
+        let mut it = InFlight { id, op, started_at: self.now, refusal, is_filled: false };
         // A read may or may not see a concurrent write, so fill the buffer either now or on
         // completion.
         let is_filled = self.rng.bool() && it.refusal.is_none();
@@ -119,23 +120,23 @@ impl DiskState {
             ends_at += self.rng.u64(1..=SLOW_POLL_COUNT_MAX);
             self.counts.slow_count += 1;
         }
-        let lot = self.rng.u64(..);
-        self.note(&it.op, id, ends_at);
-        self.under_way.insert((ends_at, lot, id), it);
+        let tiebreak = self.rng.u64(..);
+        self.record_event(&it.op, id, ends_at);
+        self.in_flight.insert((ends_at, tiebreak, id), it);
         id
     }
 
     pub(super) fn poll(&mut self) -> Option<Completion> {
         self.pass();
-        self.ended.pop_front()
+        self.completed.pop_front()
     }
 
     pub(super) fn wait(&mut self) -> io::Result<()> {
-        while self.ended.is_empty() {
+        while self.completed.is_empty() {
             if self.is_powerless() {
                 return Err(Errno::IO.into());
             }
-            if self.under_way.is_empty() {
+            if self.in_flight.is_empty() {
                 return Err(io::Error::other("cannot wait for I/O: no operation is in flight"));
             }
             self.pass();
@@ -167,28 +168,28 @@ impl DiskState {
 
     /// Interrupts all in-flight operations, applying each partially. For a crash, also drops
     /// unsynced data.
-    pub(super) fn cut_off(&mut self, end: End) {
-        self.ended.clear();
-        if end == End::Crash {
+    pub(super) fn interrupt(&mut self, end: Interruption) {
+        self.completed.clear();
+        if end == Interruption::Crash {
             for file in self.files.values_mut() {
                 file.crash(&mut self.rng, &mut self.counts);
             }
         }
-        for it in std::mem::take(&mut self.under_way).into_values() {
+        for it in std::mem::take(&mut self.in_flight).into_values() {
             self.counts.dropped_count += 1;
             if it.refusal.is_none() {
-                self.cut_off_one(it.op, end);
+                self.interrupt_one(it.op, end);
             }
         }
         self.epoch += 1;
         self.unfreed_bytes = 0;
         self.powerless_from = None;
-        self.counts.crash_count += u64::from(end == End::Crash);
-        self.counts.kill_count += u64::from(end == End::Kill);
+        self.counts.crash_count += u64::from(end == Interruption::Crash);
+        self.counts.kill_count += u64::from(end == Interruption::Kill);
         self.mix(&[self.epoch, self.counts.lost_sector_count]);
     }
 
-    fn cut_off_one(&mut self, op: Op, end: End) {
+    fn interrupt_one(&mut self, op: Op, end: Interruption) {
         match op {
             Op::Create { file, bytes, .. } => {
                 let block_count = to_usize(bytes) / BLOCK_BYTES;
@@ -208,8 +209,8 @@ impl DiskState {
             Op::Write { file, offset, buffer, .. } => {
                 let Some(file) = self.files.get_mut(&file) else { return };
                 match end {
-                    End::Crash => file.tear(to_usize(offset), &buffer, &mut self.rng),
-                    End::Kill => {
+                    Interruption::Crash => file.tear(to_usize(offset), &buffer, &mut self.rng),
+                    Interruption::Kill => {
                         file.write_some(to_usize(offset), &buffer, self.now, &mut self.rng);
                     }
                 }
@@ -232,7 +233,7 @@ impl DiskState {
             return;
         }
         self.now += 1;
-        while let Some(entry) = self.under_way.first_entry() {
+        while let Some(entry) = self.in_flight.first_entry() {
             if entry.key().0 > self.now {
                 break;
             }
@@ -241,20 +242,20 @@ impl DiskState {
         }
     }
 
-    fn end(&mut self, mut it: UnderWay) {
+    fn end(&mut self, mut it: InFlight) {
         let result = match it.refusal.take() {
             Some(refusal) => Err(refusal),
-            None => self.carry_out(&mut it),
+            None => self.execute(&mut it),
         };
-        self.note(&it.op, it.id, u64::from(result.is_ok()));
+        self.record_event(&it.op, it.id, u64::from(result.is_ok()));
         let buffer = match it.op {
             Op::Write { buffer, .. } | Op::Read { buffer, .. } => Some(buffer),
             Op::Create { .. } | Op::Sync { .. } | Op::Delete { .. } => None,
         };
-        self.ended.push_back(Completion { id: it.id, result, buffer });
+        self.completed.push_back(Completion { id: it.id, result, buffer });
     }
 
-    fn carry_out(&mut self, it: &mut UnderWay) -> io::Result<()> {
+    fn execute(&mut self, it: &mut InFlight) -> io::Result<()> {
         match &mut it.op {
             Op::Create { file, bytes, .. } => self.create(*file, *bytes),
             Op::Write { file, offset, buffer, is_durable } => {
@@ -301,12 +302,12 @@ impl DiskState {
         let offset = to_usize(offset);
         if has_failed {
             self.counts.failed_write_count += 1;
-            file.write_badly(offset, bytes, self.now, &mut self.rng);
+            file.write_failed(offset, bytes, self.now, &mut self.rng);
             return Err(Errno::IO.into());
         }
-        if self.faults.copies && is_full {
+        if self.faults.is_copy_on_write && is_full {
             self.counts.full_count += 1;
-            file.write_badly(offset, bytes, self.now, &mut self.rng);
+            file.write_failed(offset, bytes, self.now, &mut self.rng);
             return Err(Errno::NOSPC.into());
         }
         if is_durable {
@@ -322,7 +323,7 @@ impl DiskState {
         let file = self.files.get_mut(&id).expect("a file is not removed while it is synced");
         if has_failed {
             self.counts.failed_sync_count += 1;
-            file.sync_badly(started_at, &mut self.rng, &mut self.counts);
+            file.sync_failed(started_at, &mut self.rng, &mut self.counts);
             return Err(Errno::IO.into());
         }
         file.sync(started_at);
@@ -335,7 +336,7 @@ impl DiskState {
         let file = self.files.get(&id).expect("a file outlives its reads");
         let start = to_usize(offset);
         file.read(start, buffer);
-        for it in self.under_way.values().filter(|it| it.refusal.is_none()) {
+        for it in self.in_flight.values().filter(|it| it.refusal.is_none()) {
             let Op::Write { file, offset, buffer: bytes, .. } = &it.op else { continue };
             if *file != id {
                 continue;
@@ -352,8 +353,8 @@ impl DiskState {
 
     /// Fills the buffers of reads that were submitted before their file was removed.
     fn fill_reads_of(&mut self, id: FileId) {
-        let mut under_way = std::mem::take(&mut self.under_way);
-        for it in under_way.values_mut().filter(|it| it.refusal.is_none() && !it.is_filled) {
+        let mut in_flight = std::mem::take(&mut self.in_flight);
+        for it in in_flight.values_mut().filter(|it| it.refusal.is_none() && !it.is_filled) {
             if let Op::Read { file, offset, buffer } = &mut it.op
                 && *file == id
             {
@@ -361,12 +362,12 @@ impl DiskState {
                 it.is_filled = true;
             }
         }
-        self.under_way = under_way;
+        self.in_flight = in_flight;
     }
 
     /// Returns the in-flight operations on a file, excluding those already known to fail.
-    fn on_file(&self, file: FileId) -> impl Iterator<Item = &UnderWay> {
-        self.under_way.values().filter(move |it| it.op.file() == file && it.refusal.is_none())
+    fn on_file(&self, file: FileId) -> impl Iterator<Item = &InFlight> {
+        self.in_flight.values().filter(move |it| it.op.file() == file && it.refusal.is_none())
     }
 
     /// Returns the error for an operation that cannot succeed, in cases that are not a bug in the
@@ -382,7 +383,7 @@ impl DiskState {
     }
 
     fn file_refusal(&self, file: FileId) -> Option<io::Error> {
-        let is_changing = |it: &UnderWay| matches!(it.op, Op::Create { .. } | Op::Delete { .. });
+        let is_changing = |it: &InFlight| matches!(it.op, Op::Create { .. } | Op::Delete { .. });
         let is_changing = self.on_file(file).any(is_changing);
         (is_changing || !self.files.contains_key(&file)).then(|| Errno::NOENT.into())
     }
@@ -450,7 +451,7 @@ impl DiskState {
     }
 
     /// Adds an operation and its result to the hash of all events.
-    fn note(&mut self, op: &Op, id: OpId, outcome: u64) {
+    fn record_event(&mut self, op: &Op, id: OpId, outcome: u64) {
         let (kind, offset, bytes) = match op {
             Op::Create { bytes, .. } => (0, *bytes, 0),
             Op::Write { offset, buffer, is_durable, .. } => {

@@ -13,7 +13,7 @@
 //! unsorted or outside their partition's prefix.
 
 use super::entry::{ENTRY_DUMP_BYTES, EXTRA_DUMP_BYTES, Entry, Extra, ROOT_BITS};
-use super::part::Part;
+use super::partition::Partition;
 use super::{DEPTH_MAX, Index};
 use crate::file::format::u32_at;
 
@@ -25,10 +25,10 @@ const COUNT_MAX: usize = 1 << 16;
 impl Index {
     /// Returns the size of the dump, in bytes.
     pub(crate) fn dump_bytes(&self) -> u64 {
-        let bytes = self.parts.iter().map(|part| {
+        let bytes = self.partitions.iter().map(|partition| {
             HEADER_BYTES
-                + part.entries().len() * ENTRY_DUMP_BYTES
-                + part.extras().len() * EXTRA_DUMP_BYTES
+                + partition.entries().len() * ENTRY_DUMP_BYTES
+                + partition.extras().len() * EXTRA_DUMP_BYTES
         });
         bytes.sum::<usize>() as u64
     }
@@ -38,16 +38,21 @@ impl Index {
         let mut out = Vec::new();
         let mut position = 0;
         loop {
-            let part = self.part(position);
+            let partition = self.partition(position);
             out.clear();
-            for count in [usize::from(part.depth()), part.entries().len(), part.extras().len(), 0] {
+            for count in [
+                usize::from(partition.depth()),
+                partition.entries().len(),
+                partition.extras().len(),
+                0,
+            ] {
                 let count = u32::try_from(count).expect("a part is small");
                 out.extend_from_slice(&count.to_le_bytes());
             }
-            part.entries().iter().for_each(|entry| entry.dump(&mut out));
-            part.extras().iter().for_each(|extra| extra.dump(&mut out));
+            partition.entries().iter().for_each(|entry| entry.dump(&mut out));
+            partition.extras().iter().for_each(|extra| extra.dump(&mut out));
             write(&out)?;
-            position = part.end(position);
+            position = partition.end(position);
             if position == 0 {
                 return Ok(());
             }
@@ -57,14 +62,14 @@ impl Index {
 
 /// Incrementally rebuilds an index from a dump. The data is untrusted until the checksum is
 /// verified, so memory use is bounded by a small multiple of the bytes read.
-pub(crate) struct Dumped {
+pub(crate) struct DumpReader {
     index: Index,
     /// Position at which the next partition starts; `None` after the last one.
     next: Option<u64>,
     rest: Vec<u8>,
 }
 
-impl Dumped {
+impl DumpReader {
     /// Creates a reader that expects the first chunk.
     pub(crate) fn new() -> Self {
         Self { index: Index::without_parts(), next: Some(0), rest: Vec::new() }
@@ -109,13 +114,13 @@ impl Dumped {
         if position.trailing_zeros() < 64 - u32::from(depth) {
             return None;
         }
-        let part = Part::of(position, depth, entries, extras)?;
-        for known in part.all_known() {
+        let partition = Partition::of(position, depth, entries, extras)?;
+        for known in partition.all_known() {
             self.index.totals.add(&known);
         }
-        self.index.timestamp_max = self.index.timestamp_max.max(part.timestamp_max());
-        self.next = Some(part.end(position)).filter(|end| *end != 0);
-        self.index.add(position, part);
+        self.index.timestamp_max = self.index.timestamp_max.max(partition.timestamp_max());
+        self.next = Some(partition.end(position)).filter(|end| *end != 0);
+        self.index.add(position, partition);
         Some(())
     }
 

@@ -66,7 +66,7 @@ const _: () = assert!(SEGMENT_BYTES_MAX <= (GRANULE_MASK as usize + 1) * GRANULE
 
 /// Identifies a key in the index. Two given keys collide with probability 2^-92.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Ident {
+pub(crate) struct KeyId {
     /// Position of the key's token in the shard.
     pub(crate) position: u64,
     /// [`FINGERPRINT_BITS`] bits of a second hash of the key.
@@ -74,7 +74,7 @@ pub(crate) struct Ident {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Place {
+pub(crate) struct Location {
     pub(crate) file: FileId,
     /// Offset in the file, a multiple of [`GRANULE_BYTES`].
     pub(crate) offset: u32,
@@ -83,7 +83,7 @@ pub(crate) struct Place {
 /// The metadata that the index holds for a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Indexed {
-    pub(crate) place: Place,
+    pub(crate) location: Location,
     pub(crate) version: Version,
     /// Expiry of the value; for a tombstone, the expiry of the value that was freed.
     pub(crate) expires_at: Option<WallTime>,
@@ -107,30 +107,30 @@ impl Indexed {
     }
 }
 
-/// The bits of an [`Ident`] that an entry stores. They define the sort order of entries.
+/// The bits of an [`KeyId`] that an entry stores. They define the sort order of entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Sort {
+pub(super) struct SortKey {
     /// The position without its first byte, then the first bits of the fingerprint.
     pub(super) high: u64,
     /// The remaining bits of the fingerprint.
     low: u32,
 }
 
-impl Sort {
+impl SortKey {
     #[inline]
-    pub(super) const fn of(ident: Ident) -> Self {
-        debug_assert!(ident.fingerprint >> FINGERPRINT_BITS == 0);
+    pub(super) const fn of(key_id: KeyId) -> Self {
+        debug_assert!(key_id.fingerprint >> FINGERPRINT_BITS == 0);
         Self {
-            high: ident.position << ROOT_BITS
-                | (ident.fingerprint >> (MIDDLE_BITS + LOW_BITS)) as u64,
-            low: ident.fingerprint & ((1 << (MIDDLE_BITS + LOW_BITS)) - 1),
+            high: key_id.position << ROOT_BITS
+                | (key_id.fingerprint >> (MIDDLE_BITS + LOW_BITS)) as u64,
+            low: key_id.fingerprint & ((1 << (MIDDLE_BITS + LOW_BITS)) - 1),
         }
     }
 
     /// Reconstructs the full key id for a partition whose positions start with the byte `root`.
-    pub(super) const fn ident(self, root: u8) -> Ident {
+    pub(super) const fn key_id(self, root: u8) -> KeyId {
         let high = (self.high & ((1 << HIGH_BITS) - 1)) as u32;
-        Ident {
+        KeyId {
             position: (root as u64) << (64 - ROOT_BITS) | self.high >> ROOT_BITS,
             fingerprint: high << (MIDDLE_BITS + LOW_BITS) | self.low,
         }
@@ -140,7 +140,7 @@ impl Sort {
 /// Overflow storage for the fields that do not fit into an entry.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Extra {
-    pub(super) sort: Sort,
+    pub(super) sort: SortKey,
     version: Version,
     expires_at: Option<WallTime>,
     payload_bytes: u32,
@@ -156,10 +156,11 @@ impl Entry {
     pub(super) const ZERO: Self = Self([0; ENTRY_DUMP_BYTES]);
 
     /// Packs a record's metadata into an entry and, if it does not fit, an extra.
-    // Inlined for the same reason as its caller, `Gathered::add`.
+    // Inlined for the same reason as its caller, `LoadBatch::add`.
     #[inline(always)]
-    pub(super) fn new(sort: Sort, known: &Indexed) -> (Self, Option<Extra>) {
-        let (mut middle, mut rest) = (u64::from(sort.low >> LOW_BITS), place_bits(known.place));
+    pub(super) fn new(sort: SortKey, known: &Indexed) -> (Self, Option<Extra>) {
+        let (mut middle, mut rest) =
+            (u64::from(sort.low >> LOW_BITS), location_bits(known.location));
         rest |= if known.is_tombstone { TOMBSTONE } else { 0 };
         let mut extra = None;
         if known.is_plain() {
@@ -191,10 +192,10 @@ impl Entry {
     }
 
     #[inline]
-    pub(super) fn sort(&self) -> Sort {
+    pub(super) fn sort(&self) -> SortKey {
         let middle = (self.word(1) & MIDDLE_MASK) as u32;
         let half = u16::from_le_bytes([self.0[24], self.0[25]]);
-        Sort { high: self.word(0), low: middle << LOW_BITS | u32::from(half) }
+        SortKey { high: self.word(0), low: middle << LOW_BITS | u32::from(half) }
     }
 
     #[inline]
@@ -204,45 +205,45 @@ impl Entry {
 
     #[inline]
     #[expect(clippy::cast_possible_truncation, reason = "the fields are masked to their bits")]
-    pub(super) fn place(&self) -> Place {
+    pub(super) fn location(&self) -> Location {
         let rest = self.word(2);
-        Place {
+        Location {
             file: FileId((rest >> FILE_SHIFT) as u32),
             offset: (rest >> GRANULE_SHIFT & GRANULE_MASK) as u32 * GRANULE_BYTES as u32,
         }
     }
 
     /// Changes the location of the record.
-    pub(super) fn set_place(&mut self, place: Place) {
+    pub(super) fn set_location(&mut self, location: Location) {
         let kept = self.word(2) & ((1 << GRANULE_SHIFT) - 1);
-        self.0[16..24].copy_from_slice(&(kept | place_bits(place)).to_le_bytes());
+        self.0[16..24].copy_from_slice(&(kept | location_bits(location)).to_le_bytes());
     }
 
     /// Unpacks the metadata from the entry and its extra.
     #[inline]
     pub(super) fn known(&self, extra: Option<&Extra>) -> Indexed {
-        let place = self.place();
+        let location = self.location();
         let rest = self.word(2);
         let is_tombstone = rest & TOMBSTONE != 0;
         if let Some(Extra { version, expires_at, payload_bytes, .. }) = extra.copied() {
-            return Indexed { place, version, expires_at, payload_bytes, is_tombstone };
+            return Indexed { location, version, expires_at, payload_bytes, is_tombstone };
         }
         let version = Version {
             timestamp: Timestamp(self.word(1) >> TIMESTAMP_SHIFT),
             node: NodeId((rest >> NODE_SHIFT & NODE_MASK) as u16),
         };
         let payload_bytes = (rest >> PAYLOAD_SHIFT & PAYLOAD_MASK) as u32;
-        Indexed { place, version, expires_at: None, payload_bytes, is_tombstone }
+        Indexed { location, version, expires_at: None, payload_bytes, is_tombstone }
     }
 }
 
 #[inline]
-fn place_bits(place: Place) -> u64 {
-    let granule = u64::from(place.offset / GRANULE_BYTES as u32);
-    assert!(place.file.0 < FILE_COUNT_MAX);
-    assert!((place.offset as usize).is_multiple_of(GRANULE_BYTES));
+fn location_bits(location: Location) -> u64 {
+    let granule = u64::from(location.offset / GRANULE_BYTES as u32);
+    assert!(location.file.0 < FILE_COUNT_MAX);
+    assert!((location.offset as usize).is_multiple_of(GRANULE_BYTES));
     assert!(granule <= GRANULE_MASK);
-    u64::from(place.file.0) << FILE_SHIFT | granule << GRANULE_SHIFT
+    u64::from(location.file.0) << FILE_SHIFT | granule << GRANULE_SHIFT
 }
 
 /// Size of an entry in bytes, both in a dump and in memory.
@@ -284,7 +285,7 @@ impl Extra {
     pub(super) fn read(bytes: &[u8]) -> Self {
         let (expires_at, node) = (u64_at(bytes, 8), u64_at(bytes, 24));
         Self {
-            sort: Sort { high: u64_at(bytes, 0), low: (node >> 32) as u32 },
+            sort: SortKey { high: u64_at(bytes, 0), low: (node >> 32) as u32 },
             version: Version { timestamp: Timestamp(u64_at(bytes, 16)), node: NodeId(node as u16) },
             expires_at: (expires_at != 0).then(|| WallTime::from_millis(expires_at)),
             payload_bytes: u64_at(bytes, 32) as u32,

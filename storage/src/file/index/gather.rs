@@ -5,10 +5,10 @@
 //! by the first byte of their position. Each group is then sorted and merged into its partitions
 //! while it fits in the cache, and each partition allocates an array of the right size once.
 
-use super::entry::{Entry, Extra, Ident, Indexed, ROOT_BITS, Sort};
+use super::entry::{Entry, Extra, Indexed, KeyId, ROOT_BITS, SortKey};
 
 /// Records for [`Index::merge`](super::Index::merge), in compact form.
-pub(crate) struct Gathered {
+pub(crate) struct LoadBatch {
     /// The records, grouped by the first byte of their position.
     groups: Vec<Group>,
     len: usize,
@@ -23,19 +23,19 @@ pub(super) struct Group {
 }
 
 /// A change made by a merge.
-pub(crate) enum Merged<'a> {
+pub(crate) enum MergeEvent<'a> {
     /// The index now refers to this record.
     Added(&'a Indexed),
     /// The index no longer refers to this record, which was previously reported as added.
     Outdated(&'a Indexed),
 }
 
-impl Gathered {
+impl LoadBatch {
     /// Creates an empty batch with capacity for about `count` records.
-    pub(crate) fn with_room(count: usize) -> Self {
+    pub(crate) fn with_capacity(count: usize) -> Self {
         // Almost no group exceeds this size, unless positions are clustered.
-        let room = (count >> ROOT_BITS) + 4 * (count >> ROOT_BITS).isqrt();
-        let group = || Group { entries: Vec::with_capacity(room), extras: Vec::new() };
+        let space = (count >> ROOT_BITS) + 4 * (count >> ROOT_BITS).isqrt();
+        let group = || Group { entries: Vec::with_capacity(space), extras: Vec::new() };
         Self { groups: (0..1 << ROOT_BITS).map(|_| group()).collect(), len: 0 }
     }
 
@@ -45,9 +45,9 @@ impl Gathered {
 
     // Recovery calls this for every record. Inlining keeps the record in registers.
     #[inline(always)]
-    pub(crate) fn add(&mut self, ident: Ident, known: &Indexed) {
-        let (entry, extra) = Entry::new(Sort::of(ident), known);
-        let group = &mut self.groups[(ident.position >> (64 - ROOT_BITS)) as usize];
+    pub(crate) fn add(&mut self, key_id: KeyId, known: &Indexed) {
+        let (entry, extra) = Entry::new(SortKey::of(key_id), known);
+        let group = &mut self.groups[(key_id.position >> (64 - ROOT_BITS)) as usize];
         group.entries.push(entry);
         group.extras.extend(extra);
         self.len += 1;
@@ -71,14 +71,14 @@ impl Group {
         &mut self,
         all: &Self,
         order: &mut Vec<u64>,
-        tell: &mut dyn FnMut(Merged<'_>),
+        notify: &mut dyn FnMut(MergeEvent<'_>),
     ) {
-        all.sort_places(order);
-        let extra_places = all.extra_places();
-        let extra_of = |at: usize| extra_places.get(at).map(|place| *place as usize);
+        all.sort_indices(order);
+        let extra_indices = all.extra_indices();
+        let extra_of = |at: usize| extra_indices.get(at).map(|place| *place as usize);
         self.entries.clear();
         self.extras.clear();
-        let mask = all.place_mask();
+        let mask = all.index_mask();
         let mut latest: Option<usize> = None;
         for at in order.iter().map(|one| (one & mask) as usize) {
             let entry = &all.entries[at];
@@ -91,8 +91,8 @@ impl Group {
                 if all.known(entry, extra).version < before.version {
                     continue;
                 }
-                tell(Merged::Added(&before));
-                tell(Merged::Outdated(&before));
+                notify(MergeEvent::Added(&before));
+                notify(MergeEvent::Outdated(&before));
                 if self.entries.pop().is_some_and(|entry| entry.has_extra()) {
                     self.extras.pop();
                 }
@@ -105,14 +105,14 @@ impl Group {
     }
 
     /// Returns a mask that covers any array index into the group.
-    const fn place_mask(&self) -> u64 {
+    const fn index_mask(&self) -> u64 {
         (self.entries.len().next_power_of_two() - 1) as u64
     }
 
     /// Fills `order` with the indices of the entries, sorted by entry and then by index. The upper
     /// bits of each element hold the upper bits of the entry's position.
-    fn sort_places(&self, order: &mut Vec<u64>) {
-        let mask = self.place_mask();
+    fn sort_indices(&self, order: &mut Vec<u64>) {
+        let mask = self.index_mask();
         order.clear();
         order.extend((0..).zip(&self.entries).map(|(at, entry)| entry.sort().high & !mask | at));
         order.sort_unstable();
@@ -127,7 +127,7 @@ impl Group {
 
     /// Returns, for each entry, the number of extras that precede it. Empty if the group has no
     /// extras.
-    fn extra_places(&self) -> Vec<u32> {
+    fn extra_indices(&self) -> Vec<u32> {
         if self.extras.is_empty() {
             return Vec::new();
         }

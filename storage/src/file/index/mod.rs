@@ -19,7 +19,7 @@
 mod dump;
 mod entry;
 mod gather;
-mod part;
+mod partition;
 
 #[cfg(test)]
 mod tests;
@@ -29,12 +29,12 @@ use std::collections::VecDeque;
 
 use gridkv_cluster::{Timestamp, Version, WallTime};
 
-pub(crate) use self::dump::Dumped;
-use self::entry::{Entry, Extra, ROOT_BITS, Sort};
-pub(crate) use self::entry::{FILE_COUNT_MAX, Ident, Indexed, Place};
+pub(crate) use self::dump::DumpReader;
+use self::entry::{Entry, Extra, ROOT_BITS, SortKey};
+pub(crate) use self::entry::{FILE_COUNT_MAX, Indexed, KeyId, Location};
 use self::gather::Group;
-pub(crate) use self::gather::{Gathered, Merged};
-use self::part::{ENTRY_COUNT_MAX, Part};
+pub(crate) use self::gather::{LoadBatch, MergeEvent};
+use self::partition::{ENTRY_COUNT_MAX, Partition};
 use crate::table::chunks::{Chunks, Elements};
 use crate::table::trie::Trie;
 
@@ -51,7 +51,7 @@ const PREFETCH_BATCH: usize = 32;
 /// several unexpired ones.
 const FOUND_COST: usize = 8;
 
-const _: () = assert!(size_of::<Part>() <= 72);
+const _: () = assert!(size_of::<Partition>() <= 72);
 
 /// Sums over all entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -88,7 +88,7 @@ impl Totals {
 
 pub(crate) struct Index {
     trie: Trie,
-    parts: Chunks<Part, CHUNK_LEN>,
+    partitions: Chunks<Partition, CHUNK_LEN>,
     totals: Totals,
     part_bytes: u64,
     /// An upper bound on all timestamps in the index.
@@ -99,32 +99,32 @@ pub(crate) struct Index {
     /// before it is changed.
     latest: Cell<(u32, usize)>,
     /// Cleared indexes that are not fully freed yet, oldest first.
-    leaving: VecDeque<Leaving>,
+    retired: VecDeque<RetiredIndex>,
 }
 
 /// A cleared index that is being freed one partition at a time.
-struct Leaving {
+struct RetiredIndex {
     trie: Trie,
-    parts: Elements<Part>,
+    partitions: Elements<Partition>,
     /// Memory used by the list of partitions, in bytes.
     list_bytes: u64,
     /// Memory used by the remaining partitions, in bytes.
     part_bytes: u64,
 }
 
-impl Leaving {
+impl RetiredIndex {
     const fn bytes(&self) -> u64 {
         self.trie.bytes() + self.list_bytes + self.part_bytes
     }
 
     /// Frees one partition or one trie node. Returns true once nothing is left.
     fn step(&mut self) -> bool {
-        if let Some(part) = self.parts.next() {
-            self.part_bytes -= part.bytes();
+        if let Some(partition) = self.partitions.next() {
+            self.part_bytes -= partition.bytes();
             return false;
         }
         assert_eq!(self.part_bytes, 0, "all memory of a cleared index was counted");
-        self.trie.shed()
+        self.trie.free_subtree()
     }
 }
 
@@ -134,7 +134,7 @@ impl Index {
         let mut index = Self::without_parts();
         for root in 0..1_u64 << ROOT_BITS {
             let position = root << (64 - ROOT_BITS);
-            index.add(position, Part::new(position, ROOT_BITS as u8));
+            index.add(position, Partition::new(position, ROOT_BITS as u8));
         }
         index
     }
@@ -142,47 +142,47 @@ impl Index {
     pub(crate) fn without_parts() -> Self {
         Self {
             trie: Trie::new(),
-            parts: Chunks::new(),
+            partitions: Chunks::new(),
             totals: Totals::default(),
             part_bytes: 0,
             timestamp_max: Timestamp::ZERO,
             sweep: 0,
             latest: Cell::new((0, 0)),
-            leaving: VecDeque::new(),
+            retired: VecDeque::new(),
         }
     }
 
     /// Adds a partition for the prefix of `position`. That prefix previously belonged to a single
     /// other partition.
-    fn add(&mut self, position: u64, part: Part) {
-        self.part_bytes += part.bytes();
-        let depth = part.depth();
-        let number = self.parts.push(part);
+    fn add(&mut self, position: u64, partition: Partition) {
+        self.part_bytes += partition.bytes();
+        let depth = partition.depth();
+        let number = self.partitions.push(partition);
         self.trie.set(position, depth, number);
     }
 
-    fn part(&self, position: u64) -> &Part {
-        self.parts.at(self.trie.leaf(position))
+    fn partition(&self, position: u64) -> &Partition {
+        self.partitions.at(self.trie.leaf(position))
     }
 
     /// Returns the metadata of a key.
     #[inline]
-    pub(crate) fn find(&self, ident: Ident) -> Option<Indexed> {
-        let number = self.trie.leaf(ident.position);
-        let part = self.parts.at(number);
-        let found = part.search(Sort::of(ident));
+    pub(crate) fn find(&self, key_id: KeyId) -> Option<Indexed> {
+        let number = self.trie.leaf(key_id.position);
+        let partition = self.partitions.at(number);
+        let found = partition.search(SortKey::of(key_id));
         let (Ok(at) | Err(at)) = found;
         self.latest.set((number, at));
-        found.ok().map(|at| part.known(at))
+        found.ok().map(|at| partition.known(at))
     }
 
     /// Returns the array index of an entry in its partition, or the index at which it would be
     /// inserted.
-    fn search(&self, number: u32, sort: Sort) -> Result<usize, usize> {
-        let part = self.parts.at(number);
+    fn search(&self, number: u32, sort: SortKey) -> Result<usize, usize> {
+        let partition = self.partitions.at(number);
         match self.latest.get() {
-            (latest, at) if latest == number => part.search_from(at, sort),
-            _ => part.search(sort),
+            (latest, at) if latest == number => partition.search_from(at, sort),
+            _ => partition.search(sort),
         }
     }
 
@@ -192,55 +192,59 @@ impl Index {
         while positions.peek().is_some() {
             let mut guesses = [None; PREFETCH_BATCH];
             for (guess, position) in guesses.iter_mut().zip(&mut positions) {
-                let part = self.part(position);
-                *guess = Some((part, part.prefetch_first(position), position));
+                let partition = self.partition(position);
+                *guess = Some((partition, partition.prefetch_first(position), position));
             }
-            for (part, guess, position) in guesses.into_iter().flatten() {
-                part.prefetch_second(guess, position);
+            for (partition, guess, position) in guesses.into_iter().flatten() {
+                partition.prefetch_second(guess, position);
             }
         }
     }
 
     /// Sets the metadata of a key and returns the previous metadata.
-    pub(crate) fn put(&mut self, ident: Ident, known: &Indexed) -> Option<Indexed> {
-        let sort = Sort::of(ident);
-        let mut number = self.trie.leaf(ident.position);
+    pub(crate) fn put(&mut self, key_id: KeyId, known: &Indexed) -> Option<Indexed> {
+        let sort = SortKey::of(key_id);
+        let mut number = self.trie.leaf(key_id.position);
         let mut found = self.search(number, sort);
         if found.is_err() {
-            while let Some(depth) = split_depth(self.parts.at(number)) {
-                self.split(number, self.parts.at(number).ident(0).position, depth);
-                number = self.trie.leaf(ident.position);
-                found = self.parts.at(number).search(sort);
+            while let Some(depth) = split_depth(self.partitions.at(number)) {
+                self.split(number, self.partitions.at(number).key_id(0).position, depth);
+                number = self.trie.leaf(key_id.position);
+                found = self.partitions.at(number).search(sort);
             }
         }
         self.timestamp_max = self.timestamp_max.max(known.version.timestamp);
-        let part = self.parts.at_mut(number);
-        self.part_bytes -= part.bytes();
+        let partition = self.partitions.at_mut(number);
+        self.part_bytes -= partition.bytes();
         let before = match found {
             Ok(at) => {
-                let before = part.known(at);
-                part.overwrite(at, known);
+                let before = partition.known(at);
+                partition.overwrite(at, known);
                 self.totals.subtract(&before);
                 Some(before)
             }
             Err(at) => {
-                part.insert(at, sort, known);
+                partition.insert(at, sort, known);
                 None
             }
         };
-        self.part_bytes += part.bytes();
+        self.part_bytes += partition.bytes();
         self.totals.add(known);
         before
     }
 
     /// Inserts each batched record that is the newest of its key. If two records have the same
     /// version, the one added later wins.
-    pub(crate) fn merge(&mut self, gathered: &mut Gathered, tell: &mut dyn FnMut(Merged<'_>)) {
+    pub(crate) fn merge(
+        &mut self,
+        gathered: &mut LoadBatch,
+        notify: &mut dyn FnMut(MergeEvent<'_>),
+    ) {
         let (mut sorted, mut order) = (Group::default(), Vec::new());
         for (root, group) in gathered.take() {
-            sorted.fill_sorted(&group, &mut order, tell);
+            sorted.fill_sorted(&group, &mut order, notify);
             drop(group);
-            self.merge_sorted(root, &sorted.entries, &sorted.extras, tell);
+            self.merge_sorted(root, &sorted.entries, &sorted.extras, notify);
         }
     }
 
@@ -250,17 +254,17 @@ impl Index {
         root: u8,
         mut entries: &[Entry],
         mut extras: &[Extra],
-        tell: &mut dyn FnMut(Merged<'_>),
+        notify: &mut dyn FnMut(MergeEvent<'_>),
     ) {
-        let position = |entry: &Entry| entry.sort().ident(root).position;
+        let position = |entry: &Entry| entry.sort().key_id(root).position;
         while let Some(first) = entries.first() {
             let number = self.trie.leaf(position(first));
-            let part = self.parts.at_mut(number);
-            let end = part.end(position(first));
+            let partition = self.partitions.at_mut(number);
+            let end = partition.end(position(first));
             let count = entries.partition_point(|entry| end == 0 || position(entry) < end);
             let own = &entries[..count];
-            if part.len() + count > ENTRY_COUNT_MAX
-                && let Some(depth) = part.split_depth(own)
+            if partition.len() + count > ENTRY_COUNT_MAX
+                && let Some(depth) = partition.split_depth(own)
             {
                 self.split(number, position(first), depth);
                 continue;
@@ -268,17 +272,17 @@ impl Index {
             let extra_count = own.iter().filter(|entry| entry.has_extra()).count();
             let own_extras;
             (own_extras, extras) = extras.split_at(extra_count);
-            self.part_bytes -= part.bytes();
+            self.part_bytes -= partition.bytes();
             let totals = &mut self.totals;
-            part.merge(own, own_extras, &mut |merged| {
+            partition.merge(own, own_extras, &mut |merged| {
                 match &merged {
-                    Merged::Added(known) => totals.add(known),
-                    Merged::Outdated(known) => totals.subtract(known),
+                    MergeEvent::Added(known) => totals.add(known),
+                    MergeEvent::Outdated(known) => totals.subtract(known),
                 }
-                tell(merged);
+                notify(merged);
             });
-            self.part_bytes += part.bytes();
-            self.timestamp_max = self.timestamp_max.max(part.timestamp_max());
+            self.part_bytes += partition.bytes();
+            self.timestamp_max = self.timestamp_max.max(partition.timestamp_max());
             entries = &entries[count..];
         }
         assert!(extras.is_empty(), "each extra has an entry");
@@ -287,22 +291,24 @@ impl Index {
     /// Returns the maximum number of bytes by which a new key at `position` can grow the index,
     /// excluding any extra.
     pub(crate) fn growth_bytes_max(&self, position: u64) -> u64 {
-        let part = self.part(position);
-        let Some(depth) = split_depth(part) else { return part.growth_bytes() };
-        let count = usize::from(depth - part.depth());
+        let partition = self.partition(position);
+        let Some(depth) = split_depth(partition) else { return partition.growth_bytes() };
+        let count = usize::from(depth - partition.depth());
         // Two arrays lose more to rounding than one, and one of them also receives the new entry.
-        let rounding = part.bytes() / 2;
-        self.trie.growth_bytes_max(position, depth) + self.parts.growth_bytes_max(count) + rounding
+        let rounding = partition.bytes() / 2;
+        self.trie.growth_bytes_max(position, depth)
+            + self.partitions.growth_bytes_max(count)
+            + rounding
     }
 
     /// Changes the location of a key's record, provided that it is still `from`.
-    pub(crate) fn relocate(&mut self, ident: Ident, from: Place, to: Place) -> bool {
-        let number = self.trie.leaf(ident.position);
-        let found = self.search(number, Sort::of(ident));
-        let part = self.parts.at_mut(number);
+    pub(crate) fn relocate(&mut self, key_id: KeyId, from: Location, to: Location) -> bool {
+        let number = self.trie.leaf(key_id.position);
+        let found = self.search(number, SortKey::of(key_id));
+        let partition = self.partitions.at_mut(number);
         match found {
-            Ok(at) if part.entries()[at].place() == from => {
-                part.set_place(at, to);
+            Ok(at) if partition.entries()[at].location() == from => {
+                partition.set_location(at, to);
                 true
             }
             _ => false,
@@ -310,14 +316,14 @@ impl Index {
     }
 
     /// Removes a key and returns its metadata.
-    pub(crate) fn remove(&mut self, ident: Ident) -> Option<Indexed> {
-        let number = self.trie.leaf(ident.position);
-        let at = self.search(number, Sort::of(ident)).ok()?;
-        let part = self.parts.at_mut(number);
-        let known = part.known(at);
-        self.part_bytes -= part.bytes();
-        part.remove(at);
-        self.part_bytes += part.bytes();
+    pub(crate) fn remove(&mut self, key_id: KeyId) -> Option<Indexed> {
+        let number = self.trie.leaf(key_id.position);
+        let at = self.search(number, SortKey::of(key_id)).ok()?;
+        let partition = self.partitions.at_mut(number);
+        let known = partition.known(at);
+        self.part_bytes -= partition.bytes();
+        partition.remove(at);
+        self.part_bytes += partition.bytes();
         self.totals.subtract(&known);
         Some(known)
     }
@@ -325,26 +331,26 @@ impl Index {
     /// Frees the spare capacity of the partition that contains `position`, so that it does not
     /// count against the memory limit.
     pub(crate) fn shrink(&mut self, position: u64) {
-        let part = self.parts.at_mut(self.trie.leaf(position));
-        self.part_bytes -= part.bytes();
-        part.shrink();
-        self.part_bytes += part.bytes();
+        let partition = self.partitions.at_mut(self.trie.leaf(position));
+        self.part_bytes -= partition.bytes();
+        partition.shrink();
+        self.part_bytes += partition.bytes();
     }
 
     /// Splits a partition into two with prefixes of `depth` bits. The prefixes differ in their last
     /// bit and share the others with the position `inside`. If the original prefix was more than
     /// one bit shorter, the prefixes in between get empty partitions.
     fn split(&mut self, number: u32, inside: u64, depth: u8) {
-        let part = self.parts.at_mut(number);
-        let before = part.depth();
-        self.part_bytes -= part.bytes();
-        let upper = part.split(depth);
-        self.part_bytes += part.bytes();
+        let partition = self.partitions.at_mut(number);
+        let before = partition.depth();
+        self.part_bytes -= partition.bytes();
+        let upper = partition.split(depth);
+        self.part_bytes += partition.bytes();
         // Add the longest prefix first, so that each trie node is allocated at its final size.
         self.add(inside | last_bit(depth), upper);
         for depth in (before + 1..depth).rev() {
             let other = inside ^ last_bit(depth);
-            self.add(other, Part::new(other, depth));
+            self.add(other, Partition::new(other, depth));
         }
     }
 
@@ -356,23 +362,23 @@ impl Index {
         from: u64,
         to: u64,
         budget: usize,
-        visit: &mut dyn FnMut(Ident, Indexed),
+        visit: &mut dyn FnMut(KeyId, Indexed),
     ) -> Option<u64> {
         let mut position = from;
-        let mut looked_at = 0;
+        let mut examined = 0;
         loop {
-            let part = self.part(position);
-            let start = Sort::of(Ident { position, fingerprint: 0 });
-            let first = part.search(start).unwrap_or_else(|at| at);
-            for at in first..part.len() {
-                visit(part.ident(at), part.known(at));
+            let partition = self.partition(position);
+            let start = SortKey::of(KeyId { position, fingerprint: 0 });
+            let first = partition.search(start).unwrap_or_else(|at| at);
+            for at in first..partition.len() {
+                visit(partition.key_id(at), partition.known(at));
             }
-            looked_at += part.len() - first + 1;
-            position = part.end(position);
+            examined += partition.len() - first + 1;
+            position = partition.end(position);
             if position == 0 || position > to {
                 return None;
             }
-            if looked_at >= budget {
+            if examined >= budget {
                 return Some(position);
             }
         }
@@ -382,15 +388,15 @@ impl Index {
     /// chosen slot is empty. This is rejection sampling: every partition is chosen equally often
     /// and a sparse one usually yields nothing, so all entries are equally likely however the
     /// positions cluster.
-    pub(crate) fn draw(&self, part_choice: u64, choice: u64) -> Option<(Ident, Indexed)> {
-        let part = self.parts.at(self.part_at_random(part_choice));
-        let at = usize::try_from(choice % part.len().max(ENTRY_COUNT_MAX) as u64).ok()?;
-        (at < part.len()).then(|| (part.ident(at), part.known(at)))
+    pub(crate) fn draw(&self, part_choice: u64, choice: u64) -> Option<(KeyId, Indexed)> {
+        let partition = self.partitions.at(self.part_at_random(part_choice));
+        let at = usize::try_from(choice % partition.len().max(ENTRY_COUNT_MAX) as u64).ok()?;
+        (at < partition.len()).then(|| (partition.key_id(at), partition.known(at)))
     }
 
     /// Returns the number of a uniformly random partition.
     fn part_at_random(&self, choice: u64) -> u32 {
-        let product = u128::from(choice) * u128::from(self.parts.len());
+        let product = u128::from(choice) * u128::from(self.partitions.len());
         u32::try_from(product >> 64).expect("the scaled value is below the partition count")
     }
 
@@ -404,41 +410,42 @@ impl Index {
         choice: u64,
         budget: usize,
         accept: impl Fn(&Indexed) -> bool,
-    ) -> Option<(Ident, Indexed)> {
-        let (first, count) = (self.part_at_random(part_choice), self.parts.len());
+    ) -> Option<(KeyId, Indexed)> {
+        let (first, count) = (self.part_at_random(part_choice), self.partitions.len());
         let numbers = (first..count).chain(0..first).take(budget);
-        let parts: Vec<&Part> = numbers.map(|number| self.parts.at(number)).collect();
-        let entry_count: usize = parts.iter().map(|part| part.len()).sum();
+        let partitions: Vec<&Partition> =
+            numbers.map(|number| self.partitions.at(number)).collect();
+        let entry_count: usize = partitions.iter().map(|partition| partition.len()).sum();
         let mut skipped = usize::try_from(choice.checked_rem(entry_count as u64)?).ok()?;
         let mut left = budget.min(entry_count);
-        for part in parts.iter().chain(&parts) {
-            for at in skipped..part.len().min(skipped.saturating_add(left)) {
+        for partition in partitions.iter().chain(&partitions) {
+            for at in skipped..partition.len().min(skipped.saturating_add(left)) {
                 left -= 1;
-                let known = part.known(at);
+                let known = partition.known(at);
                 if accept(&known) {
-                    return Some((part.ident(at), known));
+                    return Some((partition.key_id(at), known));
                 }
             }
-            skipped = skipped.saturating_sub(part.len());
+            skipped = skipped.saturating_sub(partition.len());
         }
         None
     }
 
     /// Returns an expired key. Deducts from `budget` roughly the number of entries examined, plus
     /// [`FOUND_COST`] for the key. Repeated calls cycle through the entire index.
-    pub(crate) fn next_due(&mut self, budget: &mut usize, now: WallTime) -> Option<Ident> {
+    pub(crate) fn next_due(&mut self, budget: &mut usize, now: WallTime) -> Option<KeyId> {
         if self.totals.expiring_key_count == 0 {
             return None;
         }
         while *budget > 0 {
-            let number = self.sweep % self.parts.len();
-            let part = self.parts.at_mut(number);
-            let due_count = part.due_count(now);
+            let number = self.sweep % self.partitions.len();
+            let partition = self.partitions.at_mut(number);
+            let due_count = partition.due_count(now);
             if due_count > 0
-                && let Some(ident) = part.due(now)
+                && let Some(key_id) = partition.due(now)
             {
                 *budget = budget.saturating_sub(FOUND_COST);
-                return Some(ident);
+                return Some(key_id);
             }
             *budget = budget.saturating_sub(1 + due_count);
             self.sweep = number + 1;
@@ -448,8 +455,10 @@ impl Index {
 
     /// Returns true if any entry has a version up to `version`. May examine all entries.
     pub(crate) fn has_through(&self, version: Version) -> bool {
-        let is_old = |part: &Part| (0..part.len()).any(|at| part.known(at).version <= version);
-        self.parts.iter().any(is_old)
+        let is_old = |partition: &Partition| {
+            (0..partition.len()).any(|at| partition.known(at).version <= version)
+        };
+        self.partitions.iter().any(is_old)
     }
 
     /// Removes all entries with versions up to `version` and returns the remaining ones, whose
@@ -458,23 +467,26 @@ impl Index {
     ///
     /// Only partitions that may contain newer entries are searched, and none at all if the index
     /// has no newer entry.
-    pub(crate) fn clear(&mut self, version: Version) -> Vec<(Ident, Indexed)> {
+    pub(crate) fn clear(&mut self, version: Version) -> Vec<(KeyId, Indexed)> {
         let mut before = std::mem::replace(self, Self::new());
         let mut left = Vec::new();
         if before.timestamp_max >= version.timestamp {
-            let parts = before.parts.iter();
-            for part in parts.filter(|part| part.timestamp_max() >= version.timestamp) {
-                let known = (0..part.len()).map(|at| (part.ident(at), part.known(at)));
+            let partitions = before.partitions.iter();
+            for partition in
+                partitions.filter(|partition| partition.timestamp_max() >= version.timestamp)
+            {
+                let known =
+                    (0..partition.len()).map(|at| (partition.key_id(at), partition.known(at)));
                 left.extend(known.filter(|(_, known)| known.version > version));
             }
         }
-        self.leaving = std::mem::take(&mut before.leaving);
-        let list_bytes = before.parts.bytes();
-        let Self { trie, parts, part_bytes, .. } = before;
-        let parts = parts.into_elements();
-        self.leaving.push_back(Leaving { trie, parts, list_bytes, part_bytes });
-        for (ident, known) in &left {
-            self.put(*ident, known);
+        self.retired = std::mem::take(&mut before.retired);
+        let list_bytes = before.partitions.bytes();
+        let Self { trie, partitions, part_bytes, .. } = before;
+        let partitions = partitions.into_elements();
+        self.retired.push_back(RetiredIndex { trie, partitions, list_bytes, part_bytes });
+        for (key_id, known) in &left {
+            self.put(*key_id, known);
         }
         left
     }
@@ -482,16 +494,16 @@ impl Index {
     /// Frees about `budget` partitions of cleared indexes.
     pub(crate) fn free_some(&mut self, budget: usize) {
         for _ in 0..budget {
-            let Some(leaving) = self.leaving.front_mut() else { return };
-            if leaving.step() {
-                self.leaving.pop_front();
+            let Some(retired) = self.retired.front_mut() else { return };
+            if retired.step() {
+                self.retired.pop_front();
             }
         }
     }
 
     /// Returns true if memory of a cleared index remains to be freed.
     pub(crate) fn is_freeing(&self) -> bool {
-        !self.leaving.is_empty()
+        !self.retired.is_empty()
     }
 
     /// Returns the sums over all entries.
@@ -502,19 +514,19 @@ impl Index {
     /// Returns the memory used by the index in bytes, including cleared memory that is not freed
     /// yet.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        self.bytes() + self.leaving.iter().map(Leaving::bytes).sum::<u64>()
+        self.bytes() + self.retired.iter().map(RetiredIndex::bytes).sum::<u64>()
     }
 
     /// Returns the memory used by the index in bytes, excluding cleared memory.
     pub(crate) const fn bytes(&self) -> u64 {
-        self.trie.bytes() + self.parts.bytes() + self.part_bytes
+        self.trie.bytes() + self.partitions.bytes() + self.part_bytes
     }
 }
 
 /// Returns the prefix length at which a partition must split before its next insertion, or `None`
 /// if it should grow instead.
-fn split_depth(part: &Part) -> Option<u8> {
-    if part.len() < ENTRY_COUNT_MAX { None } else { part.split_depth(&[]) }
+fn split_depth(partition: &Partition) -> Option<u8> {
+    if partition.len() < ENTRY_COUNT_MAX { None } else { partition.split_depth(&[]) }
 }
 
 /// Returns the mask of the last bit of a `depth`-bit prefix.

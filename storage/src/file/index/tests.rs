@@ -11,7 +11,7 @@ use crate::file::format::GRANULE_BYTES;
 fn known(rng: &mut Rng) -> Indexed {
     let is_odd = rng.u8(..8) == 0;
     Indexed {
-        place: Place {
+        location: Location {
             file: FileId(rng.u32(..FILE_COUNT_MAX)),
             offset: rng.u32(..1 << 23) * GRANULE_BYTES as u32,
         },
@@ -27,7 +27,7 @@ fn known(rng: &mut Rng) -> Indexed {
 
 /// The distribution of positions in a test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Crowd {
+enum Clustering {
     /// Spread over the index, few of them equal.
     None,
     /// Sharing the 14-bit prefix of one hash tag.
@@ -37,19 +37,21 @@ enum Crowd {
     Mixed,
 }
 
-fn ident(rng: &mut Rng, crowd: Crowd) -> Ident {
-    let position = match crowd {
-        Crowd::None => rng.u64(..3_000) << 52 ^ rng.u64(..2),
-        Crowd::HashTag => 0x2a51 << 50 | rng.u64(..3_000) << 34,
-        Crowd::Neighbours => u64::MAX - rng.u64(..900),
-        Crowd::Mixed => {
-            let crowd = rng.choice([Crowd::None, Crowd::HashTag, Crowd::Neighbours]).unwrap();
-            return ident(rng, crowd);
+fn key_id(rng: &mut Rng, clustering: Clustering) -> KeyId {
+    let position = match clustering {
+        Clustering::None => rng.u64(..3_000) << 52 ^ rng.u64(..2),
+        Clustering::HashTag => 0x2a51 << 50 | rng.u64(..3_000) << 34,
+        Clustering::Neighbours => u64::MAX - rng.u64(..900),
+        Clustering::Mixed => {
+            let clustering = rng
+                .choice([Clustering::None, Clustering::HashTag, Clustering::Neighbours])
+                .unwrap();
+            return key_id(rng, clustering);
         }
     };
     // Exercises each of the three fields in which an entry stores fingerprint bits.
     let fingerprint = [0, 15, 16, 19, 20, 27].map(|bit| rng.u32(..2) << bit).iter().sum();
-    Ident { position, fingerprint }
+    KeyId { position, fingerprint }
 }
 
 fn plain(rng: &mut Rng) -> Indexed {
@@ -59,16 +61,16 @@ fn plain(rng: &mut Rng) -> Indexed {
 
 /// Builds an index of `count` entries whose positions either share their first 14 bits or are
 /// uniform.
-fn filled(count: usize, crowd: Crowd) -> Index {
+fn filled(count: usize, clustering: Clustering) -> Index {
     let mut rng = Rng::with_seed(3);
     let (mut index, plain) = (Index::new(), plain(&mut rng));
     for _ in 0..count {
-        let position = match crowd {
-            Crowd::HashTag => 0x2a51 << 50 | rng.u64(..) >> 14,
+        let position = match clustering {
+            Clustering::HashTag => 0x2a51 << 50 | rng.u64(..) >> 14,
             _ => rng.u64(..),
         };
-        index.put(Ident { position, fingerprint: 0 }, &plain);
-        let part_len = index.part(position).len();
+        index.put(KeyId { position, fingerprint: 0 }, &plain);
+        let part_len = index.partition(position).len();
         assert!(part_len <= ENTRY_COUNT_MAX, "{part_len} entries in a part");
     }
     index
@@ -78,11 +80,11 @@ impl Index {
     fn assert_invariants(&self) {
         self.trie.assert_invariants();
         let mut part_bytes = 0;
-        for (number, part) in (0..).zip(self.parts.iter()) {
-            part_bytes += part.bytes();
-            for (at, known) in part.all_known().enumerate() {
-                assert_eq!(self.trie.leaf(part.ident(at).position), number);
-                assert!(known.version.timestamp <= part.timestamp_max());
+        for (number, partition) in (0..).zip(self.partitions.iter()) {
+            part_bytes += partition.bytes();
+            for (at, known) in partition.all_known().enumerate() {
+                assert_eq!(self.trie.leaf(partition.key_id(at).position), number);
+                assert!(known.version.timestamp <= partition.timestamp_max());
                 assert!(known.version.timestamp <= self.timestamp_max);
             }
         }
@@ -92,7 +94,7 @@ impl Index {
 
 /// Reads an index from a dump in chunks of `piece_len` bytes.
 fn read_dump(bytes: &[u8], piece_len: usize) -> Option<Index> {
-    let mut dumped = Dumped::new();
+    let mut dumped = DumpReader::new();
     for piece in bytes.chunks(piece_len) {
         dumped.take(piece)?;
     }
@@ -110,7 +112,7 @@ fn dump(index: &Index) -> Vec<u8> {
     bytes
 }
 
-fn assert_agrees(index: &Index, model: &BTreeMap<Ident, Indexed>, budget: usize) {
+fn assert_agrees(index: &Index, model: &BTreeMap<KeyId, Indexed>, budget: usize) {
     index.assert_invariants();
     let mut totals = Totals::default();
     model.values().for_each(|known| totals.add(known));
@@ -118,29 +120,30 @@ fn assert_agrees(index: &Index, model: &BTreeMap<Ident, Indexed>, budget: usize)
     let (mut seen, mut from) = (Vec::new(), Some(0));
     while let Some(position) = from {
         from =
-            index.walk(position, u64::MAX, budget, &mut |ident, known| seen.push((ident, known)));
+            index.walk(position, u64::MAX, budget, &mut |key_id, known| seen.push((key_id, known)));
         assert!(from.is_none_or(|next| next > position));
     }
-    assert!(seen.iter().copied().eq(model.iter().map(|(ident, known)| (*ident, *known))));
+    assert!(seen.iter().copied().eq(model.iter().map(|(key_id, known)| (*key_id, *known))));
 }
 
 #[test]
-fn index_does_what_a_map_does() {
+fn index_matches_a_map_model() {
     for seed in 0..40 {
         let mut rng = Rng::with_seed(seed);
-        let crowds = [Crowd::None, Crowd::HashTag, Crowd::Neighbours, Crowd::Mixed];
-        let crowd = crowds[seed as usize % 4];
+        let crowds =
+            [Clustering::None, Clustering::HashTag, Clustering::Neighbours, Clustering::Mixed];
+        let clustering = crowds[seed as usize % 4];
         let (mut index, mut model) = (Index::new(), BTreeMap::new());
         let growth = rng.u8(1..10);
         for step in 0..6_000 {
-            let ident = ident(&mut rng, crowd);
+            let key_id = key_id(&mut rng, clustering);
             if rng.u8(..10) <= growth {
                 let known = known(&mut rng);
-                assert_eq!(index.put(ident, &known), model.insert(ident, known));
+                assert_eq!(index.put(key_id, &known), model.insert(key_id, known));
             } else {
-                assert_eq!(index.remove(ident), model.remove(&ident));
+                assert_eq!(index.remove(key_id), model.remove(&key_id));
             }
-            assert_eq!(index.find(ident), model.get(&ident).copied());
+            assert_eq!(index.find(key_id), model.get(&key_id).copied());
             if step % 1_000 == 0 {
                 assert_agrees(&index, &model, rng.usize(..500));
             }
@@ -162,38 +165,39 @@ fn index_does_what_a_map_does() {
 }
 
 #[test]
-fn keys_of_one_tag_cost_no_more() {
+fn hash_tagged_keys_need_no_extra_memory() {
     const COUNT: usize = 200_000;
-    let [uniform, crowded] = [Crowd::None, Crowd::HashTag].map(|crowd| filled(COUNT, crowd));
+    let [uniform, crowded] =
+        [Clustering::None, Clustering::HashTag].map(|clustering| filled(COUNT, clustering));
     for index in [&uniform, &crowded] {
         index.assert_invariants();
         assert!(index.trie.node_len_max() <= 4_096);
         let mut positions = Vec::new();
         let end =
-            index.walk(0, u64::MAX, usize::MAX, &mut |ident, _| positions.push(ident.position));
+            index.walk(0, u64::MAX, usize::MAX, &mut |key_id, _| positions.push(key_id.position));
         assert_eq!((end, positions.len()), (None, COUNT));
         assert!(positions.is_sorted());
     }
     let (one, other) = (uniform.memory_bytes() as f64, crowded.memory_bytes() as f64);
     assert!(other / one < 1.02, "{other} bytes of one tag, {one} of none");
-    let (one, other) = (uniform.parts.len(), crowded.parts.len());
+    let (one, other) = (uniform.partitions.len(), crowded.partitions.len());
     // Allow for the initial partitions and the empty ones on the path to the common prefix.
     assert!(other <= one + 300, "{other} parts of one tag, {one} of none");
 }
 
 #[test]
 fn new_key_grows_the_index_as_announced() {
-    for crowd in [Crowd::None, Crowd::HashTag] {
+    for clustering in [Clustering::None, Clustering::HashTag] {
         let mut rng = Rng::with_seed(9);
         let (mut index, plain) = (Index::new(), plain(&mut rng));
         for number in 0..60_000 {
-            let position = match crowd {
-                Crowd::HashTag => 0x2a51 << 50 | rng.u64(..) >> 14,
+            let position = match clustering {
+                Clustering::HashTag => 0x2a51 << 50 | rng.u64(..) >> 14,
                 _ => rng.u64(..),
             };
             let bound = index.memory_bytes() + index.growth_bytes_max(position);
-            index.put(Ident { position, fingerprint: 0 }, &plain);
-            assert!(index.memory_bytes() <= bound, "key {number}, {crowd:?}");
+            index.put(KeyId { position, fingerprint: 0 }, &plain);
+            assert!(index.memory_bytes() <= bound, "key {number}, {clustering:?}");
         }
     }
 }
@@ -201,12 +205,14 @@ fn new_key_grows_the_index_as_announced() {
 /// A search starts near its target in a partition of any depth.
 #[test]
 fn search_begins_near_its_entry() {
-    for index in [Crowd::None, Crowd::HashTag].map(|crowd| filled(100_000, crowd)) {
+    for index in
+        [Clustering::None, Clustering::HashTag].map(|clustering| filled(100_000, clustering))
+    {
         let (mut distance, mut count) = (0, 0);
-        for part in index.parts.iter() {
-            for at in 0..part.len() {
-                let sort = part.entries()[at].sort();
-                let guess = part.second_guess(part.first_guess(sort), sort);
+        for partition in index.partitions.iter() {
+            for at in 0..partition.len() {
+                let sort = partition.entries()[at].sort();
+                let guess = partition.second_guess(partition.first_guess(sort), sort);
                 distance += guess.abs_diff(at);
                 count += 1;
             }
@@ -221,40 +227,39 @@ fn search_succeeds_far_from_its_guess() {
     let mut rng = Rng::with_seed(8);
     let plain = plain(&mut rng);
     for (crowd_len, other_len) in [(0, 5), (200, 30), (100, 100), (30, 200)] {
-        let (mut part, mut sorts) = (Part::new(0, 8), std::collections::BTreeSet::new());
+        let (mut partition, mut sorts) = (Partition::new(0, 8), std::collections::BTreeSet::new());
         for number in 0..crowd_len + other_len {
             let bits = if number < crowd_len { 40 } else { 56 };
             let position = 3 << 40 | rng.u64(..1 << bits);
-            sorts.insert(Sort::of(Ident { position, fingerprint: 0 }));
+            sorts.insert(SortKey::of(KeyId { position, fingerprint: 0 }));
         }
         for (at, sort) in sorts.iter().enumerate() {
-            part.insert(at, *sort, &plain);
+            partition.insert(at, *sort, &plain);
         }
         for (at, sort) in sorts.iter().enumerate() {
-            assert_eq!(part.search(*sort), Ok(at));
-            let ident = sort.ident(0);
-            let next = Ident { fingerprint: 1, ..ident };
-            assert_eq!(part.search(Sort::of(next)), Err(at + 1));
+            assert_eq!(partition.search(*sort), Ok(at));
+            let key_id = sort.key_id(0);
+            let next = KeyId { fingerprint: 1, ..key_id };
+            assert_eq!(partition.search(SortKey::of(next)), Err(at + 1));
             for guess in 0..=sorts.len() + 1 {
-                assert_eq!(part.search_from(guess, *sort), Ok(at));
-                assert_eq!(part.search_from(guess, Sort::of(next)), Err(at + 1));
+                assert_eq!(partition.search_from(guess, *sort), Ok(at));
+                assert_eq!(partition.search_from(guess, SortKey::of(next)), Err(at + 1));
             }
         }
         let ends =
-            [Ident { position: 0, fingerprint: 0 }, Ident { position: !0 >> 8, fingerprint: 0 }];
-        assert_eq!(ends.map(|end| part.search(Sort::of(end))), [Err(0), Err(sorts.len())]);
+            [KeyId { position: 0, fingerprint: 0 }, KeyId { position: !0 >> 8, fingerprint: 0 }];
+        assert_eq!(ends.map(|end| partition.search(SortKey::of(end))), [Err(0), Err(sorts.len())]);
     }
 }
 
 /// Sampling is uniform however the positions cluster.
 #[test]
-fn draws_are_uniform_in_crowded_parts() {
+fn sampling_is_uniform_in_clustered_partitions() {
     const DRAWS_PER_KEY: usize = 40;
-    for (count, crowd) in [3, 200, 1_000, 20_000]
-        .into_iter()
-        .flat_map(|count| [Crowd::None, Crowd::HashTag].map(|crowd| (count, crowd)))
-    {
-        let index = filled(count, crowd);
+    for (count, clustering) in [3, 200, 1_000, 20_000].into_iter().flat_map(|count| {
+        [Clustering::None, Clustering::HashTag].map(|clustering| (count, clustering))
+    }) {
+        let index = filled(count, clustering);
         let mut rng = Rng::with_seed(1);
         let mut drawn = BTreeMap::new();
         for _ in 0..count * DRAWS_PER_KEY {
@@ -266,28 +271,28 @@ fn draws_are_uniform_in_crowded_parts() {
         }
         assert_eq!(drawn.len(), count);
         let bounds = DRAWS_PER_KEY / 4..DRAWS_PER_KEY * 5 / 2;
-        assert!(drawn.values().all(|times| bounds.contains(times)), "{count} keys, {crowd:?}");
+        assert!(drawn.values().all(|times| bounds.contains(times)), "{count} keys, {clustering:?}");
     }
 }
 
 /// The search for a random entry wraps around and stops at its budget.
 #[test]
 fn search_wraps_and_stops_at_its_bound() {
-    let mut index = filled(3_000, Crowd::HashTag);
-    let one = Ident { position: 0x2a51 << 50 | 12_345, fingerprint: 9 };
+    let mut index = filled(3_000, Clustering::HashTag);
+    let one = KeyId { position: 0x2a51 << 50 | 12_345, fingerprint: 9 };
     let known = Indexed { is_tombstone: true, ..plain(&mut Rng::with_seed(1)) };
     index.put(one, &known);
     let mut rng = Rng::with_seed(2);
     for _ in 0..100 {
-        let (part, choice) = (rng.u64(..), rng.u64(..));
-        let found = index.entry_from(part, choice, 5_000, |known| known.is_tombstone);
+        let (partition, choice) = (rng.u64(..), rng.u64(..));
+        let found = index.entry_from(partition, choice, 5_000, |known| known.is_tombstone);
         assert_eq!(found, Some((one, known)));
         let looked_at = Cell::new(0);
         let refuse = |_: &Indexed| {
             looked_at.set(looked_at.get() + 1);
             false
         };
-        assert_eq!(index.entry_from(part, choice, 300, refuse), None);
+        assert_eq!(index.entry_from(partition, choice, 300, refuse), None);
         assert!(looked_at.get() <= 300);
     }
     assert_eq!(Index::new().entry_from(7, 7, 300, |_| true), None);
@@ -299,9 +304,9 @@ fn damaged_dump_is_refused_or_sound() {
     let mut rng = Rng::with_seed(5);
     let mut index = Index::new();
     for _ in 0..3_000 {
-        let ident = ident(&mut rng, Crowd::Mixed);
+        let key_id = key_id(&mut rng, Clustering::Mixed);
         let known = known(&mut rng);
-        index.put(ident, &known);
+        index.put(key_id, &known);
     }
     let bytes = dump(&index);
     assert!(read_dump(&bytes[..bytes.len() - 1], 777).is_none());
@@ -330,7 +335,7 @@ fn part_bytes(depth: u32, entries: &[Entry]) -> Vec<u8> {
 }
 
 #[test]
-fn inconsistent_parts_are_no_dump() {
+fn dump_with_inconsistent_partitions_is_rejected() {
     let read = |depths: &[u32]| {
         let bytes: Vec<u8> = depths.iter().flat_map(|depth| part_bytes(*depth, &[])).collect();
         let read = read_dump(&bytes, 100);
@@ -347,7 +352,7 @@ fn inconsistent_parts_are_no_dump() {
     let plain = plain(&mut Rng::with_seed(1));
     for (upper, is_sound) in [(0, true), (1, false)] {
         let position = upper << 55 | 77;
-        let entry = Entry::new(Sort::of(Ident { position, fingerprint: 0 }), &plain).0;
+        let entry = Entry::new(SortKey::of(KeyId { position, fingerprint: 0 }), &plain).0;
         let others = [8; 255].map(|depth| part_bytes(depth, &[])).concat();
         let bytes = [part_bytes(9, &[entry]), part_bytes(9, &[]), others].concat();
         assert_eq!(read_dump(&bytes, 100).is_some(), is_sound, "an entry of another part");
@@ -357,7 +362,7 @@ fn inconsistent_parts_are_no_dump() {
 /// An index loaded from a dump can be cleared without examining its entries.
 #[test]
 fn partly_loaded_dump_is_cleared_unread() {
-    let index = filled(10_000, Crowd::None);
+    let index = filled(10_000, Clustering::None);
     let mut read = read_dump(&dump(&index), 5_000).unwrap();
     assert_eq!(read.timestamp_max, Timestamp::ZERO);
     let full = read.memory_bytes();
@@ -384,10 +389,10 @@ fn due_entries_are_found_once_and_cheaply() {
     let mut rng = Rng::with_seed(7);
     let (mut index, mut model) = (Index::new(), BTreeMap::new());
     for _ in 0..50_000 {
-        let ident = Ident { position: rng.u64(..), fingerprint: 0 };
+        let key_id = KeyId { position: rng.u64(..), fingerprint: 0 };
         let known = known(&mut rng);
-        index.put(ident, &known);
-        model.insert(ident, known);
+        index.put(key_id, &known);
+        model.insert(key_id, known);
     }
     let now = WallTime::from_millis(500);
     // A freed value does not expire again.
@@ -397,9 +402,9 @@ fn due_entries_are_found_once_and_cheaply() {
     let mut found = 0;
     for _ in 0..2_000 {
         let mut budget = 100;
-        while let Some(ident) = index.next_due(&mut budget, now) {
+        while let Some(key_id) = index.next_due(&mut budget, now) {
             assert!(budget < 100, "a key that is due is not free");
-            let known = index.remove(ident).unwrap();
+            let known = index.remove(key_id).unwrap();
             assert!(known.expires_at.unwrap() <= now);
             found += 1;
         }
@@ -408,16 +413,16 @@ fn due_entries_are_found_once_and_cheaply() {
 }
 
 #[test]
-fn entry_moves_only_from_where_it_is() {
+fn relocate_requires_the_current_location() {
     let mut rng = Rng::with_seed(1);
     let mut index = Index::new();
-    let ident = Ident { position: 1, fingerprint: 9 };
+    let key_id = KeyId { position: 1, fingerprint: 9 };
     let known = known(&mut rng);
-    index.put(ident, &known);
-    let to = Place { file: FileId(3), offset: 16 };
-    assert!(!index.relocate(ident, to, known.place));
-    assert!(index.relocate(ident, known.place, to));
-    assert_eq!(index.find(ident), Some(Indexed { place: to, ..known }));
+    index.put(key_id, &known);
+    let to = Location { file: FileId(3), offset: 16 };
+    assert!(!index.relocate(key_id, to, known.location));
+    assert!(index.relocate(key_id, known.location, to));
+    assert_eq!(index.find(key_id), Some(Indexed { location: to, ..known }));
 }
 
 #[test]
@@ -426,7 +431,7 @@ fn key_costs_less_than_32_bytes() {
     let (mut index, plain) = (Index::new(), plain(&mut rng));
     let mut largest = 0.0_f64;
     for count in 1..=1_000_000_u64 {
-        index.put(Ident { position: rng.u64(..), fingerprint: 0 }, &plain);
+        index.put(KeyId { position: rng.u64(..), fingerprint: 0 }, &plain);
         if count >= 100_000 && count.is_multiple_of(50_000) {
             largest = largest.max(index.memory_bytes() as f64 / count as f64);
         }
@@ -438,45 +443,47 @@ fn key_costs_less_than_32_bytes() {
 /// After a bulk merge, the index holds the newest record of each key (the later one if versions are
 /// equal), and the reported events match its contents.
 #[test]
-fn many_records_go_in_at_once() {
-    for crowd in [Crowd::None, Crowd::HashTag, Crowd::Neighbours, Crowd::Mixed] {
+fn bulk_merge_keeps_the_newest_records() {
+    for clustering in
+        [Clustering::None, Clustering::HashTag, Clustering::Neighbours, Clustering::Mixed]
+    {
         let mut rng = Rng::with_seed(8);
-        let (mut index, mut model) = (Index::new(), BTreeMap::<Ident, Indexed>::new());
+        let (mut index, mut model) = (Index::new(), BTreeMap::<KeyId, Indexed>::new());
         let mut live = Vec::new();
-        let mut gathered = Gathered::with_room(100);
+        let mut gathered = LoadBatch::with_capacity(100);
         for _ in 0..40 {
-            let known_already: Vec<Ident> = model.keys().copied().collect();
+            let known_already: Vec<KeyId> = model.keys().copied().collect();
             for _ in 0..rng.usize(1..600) {
                 let is_old = rng.u8(..3) == 0;
                 let again = rng.choice(&known_already).filter(|_| is_old);
-                let ident = again.copied().unwrap_or_else(|| ident(&mut rng, crowd));
+                let key_id = again.copied().unwrap_or_else(|| key_id(&mut rng, clustering));
                 let mut known = known(&mut rng);
-                if let Some(before) = model.get(&ident) {
+                if let Some(before) = model.get(&key_id) {
                     known.version = if rng.bool() { before.version } else { known.version };
                 }
-                gathered.add(ident, &known);
-                if model.get(&ident).is_none_or(|before| known.version >= before.version) {
-                    model.insert(ident, known);
+                gathered.add(key_id, &known);
+                if model.get(&key_id).is_none_or(|before| known.version >= before.version) {
+                    model.insert(key_id, known);
                 }
             }
             index.merge(&mut gathered, &mut |merged| match merged {
-                Merged::Added(known) => live.push(*known),
-                Merged::Outdated(known) => {
+                MergeEvent::Added(known) => live.push(*known),
+                MergeEvent::Outdated(known) => {
                     let at = live.iter().rposition(|one| one == known);
                     live.swap_remove(at.expect("it was added"));
                 }
             });
             index.assert_invariants();
-            assert!(model.iter().all(|(ident, known)| index.find(*ident) == Some(*known)));
+            assert!(model.iter().all(|(key_id, known)| index.find(*key_id) == Some(*known)));
             assert_eq!(
                 index.totals().key_count + index.totals().tombstone_count,
                 model.len() as u64
             );
         }
         let mut all = Vec::new();
-        index.walk(0, u64::MAX, usize::MAX, &mut |ident, known| all.push((ident, known)));
+        index.walk(0, u64::MAX, usize::MAX, &mut |key_id, known| all.push((key_id, known)));
         assert!(all.into_iter().eq(model.clone()));
-        let places = |known: &Indexed| (known.place, known.version);
+        let places = |known: &Indexed| (known.location, known.version);
         live.sort_unstable_by_key(places);
         let mut expected: Vec<Indexed> = model.into_values().collect();
         expected.sort_unstable_by_key(places);

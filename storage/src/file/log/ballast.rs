@@ -9,7 +9,7 @@ use crate::disk::Disk;
 
 impl<D: Disk> Log<D> {
     /// Returns true if the WAL should have a ballast but has none.
-    pub(super) fn lacks_ballast(&self) -> bool {
+    pub(super) fn is_ballast_missing(&self) -> bool {
         self.keeps_ballast && self.ballast.is_none()
     }
 
@@ -30,7 +30,7 @@ impl<D: Disk> Log<D> {
     /// Returns the ballast to the free list if an append of this priority needs it and no file can
     /// be created.
     pub(super) fn release_ballast(&mut self, priority: Priority) {
-        if priority != Priority::Ordinary && self.lacks_file() && !self.may_roll(priority) {
+        if priority != Priority::Ordinary && self.cannot_create_file() && !self.may_roll(priority) {
             self.free.extend(self.ballast.take());
         }
     }

@@ -5,7 +5,7 @@ use std::io;
 
 use super::{Active, File, Log, Purpose, State};
 use crate::backend::LogPosition;
-use crate::disk::{Buffer, Disk, FileId, Op, is_no_room};
+use crate::disk::{Buffer, Disk, FileId, Op, is_out_of_space};
 use crate::file::contents::Contents;
 use crate::file::format::{Entry, SegmentId, contents_bytes};
 
@@ -22,7 +22,7 @@ pub(super) struct Closing {
 
 enum ClosingProgress {
     /// Some commits may not be durable yet.
-    Making(Contents),
+    AwaitingSync(Contents),
     /// The chunks of the table of contents that remain to be written, and the offset of the next
     /// one.
     Writing { pieces: VecDeque<Buffer>, offset: u64 },
@@ -32,7 +32,7 @@ impl Closing {
     /// Returns the memory used by the table of contents, in bytes.
     pub(super) fn bytes(&self) -> usize {
         match &self.progress {
-            ClosingProgress::Making(contents) => contents.bytes(),
+            ClosingProgress::AwaitingSync(contents) => contents.bytes(),
             ClosingProgress::Writing { pieces, .. } => pieces.iter().map(Buffer::capacity).sum(),
         }
     }
@@ -48,7 +48,7 @@ impl<D: Disk> Log<D> {
             file: active.file,
             data_end: active.end,
             after: self.position,
-            progress: ClosingProgress::Making(active.contents),
+            progress: ClosingProgress::AwaitingSync(active.contents),
             is_writing: false,
         });
     }
@@ -64,13 +64,13 @@ impl<D: Disk> Log<D> {
             file,
             data_end: data_end as usize,
             after: LogPosition(0),
-            progress: ClosingProgress::Making(contents),
+            progress: ClosingProgress::AwaitingSync(contents),
             is_writing: false,
         });
     }
 
     /// Reactivates a segment that contains these records and no data after them.
-    pub(in crate::file) fn take_up<'e>(
+    pub(in crate::file) fn resume_segment<'e>(
         &mut self,
         file: FileId,
         commit_index: u32,
@@ -103,7 +103,7 @@ impl<D: Disk> Log<D> {
         if closing.is_writing || closing.after > self.durable {
             return;
         }
-        if let ClosingProgress::Making(contents) = &mut closing.progress {
+        if let ClosingProgress::AwaitingSync(contents) = &mut closing.progress {
             let file_bytes =
                 self.files[closing.file.0 as usize].expect("the segment has a file").bytes as usize;
             let contents = std::mem::replace(contents, Contents::new(file_bytes));
@@ -128,11 +128,11 @@ impl<D: Disk> Log<D> {
         if let Err(error) = result {
             if let (ClosingProgress::Writing { pieces, offset }, Some(buffer)) =
                 (&mut closing.progress, buffer)
-                && is_no_room(error)
+                && is_out_of_space(error)
             {
                 *offset -= buffer.len() as u64;
                 pieces.push_front(buffer);
-                return self.lack_room(error);
+                return self.on_out_of_space(error);
             }
             return self.fail(error);
         }
@@ -145,6 +145,6 @@ impl<D: Disk> Log<D> {
                 file.state = State::Sealed;
             }
         }
-        self.tell_writable();
+        self.on_writable();
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use gridkv_cluster::Instant;
 
 use super::{FIRST_FILE_BYTES, FULL_RETRY, Log, Purpose, fits};
-use crate::disk::{Disk, FileId, Op, is_no_room};
+use crate::disk::{Disk, FileId, Op, is_out_of_space};
 use crate::file::format::{SegmentHeader, SegmentId};
 use crate::file::index::FILE_COUNT_MAX;
 
@@ -38,7 +38,7 @@ pub(in crate::file) enum State {
     /// Compaction has copied all live records elsewhere.
     Emptied,
     /// The file is being marked as free, or deleted.
-    Leaving,
+    Releasing,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -90,26 +90,26 @@ impl File {
                 | State::Sealed
                 | State::Damaged
                 | State::Emptied
-                | State::Leaving
+                | State::Releasing
         )
     }
 }
 
 /// The two oldest segments.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::file) struct Ages {
+pub(in crate::file) struct OldestSegments {
     oldest: Option<(SegmentId, FileId)>,
     second: SegmentId,
 }
 
-impl Ages {
+impl OldestSegments {
     /// Returns the oldest segment.
     pub(in crate::file) fn oldest(&self) -> SegmentId {
         self.oldest.map_or(self.second, |(id, _)| id)
     }
 
     /// Returns the oldest segment other than the one in the file `apart`.
-    pub(in crate::file) fn oldest_but(&self, apart: FileId) -> SegmentId {
+    pub(in crate::file) fn oldest_except(&self, apart: FileId) -> SegmentId {
         match self.oldest {
             Some((id, file)) if file != apart => id,
             _ => self.second,
@@ -140,9 +140,10 @@ impl<D: Disk> Log<D> {
     pub(super) fn needs(&self) -> (bool, bool) {
         let Some(active) = &self.active else { return (true, false) };
         // Writes are rejected until the ballast is restored.
-        let is_wanted = self.wanted_bytes.is_some() || (self.lacks_ballast() && self.lacks_file());
-        let lacks_spare = self.spare.is_none_or(|spare| !self.suits(spare));
-        let needs_spare = lacks_spare && (is_wanted || active.end > active.bytes / 8);
+        let is_wanted =
+            self.wanted_bytes.is_some() || (self.is_ballast_missing() && self.cannot_create_file());
+        let is_spare_missing = self.spare.is_none_or(|spare| !self.suits(spare));
+        let needs_spare = is_spare_missing && (is_wanted || active.end > active.bytes / 8);
         // The free file is requested later than the spare, to give compaction a chance to supply
         // it.
         (needs_spare, is_wanted || active.end > active.bytes / 2)
@@ -153,7 +154,7 @@ impl<D: Disk> Log<D> {
         let (needs_spare, needs_free) = self.needs();
         let is_needed = needs_spare || (needs_free && self.free.is_empty());
         self.full_until
-            .or(self.coming_at)
+            .or(self.create_retry_at)
             .filter(|_| is_needed && !self.has_ended && !self.is_preparing)
     }
 
@@ -176,7 +177,7 @@ impl<D: Disk> Log<D> {
             }
             // A snapshot linked this file before it was marked as free, so it must not be
             // overwritten.
-            self.file_mut(file).state = State::Leaving;
+            self.file_mut(file).state = State::Releasing;
             self.start(Purpose::Delete(file), Op::Delete { file });
         }
     }
@@ -184,11 +185,11 @@ impl<D: Disk> Log<D> {
     /// Creates another file.
     fn create(&mut self) {
         assert!(!self.is_preparing, "only one file is prepared at a time");
-        let wait_until = self.full_until.or(self.coming_at);
+        let wait_until = self.full_until.or(self.create_retry_at);
         if wait_until.is_some_and(|until| self.now < until) {
             return;
         }
-        self.coming_at = None;
+        self.create_retry_at = None;
         let vacant = self.files.iter().position(Option::is_none).unwrap_or(self.files.len());
         let file = FileId(u32::try_from(vacant).expect("fewer files than 2^32"));
         if file.0 >= FILE_COUNT_MAX {
@@ -219,8 +220,8 @@ impl<D: Disk> Log<D> {
     }
 
     /// Records that the disk has free space again.
-    fn tell_room(&mut self) {
-        (self.coming_at, self.awaits_since) = (None, None);
+    fn on_space_available(&mut self) {
+        (self.create_retry_at, self.awaits_since) = (None, None);
         if self.full_until.take().is_some() {
             tracing::info!("disk space is available again; the write-ahead log can grow");
         }
@@ -240,11 +241,11 @@ impl<D: Disk> Log<D> {
         match result {
             Ok(()) => {
                 self.set_free(file);
-                self.tell_room();
+                self.on_space_available();
             }
             Err(error) => {
                 self.files[file.0 as usize] = None;
-                if is_no_room(error) && self.awaits_space() {
+                if is_out_of_space(error) && self.awaits_space() {
                     self.full_until = None;
                     return;
                 }
@@ -264,7 +265,7 @@ impl<D: Disk> Log<D> {
         self.next_id.0 += 1;
         let bytes = self.file(file).bytes;
         *self.file_mut(file) = File::new(State::Preparing, id, bytes);
-        self.stating = (self.floor, self.promised);
+        self.pending_marks = (self.floor, self.promised);
         let buffer = self.header(Some(id), bytes).encode();
         let op = Op::Write { file, offset: 0, buffer, is_durable: true };
         self.start(Purpose::Header(file), op);
@@ -279,14 +280,14 @@ impl<D: Disk> Log<D> {
     pub(super) fn complete_header(&mut self, file: FileId, result: &io::Result<()>) {
         self.is_preparing = false;
         if let Err(error) = result {
-            if is_no_room(error) {
+            if is_out_of_space(error) {
                 self.set_free(file);
-                return self.lack_room(error);
+                return self.on_out_of_space(error);
             }
             return self.fail(error);
         }
-        self.tell_writable();
-        self.stated = self.stating;
+        self.on_writable();
+        self.durable_marks = self.pending_marks;
         if self.active.is_none() {
             // This is the first header of the run, and it has recorded where the preceding WAL
             // ends.
@@ -297,19 +298,19 @@ impl<D: Disk> Log<D> {
         self.file_mut(file).state = State::Spare;
         self.spare = Some(file);
         if !self.free.is_empty() {
-            self.tell_room();
+            self.on_space_available();
         }
     }
 
     /// Returns true if a file may be freed. A file shared with a snapshot is deleted without
     /// writing a final header, so another header must already carry the floor and the promise.
     pub(in crate::file) fn may_free(&self, file: FileId) -> bool {
-        !self.disk.is_shared(file) || self.is_stated()
+        !self.disk.is_shared(file) || self.are_marks_durable()
     }
 
     /// Returns true if a durable header carries the current floor and promise.
-    fn is_stated(&self) -> bool {
-        let (floor, promised) = self.stated;
+    fn are_marks_durable(&self) -> bool {
+        let (floor, promised) = self.durable_marks;
         floor >= self.floor && promised >= self.promised
     }
 
@@ -317,7 +318,7 @@ impl<D: Disk> Log<D> {
     pub(in crate::file) fn free(&mut self, file: FileId) {
         assert_eq!(self.file(file).reader_count, 0);
         assert_eq!(self.file(file).live_bytes, 0);
-        self.file_mut(file).state = State::Leaving;
+        self.file_mut(file).state = State::Releasing;
         if self.disk.is_shared(file) {
             // A snapshot links to this file, so it must not be overwritten.
             return self.start(Purpose::Delete(file), Op::Delete { file });
@@ -332,23 +333,23 @@ impl<D: Disk> Log<D> {
     }
 
     pub(super) fn complete_free(&mut self, file: FileId, result: &io::Result<()>) {
-        assert!(!self.file(file).has_records() || self.file(file).state == State::Leaving);
+        assert!(!self.file(file).has_records() || self.file(file).state == State::Releasing);
         if let Err(error) = result {
-            if !is_no_room(error) {
+            if !is_out_of_space(error) {
                 return self.fail(error);
             }
-            self.lack_room(error);
-            if self.is_stated() && self.has_active() {
+            self.on_out_of_space(error);
+            if self.are_marks_durable() && self.has_active() {
                 // Removing the file frees space.
                 return self.start(Purpose::Delete(file), Op::Delete { file });
             }
             return self.half_free.push(file);
         }
-        self.tell_writable();
+        self.on_writable();
         self.set_free(file);
         self.freed_last = Some(file);
         if self.free.len() > 1 || self.spare.is_some() {
-            self.tell_room();
+            self.on_space_available();
         }
     }
 
@@ -376,15 +377,15 @@ impl<D: Disk> Log<D> {
         }
         self.deleted_at = self.now;
         if self.holds_removed {
-            let is_in_haste = self.is_unused || self.is_space_wanted();
-            let bytes = if is_in_haste { u64::MAX } else { FREED_BYTES };
+            let is_urgent = self.is_unused || self.is_space_wanted();
+            let bytes = if is_urgent { u64::MAX } else { FREED_BYTES };
             self.holds_removed = self.disk.free_some(bytes);
             return;
         }
         let others = (0..self.free.len()).filter(|at| Some(self.free[*at]) != self.freed_last);
         if let Some(at) = others.min_by_key(|at| self.file(self.free[*at]).bytes) {
             let file = self.free.swap_remove(at);
-            self.file_mut(file).state = State::Leaving;
+            self.file_mut(file).state = State::Releasing;
             self.start(Purpose::Delete(file), Op::Delete { file });
         }
     }
@@ -395,19 +396,21 @@ impl<D: Disk> Log<D> {
     }
 
     /// Returns the two oldest segments.
-    pub(in crate::file) fn ages(&self) -> Ages {
-        let mut ages = Ages { oldest: None, second: SegmentId(u32::MAX) };
+    pub(in crate::file) fn oldest_segments(&self) -> OldestSegments {
+        let mut oldest_segments = OldestSegments { oldest: None, second: SegmentId(u32::MAX) };
         for (number, file) in self.files.iter().enumerate() {
             let Some(file) = file.filter(|file| file.has_records()) else { continue };
             let number = FileId(u32::try_from(number).expect("fewer files than 2^32"));
-            match ages.oldest {
-                Some((id, _)) if id < file.id => ages.second = ages.second.min(file.id),
+            match oldest_segments.oldest {
+                Some((id, _)) if id < file.id => {
+                    oldest_segments.second = oldest_segments.second.min(file.id)
+                }
                 before => {
-                    ages.second = before.map_or(ages.second, |(id, _)| id);
-                    ages.oldest = Some((file.id, number));
+                    oldest_segments.second = before.map_or(oldest_segments.second, |(id, _)| id);
+                    oldest_segments.oldest = Some((file.id, number));
                 }
             }
         }
-        ages
+        oldest_segments
     }
 }

@@ -37,9 +37,9 @@
 mod ballast;
 mod closing;
 mod files;
-mod room;
 mod schedule;
 mod shortage;
+mod space;
 mod staged;
 #[cfg(test)]
 mod tests;
@@ -53,17 +53,17 @@ use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Token, Version};
 
 use self::closing::Closing;
-pub(super) use self::files::{Ages, File, State};
-use self::room::fits;
+pub(super) use self::files::{File, OldestSegments, State};
+use self::space::fits;
 use self::writing::{Commit, InFlight};
 use super::contents::Contents;
 use super::format::{
     COMMIT_HEADER_BYTES, DATA_START, Entry, Kind, RecordHeader, SegmentId, append_record,
     record_bytes, record_bytes_max,
 };
-use super::index::Place;
+use super::index::Location;
 use crate::backend::{Durability, LogPosition};
-use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, OpId, Room};
+use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, OpId, SpaceHandle};
 
 /// A commit is closed when another record would take it beyond this size.
 const COMMIT_BYTES_MAX: usize = 512 << 10;
@@ -123,7 +123,7 @@ pub(super) enum Priority {
     /// A value from another replica. It may use the [`ballast`].
     Repair,
     /// A deletion.
-    MakesRoom,
+    Deletion,
     /// A record copied by compaction so that its old file can be freed.
     Compaction,
 }
@@ -212,26 +212,26 @@ pub(super) struct Log<D> {
     /// End of the WAL before this run. Cleared once a header records it durably.
     pub(super) before: Option<(SegmentId, u32)>,
     /// The floor and promise in the header being written, and in the last durable header.
-    stating: (Version, Version),
-    stated: (Version, Version),
+    pending_marks: (Version, Version),
+    durable_marks: (Version, Version),
     /// True while the records of an atomic batch are appended. They must all go into the open
     /// commit.
-    is_joined: bool,
+    is_in_batch: bool,
     pub(super) full_until: Option<Instant>,
     /// A free file that client writes cannot use, and whether this WAL keeps one. See [`ballast`].
     ballast: Option<FileId>,
     pub(super) keeps_ballast: bool,
     /// While this node is releasing space: when to retry creating a file, and when the first
     /// attempt failed.
-    coming_at: Option<Instant>,
+    create_retry_at: Option<Instant>,
     awaits_since: Option<Instant>,
     /// Time at which to retry after a write ran out of space.
     blocked_until: Option<Instant>,
     /// True if the disk is too low on space for writes into existing files.
     is_short: bool,
-    room: Room,
+    space: SpaceHandle,
     /// True if compaction is about to free files.
-    expects_room: bool,
+    expects_space: bool,
     /// Bytes that clients may append until compaction catches up; `None` if compaction is not
     /// lagging.
     credit: Option<u64>,
@@ -299,18 +299,18 @@ impl<D: Disk> Log<D> {
             promise_in: SegmentId(0),
             token_key,
             before: None,
-            stating: (Version::ZERO, Version::ZERO),
-            stated: (Version::ZERO, Version::ZERO),
-            is_joined: false,
+            pending_marks: (Version::ZERO, Version::ZERO),
+            durable_marks: (Version::ZERO, Version::ZERO),
+            is_in_batch: false,
             full_until: None,
             ballast: None,
             keeps_ballast: false,
-            coming_at: None,
+            create_retry_at: None,
             awaits_since: None,
             blocked_until: None,
             is_short: false,
-            room: Room::default(),
-            expects_room: false,
+            space: SpaceHandle::default(),
+            expects_space: false,
             credit: None,
             has_failed: false,
             has_ended: false,
@@ -338,11 +338,11 @@ impl<D: Disk> Log<D> {
 
     /// Returns true if the disk has no space for more values.
     pub(super) fn is_full(&self) -> bool {
-        self.lacks_file() || self.is_blocked() || self.is_short
+        self.cannot_create_file() || self.is_blocked() || self.is_short
     }
 
     /// Returns true if no file can be created.
-    fn lacks_file(&self) -> bool {
+    fn cannot_create_file(&self) -> bool {
         self.full_until.is_some()
     }
 
@@ -360,13 +360,13 @@ impl<D: Disk> Log<D> {
     }
 
     /// Appends a record and returns its location.
-    pub(super) fn append(&mut self, append: &Append<'_>) -> Result<Place, Refusal> {
+    pub(super) fn append(&mut self, append: &Append<'_>) -> Result<Location, Refusal> {
         let payload = payload_bytes(append.mutation);
         let bytes = match append.origin {
             Some(_) => record_bytes_max(payload),
             None => record_bytes(payload),
         };
-        if !self.is_joined {
+        if !self.is_in_batch {
             self.admit(bytes, append.priority)?;
         }
         if self.open.is_none() {
@@ -399,17 +399,17 @@ impl<D: Disk> Log<D> {
         } else if append.kind.has_version() {
             self.version_max = self.version_max.max(version);
         }
-        let place = Place { file: active.file, offset };
+        let location = Location { file: active.file, offset };
         if append.kind.covers() {
-            let file = self.file_mut(place.file);
+            let file = self.file_mut(location.file);
             file.tombstone_bytes += bytes as u64;
             file.tombstone_origin = file.tombstone_origin.max(origin);
         }
-        Ok(place)
+        Ok(location)
     }
 
     /// Returns the location after the last record, or `None` if no segment is active.
-    pub(super) fn next_place(&self) -> Option<(SegmentId, u32)> {
+    pub(super) fn next_location(&self) -> Option<(SegmentId, u32)> {
         let active = self.active.as_ref()?;
         let end = self.open.as_ref().map_or(active.end, |open| open.offset + open.bytes.len());
         Some((active.id, u32::try_from(end).expect("a segment has at most 64 MiB")))
@@ -457,7 +457,7 @@ impl<D: Disk> Log<D> {
         let Some(spare) = spare.filter(fits) else {
             self.wanted_bytes = Some(self.wanted_bytes.unwrap_or(0).max(bytes));
             // A deletion waits for the space that compaction is about to free.
-            let waits = !priority.adds_data() && self.expects_room;
+            let waits = !priority.adds_data() && self.expects_space;
             let is_full = self.full_until.is_some() && !waits;
             return Err(if is_full { Refusal::Full } else { Refusal::Busy });
         };
@@ -541,7 +541,7 @@ impl<D: Disk> Log<D> {
         if self.has_failed {
             return;
         }
-        self.look_for_room();
+        self.recheck_space();
         if self.is_pausing() {
             return self.delete_free();
         }

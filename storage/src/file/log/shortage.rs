@@ -17,33 +17,33 @@ use std::io;
 use std::time::Duration;
 
 use super::{FULL_RETRY, Log, Priority, Purpose};
-use crate::disk::{Disk, Room, SharedRoom};
+use crate::disk::{Disk, SharedSpace, SpaceHandle};
 
 /// Interval between attempts to create a file while other files are being removed.
-const COMING_RETRY: Duration = Duration::from_millis(20);
+const CREATE_RETRY: Duration = Duration::from_millis(20);
 /// Maximum time that writes wait for space that is about to be released.
-const COMING_TIME_MAX: Duration = Duration::from_secs(10);
+const SPACE_WAIT_MAX: Duration = Duration::from_secs(10);
 
 impl<D: Disk> Log<D> {
     /// Connects this WAL to the free space state shared by the node's WALs.
-    pub(in crate::file) fn share_room(&mut self, shared: SharedRoom) {
-        self.room = Room::new(shared);
+    pub(in crate::file) fn set_shared_space(&mut self, shared: SharedSpace) {
+        self.space = SpaceHandle::new(shared);
     }
 
     /// Publishes whether this WAL can release space. `has_emptied` is true if compacted files are
     /// waiting to be freed.
-    pub(in crate::file) fn tell_surplus(&mut self, has_emptied: bool) {
+    pub(in crate::file) fn publish_surplus(&mut self, has_emptied: bool) {
         let is_leaving = |it: &Purpose| matches!(it, Purpose::Free(_) | Purpose::Delete(_));
         let gives = has_emptied
             || self.holds_removed
             || self.free.len() > 1
             || self.operations.values().any(is_leaving);
-        self.room.set_giver(gives);
+        self.space.set_can_release(gives);
     }
 
     /// Returns true if space must be released as fast as possible.
     pub(super) fn is_space_wanted(&self) -> bool {
-        self.is_full() || self.room.is_wanted(self.now)
+        self.is_full() || self.space.is_wanted(self.now)
     }
 
     /// Handles a failure to create a file. Returns true if space will be available soon, in which
@@ -52,14 +52,14 @@ impl<D: Disk> Log<D> {
         let since = *self.awaits_since.get_or_insert(self.now);
         // Startup does not wait, because reads can be served without an active segment.
         let is_coming = self.has_active()
-            && self.now.saturating_since(since) < COMING_TIME_MAX
-            && self.room.want(self.now);
-        self.coming_at = is_coming.then(|| self.now + COMING_RETRY);
+            && self.now.saturating_since(since) < SPACE_WAIT_MAX
+            && self.space.want(self.now);
+        self.create_retry_at = is_coming.then(|| self.now + CREATE_RETRY);
         is_coming
     }
 
     /// Handles a write into an existing file that ran out of space. The write is retried later.
-    pub(in crate::file) fn lack_room(&mut self, error: &io::Error) {
+    pub(in crate::file) fn on_out_of_space(&mut self, error: &io::Error) {
         if self.blocked_until.is_none() {
             tracing::error!(%error, "the disk is full; rejecting writes until space is freed");
         }
@@ -67,7 +67,7 @@ impl<D: Disk> Log<D> {
     }
 
     /// Handles a successful write, which ends any out-of-space condition.
-    pub(super) fn tell_writable(&mut self) {
+    pub(super) fn on_writable(&mut self) {
         if self.blocked_until.take().is_some() {
             tracing::info!("disk space is available again; accepting writes");
         }
@@ -85,12 +85,12 @@ impl<D: Disk> Log<D> {
     }
 
     /// Rechecks for free space in the cases where no pending write would detect it.
-    pub(super) fn look_for_room(&mut self) {
+    pub(super) fn recheck_space(&mut self) {
         if self.is_short {
-            self.is_short = self.disk.lacks_room();
+            self.is_short = self.disk.is_low_on_space();
         }
         if self.is_blocked() && !self.is_pausing() && !self.has_writes() {
-            self.tell_writable();
+            self.on_writable();
         }
     }
 
@@ -109,7 +109,7 @@ impl<D: Disk> Log<D> {
         }
         // Check once per commit. Deletions may use the last free blocks.
         if priority.adds_data() && self.open.is_none() {
-            self.is_short = self.disk.lacks_room();
+            self.is_short = self.disk.is_low_on_space();
         }
         self.is_short && priority.adds_data()
     }

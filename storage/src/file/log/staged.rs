@@ -4,39 +4,39 @@ use super::closing::Closing;
 use super::{Commit, InFlight, Log};
 use crate::backend::LogPosition;
 use crate::disk::{Buffer, Disk};
-use crate::file::index::Place;
+use crate::file::index::Location;
 
 impl<D: Disk> Log<D> {
     /// Returns the bytes of a record that has not been written yet.
-    pub(in crate::file) fn staged(&self, place: Place) -> Option<&[u8]> {
-        let commit = self.commit_of(place)?;
-        Some(&commit.bytes[place.offset as usize - commit.offset..])
+    pub(in crate::file) fn staged(&self, location: Location) -> Option<&[u8]> {
+        let commit = self.commit_of(location)?;
+        Some(&commit.bytes[location.offset as usize - commit.offset..])
     }
 
     /// Returns the commit that contains a record, if it has not been written yet.
-    fn commit_of(&self, place: Place) -> Option<&Commit> {
-        let offset = place.offset as usize;
+    fn commit_of(&self, location: Location) -> Option<&Commit> {
+        let offset = location.offset as usize;
         let in_flight = match &self.in_flight {
             Some(InFlight::Commit { commit, .. }) => Some(commit),
             _ => None,
         };
         let mut commits = in_flight.into_iter().chain(&self.queue).chain(&self.open);
         commits.find(|commit| {
-            commit.file == place.file
+            commit.file == location.file
                 && (commit.offset..commit.offset + commit.bytes.len()).contains(&offset)
         })
     }
 
-    /// Returns the WAL position at which the record at `place` becomes durable, or `None` if it
+    /// Returns the WAL position at which the record at `location` becomes durable, or `None` if it
     /// already is.
-    pub(in crate::file) fn unsettled(&self, place: Place) -> Option<LogPosition> {
+    pub(in crate::file) fn unsettled(&self, location: Location) -> Option<LogPosition> {
         if self.durable == self.position
-            || (self.file(place.file).id, place.offset) < self.durable_end
+            || (self.file(location.file).id, location.offset) < self.durable_end
         {
             return None;
         }
         // A record outside the in-memory commits has been written and is waiting for a sync.
-        Some(self.commit_of(place).map_or(self.written, |commit| commit.position))
+        Some(self.commit_of(location).map_or(self.written, |commit| commit.position))
     }
 
     /// Returns the memory used by write buffers, in bytes.

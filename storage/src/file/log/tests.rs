@@ -6,9 +6,9 @@ use crate::disk::{Faults, SimulatedDisk};
 
 const SEGMENT_BYTES: usize = 256 << 10;
 /// Time between two event loop iterations.
-const TURN: Duration = Duration::from_micros(100);
+const TICK: Duration = Duration::from_micros(100);
 /// Upper bound on the iterations that any wait in these tests needs.
-const TURNS_MAX: usize = 20_000;
+const TICKS_MAX: usize = 20_000;
 
 struct Rig {
     log: Log<SimulatedDisk>,
@@ -34,7 +34,7 @@ impl Rig {
         let log = Log::new(disk.clone(), segment_bytes, durability, found, 1);
         assert_eq!(log.due_at(), None, "a free file may be the only one that knows the promise");
         let mut rig = Self { log, disk, now: Instant::ZERO, number: 0 };
-        rig.turn_until(|log| log.has_active() && !log.is_busy());
+        rig.run_until(|log| log.has_active() && !log.is_busy());
         rig
     }
 
@@ -51,17 +51,17 @@ impl Rig {
         self.log.turn(self.now);
     }
 
-    fn turn_until(&mut self, is_wanted: impl Fn(&Log<SimulatedDisk>) -> bool) {
-        for _ in 0..TURNS_MAX {
+    fn run_until(&mut self, is_wanted: impl Fn(&Log<SimulatedDisk>) -> bool) {
+        for _ in 0..TICKS_MAX {
             if is_wanted(&self.log) {
                 return;
             }
-            self.turn(TURN);
+            self.turn(TICK);
         }
         panic!("what is waited for never comes");
     }
 
-    fn append(&mut self, value_len: usize, priority: Priority) -> Result<Place, Refusal> {
+    fn append(&mut self, value_len: usize, priority: Priority) -> Result<Location, Refusal> {
         self.number += 1;
         let (value, version) = (vec![7; value_len], version(self.number));
         let mutation = Mutation::new(b"key", Some(&value), version);
@@ -86,7 +86,7 @@ impl Rig {
                 Ok(_) => tries = 0,
                 Err(Refusal::Busy) if tries < 1_000 => {
                     tries += 1;
-                    self.turn(TURN);
+                    self.turn(TICK);
                 }
                 Err(refusal) => {
                     let active = self.log.active.as_ref().unwrap();
@@ -103,28 +103,28 @@ impl Rig {
 
 /// On a full disk, an eighth of a file is reserved for deletions and an entire file for compaction.
 #[test]
-fn full_disk_reserves_room_for_deletions_and_compaction() {
+fn full_disk_reserves_space_for_deletions_and_compaction() {
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
     let capacity_bytes = Some(4 * SEGMENT_BYTES as u64);
     rig.disk.set_faults(Faults { capacity_bytes, ..Faults::NONE });
     assert_eq!(rig.fill(Priority::Ordinary), (28, Refusal::Full));
-    assert!(rig.log.takes_more(), "who waits is told that there is no room");
-    assert_eq!(rig.fill(Priority::MakesRoom), (32, Refusal::Full));
-    assert_eq!(rig.log.last_room(), None, "there is a file after this one");
+    assert!(rig.log.accepts_writes(), "who waits is told that there is no room");
+    assert_eq!(rig.fill(Priority::Deletion), (32, Refusal::Full));
+    assert_eq!(rig.log.last_segment_space(), None, "there is a file after this one");
     assert!(rig.log.is_starving());
     // A deletion waits for the space that compaction is about to free.
-    rig.log.set_expects_room(true);
-    assert_eq!(rig.fill(Priority::MakesRoom), (32, Refusal::Busy));
-    assert!(!rig.log.takes_more());
+    rig.log.set_expects_space(true);
+    assert_eq!(rig.fill(Priority::Deletion), (32, Refusal::Busy));
+    assert!(!rig.log.accepts_writes());
     assert_eq!(rig.fill(Priority::Ordinary), (32, Refusal::Full));
     rig.append(500, Priority::Compaction).unwrap();
     assert_eq!(rig.log.create_due_at(), None, "another file is not needed yet");
-    let room = rig.log.last_room().unwrap() as usize;
-    assert!((SEGMENT_BYTES * 3 / 8..SEGMENT_BYTES / 2).contains(&room), "{room}");
-    assert_eq!(rig.fill(Priority::MakesRoom), (2, Refusal::Busy), "all of it is needed");
-    rig.log.set_expects_room(false);
+    let space = rig.log.last_segment_space().unwrap() as usize;
+    assert!((SEGMENT_BYTES * 3 / 8..SEGMENT_BYTES / 2).contains(&space), "{space}");
+    assert_eq!(rig.fill(Priority::Deletion), (2, Refusal::Busy), "all of it is needed");
+    rig.log.set_expects_space(false);
     assert_eq!(rig.fill(Priority::Ordinary), (2, Refusal::Full));
-    assert_eq!(rig.fill(Priority::MakesRoom), (4, Refusal::Full));
+    assert_eq!(rig.fill(Priority::Deletion), (4, Refusal::Full));
     assert_eq!(rig.fill(Priority::Compaction), (32, Refusal::Full));
 }
 
@@ -136,22 +136,22 @@ fn freed_spare_file_ends_the_shortage() {
         let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
         let capacity_bytes = Some(4 * SEGMENT_BYTES as u64);
         rig.disk.set_faults(Faults { capacity_bytes, ..Faults::NONE });
-        rig.fill(Priority::MakesRoom);
+        rig.fill(Priority::Deletion);
         rig.append(500, Priority::Compaction).unwrap();
-        rig.turn_until(Log::is_quiet);
+        rig.run_until(Log::is_quiet);
         let free_one = |rig: &mut Rig| {
             let is_sealed = |file: &Option<File>| file.is_some_and(|it| it.state == State::Sealed);
             let sealed = rig.log.files.iter().position(is_sealed).unwrap();
             rig.log.free(FileId(sealed as u32));
             assert!(rig.log.is_freeing());
-            rig.turn_until(|log| !log.is_busy());
+            rig.run_until(|log| !log.is_busy());
             assert!(!rig.log.is_freeing());
         };
         free_one(&mut rig);
         assert!(rig.log.is_full());
         while has_next && rig.log.spare.is_none() {
             rig.append(500, Priority::Compaction).unwrap();
-            rig.turn(TURN);
+            rig.turn(TICK);
         }
         assert!(rig.log.is_full());
         free_one(&mut rig);
@@ -175,18 +175,18 @@ fn full_disk_is_retried_only_when_needed() {
     rig.disk.set_faults(Faults { capacity_bytes, ..Faults::NONE });
     assert_eq!(rig.log.create_due_at(), None);
     rig.fill(Priority::Ordinary);
-    rig.turn_until(Log::is_quiet);
+    rig.run_until(Log::is_quiet);
     let due = rig.log.create_due_at().expect("it is needed");
     assert_eq!(rig.log.due_at(), Some(due));
     let tried = rig.disk.counts().full_count;
-    while rig.now + TURN < due {
-        rig.turn(TURN);
+    while rig.now + TICK < due {
+        rig.turn(TICK);
     }
     assert_eq!(rig.disk.counts().full_count, tried, "it is let alone");
     rig.disk.set_faults(Faults::NONE);
     rig.turn(due.saturating_since(rig.now));
     assert!(rig.log.is_busy());
-    rig.turn_until(|log| !log.is_busy() && !log.is_full());
+    rig.run_until(|log| !log.is_busy() && !log.is_full());
     assert_eq!(rig.log.create_due_at(), None);
     rig.append(500, Priority::Ordinary).unwrap();
 }
@@ -199,7 +199,7 @@ fn spare_files_are_made_ahead_of_need() {
     for _ in 0..SEGMENT_BYTES * 3 / 4 / BLOCK_BYTES {
         let count = rig.log.files.len();
         rig.append(500, Priority::Ordinary).unwrap();
-        rig.turn_until(Log::is_quiet);
+        rig.run_until(Log::is_quiet);
         if rig.log.files.len() > count {
             made.push(rig.log.active.as_ref().unwrap().end / BLOCK_BYTES);
         }
@@ -215,7 +215,7 @@ fn files_are_no_larger_than_the_live_data() {
         rig.log.file_mut(FileId(0)).live_bytes = live_bytes;
         for _ in 0..200 {
             rig.append(400 << 10, Priority::Ordinary).unwrap();
-            rig.turn_until(Log::is_quiet);
+            rig.run_until(Log::is_quiet);
         }
         let sizes = rig.log.files.iter().flatten().map(|file| file.bytes >> 20);
         assert_eq!(sizes.max(), Some(largest));
@@ -233,11 +233,11 @@ fn file_sizes_double_up_to_the_limit() {
     assert_eq!(sizes(&rig), [4]);
     assert_eq!(rig.append(9 << 20, Priority::Ordinary), Err(Refusal::Busy));
     assert!(!rig.log.is_starving(), "there will be room");
-    rig.turn_until(|log| log.may_roll(Priority::Ordinary));
+    rig.run_until(|log| log.may_roll(Priority::Ordinary));
     assert_eq!(sizes(&rig), [4, 16, 32]);
     rig.append(9 << 20, Priority::Ordinary).unwrap();
     assert_eq!(rig.append(33 << 20, Priority::Ordinary), Err(Refusal::Busy));
-    rig.turn_until(|log| log.files.len() == 4 && !log.is_busy());
+    rig.run_until(|log| log.files.len() == 4 && !log.is_busy());
     assert_eq!(sizes(&rig), [4, 16, 32, 64]);
 }
 
@@ -246,15 +246,15 @@ fn file_sizes_double_up_to_the_limit() {
 fn small_spare_file_yields_to_larger_one() {
     let mut rig = Rig::with_files(32 << 20, Durability::None, &[4 << 20; 2]);
     rig.append(600 << 10, Priority::Ordinary).unwrap();
-    rig.turn_until(|log| log.spare.is_some());
+    rig.run_until(|log| log.spare.is_some());
     assert_eq!(rig.append(5 << 20, Priority::Ordinary), Err(Refusal::Busy));
-    rig.turn_until(|log| log.spare.is_some_and(|spare| log.file(spare).bytes > 5 << 20));
+    rig.run_until(|log| log.spare.is_some_and(|spare| log.file(spare).bytes > 5 << 20));
     rig.append(5 << 20, Priority::Ordinary).unwrap();
 }
 
 /// Space is released gradually, because a device may stall client I/O while it processes discards.
 #[test]
-fn surplus_files_go_singly_and_smallest_first() {
+fn surplus_files_are_removed_singly_smallest_first() {
     let sizes = [1, 2, 3, 4, 5, 6].map(|size| size << 20);
     for is_unused in [false, true] {
         let mut rig = Rig::with_files(8 << 20, Durability::Commit, &sizes);
@@ -265,7 +265,7 @@ fn surplus_files_go_singly_and_smallest_first() {
             assert!(!rig.log.is_busy());
             rig.turn(Duration::from_nanos(1));
             assert!(rig.log.due_at().is_none_or(|next| next == due + Duration::from_millis(100)));
-            rig.turn_until(|log| !log.is_busy());
+            rig.run_until(|log| !log.is_busy());
             steps.push(rig.log.files.iter().flatten().map(|file| file.bytes >> 20).min());
         }
         let expected = if is_unused { [2, 2, 2, 2, 2] } else { [2, 3, 4, 5, 6] };
@@ -285,12 +285,12 @@ fn full_queue_blocks_clients_until_half_drains() {
     }
     assert!((16 << 20..17 << 20).contains(&taken), "{taken}");
     assert!(rig.log.queue.iter().all(|commit| commit.bytes.len() <= 512 << 10));
-    rig.append(len, Priority::MakesRoom).unwrap();
-    rig.turn_until(Log::takes_more);
+    rig.append(len, Priority::Deletion).unwrap();
+    rig.run_until(Log::accepts_writes);
     let written = rig.log.counters.written_bytes as usize;
     assert!((7 << 20..10 << 20).contains(&written), "{written}");
     assert!(rig.log.has_backlog());
-    rig.turn_until(Log::is_quiet);
+    rig.run_until(Log::is_quiet);
     assert!(!rig.log.has_backlog());
 }
 
@@ -303,12 +303,12 @@ fn lagging_compaction_throttles_clients() {
     };
     rig.log.set_credit(Some(5_000));
     assert_eq!(taken(&mut rig), 5);
-    assert!(!rig.log.takes_more());
-    rig.append(1_000, Priority::MakesRoom).unwrap();
+    assert!(!rig.log.accepts_writes());
+    rig.append(1_000, Priority::Deletion).unwrap();
     rig.log.set_credit(Some(5_000));
     assert_eq!(taken(&mut rig), 0, "it is still behind");
     rig.log.add_credit(3_000);
-    assert!(rig.log.takes_more());
+    assert!(rig.log.accepts_writes());
     assert_eq!(taken(&mut rig), 3);
     rig.log.set_credit(None);
     assert_eq!(taken(&mut rig), 100);
@@ -332,14 +332,14 @@ fn interval_syncs_at_half_and_blocks_at_whole() {
     rig.log.turn(start + (interval - Duration::from_nanos(1)));
     rig.append(500, Priority::Ordinary).unwrap();
     rig.log.turn(late);
-    for priority in [Priority::Ordinary, Priority::MakesRoom] {
+    for priority in [Priority::Ordinary, Priority::Deletion] {
         assert_eq!(rig.append(500, priority), Err(Refusal::Busy));
     }
-    assert!(!rig.log.takes_more());
+    assert!(!rig.log.accepts_writes());
     rig.append(500, Priority::Compaction).unwrap();
     rig.now = late;
-    rig.turn_until(Log::is_quiet);
-    assert!(rig.log.takes_more());
+    rig.run_until(Log::is_quiet);
+    assert!(rig.log.accepts_writes());
     rig.append(500, Priority::Ordinary).unwrap();
 }
 
@@ -349,7 +349,7 @@ fn written_prefix_ends_at_first_unfinished_commit() {
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
     while rig.log.spare.is_none() || rig.log.free.is_empty() {
         rig.append(500, Priority::Ordinary).unwrap();
-        rig.turn_until(Log::is_quiet);
+        rig.run_until(Log::is_quiet);
     }
     let first = rig.log.active.as_ref().unwrap().file;
     let end = rig.log.active.as_ref().unwrap().end;
@@ -366,37 +366,37 @@ fn written_prefix_ends_at_first_unfinished_commit() {
     rig.log.turn(rig.now);
     assert!(rig.log.in_flight.is_some());
     assert_eq!(written(&rig), (end, DATA_START));
-    rig.turn_until(Log::is_quiet);
+    rig.run_until(Log::is_quiet);
     assert_eq!(written(&rig), (end + BLOCK_BYTES, DATA_START + BLOCK_BYTES));
 }
 
 #[test]
-fn oldest_segment_is_known_beside_any_file() {
+fn oldest_segment_can_exclude_any_file() {
     for ids in [[3, 5, 4, 9], [5, 3, 9, 4], [9, 5, 4, 3], [4, 9, 3, 5]] {
         let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
         let file = |id: u32| Some(File::new(State::Sealed, SegmentId(id), SEGMENT_BYTES as u32));
         rig.log.files = ids.map(file).to_vec();
         rig.log.files.push(Some(File::new(State::Spare, SegmentId(1), SEGMENT_BYTES as u32)));
-        let ages = rig.log.ages();
+        let oldest_segments = rig.log.oldest_segments();
         for (number, id) in (0..).zip(ids) {
             let oldest = if id == 3 { SegmentId(4) } else { SegmentId(3) };
-            assert_eq!(ages.oldest_but(FileId(number)), oldest);
+            assert_eq!(oldest_segments.oldest_except(FileId(number)), oldest);
         }
     }
 }
 
 /// With `Durability::None`, written data becomes durable when its segment is closed.
 #[test]
-fn closed_segment_is_durable_without_a_promise() {
+fn closed_segment_is_durable_with_durability_none() {
     let mut rig = Rig::with_files(1 << 20, Durability::None, &[1 << 20; 3]);
     let start = rig.now;
     rig.append(200 << 10, Priority::Ordinary).unwrap();
-    rig.turn_until(|log| log.written == log.position && log.spare.is_some() && !log.is_busy());
+    rig.run_until(|log| log.written == log.position && log.spare.is_some() && !log.is_busy());
     assert!(rig.now < start + LAZY_INTERVAL, "much is written at once");
     rig.append(500, Priority::Ordinary).unwrap();
     assert_eq!(rig.log.due_at(), Some(rig.now + LAZY_INTERVAL));
     rig.turn(LAZY_INTERVAL);
-    rig.turn_until(|log| !log.is_busy());
+    rig.run_until(|log| !log.is_busy());
     rig.turn(LAZY_INTERVAL * 10);
     assert_eq!((rig.log.written, rig.log.durable), (rig.log.position, LogPosition(0)));
     assert_eq!((rig.log.due_at(), rig.log.is_busy()), (None, false));
@@ -404,7 +404,7 @@ fn closed_segment_is_durable_without_a_promise() {
     rig.log.force_roll().unwrap();
     rig.log.write_contents();
     assert!(!rig.log.is_busy(), "what they tell of may be gone after a crash");
-    rig.turn_until(Log::is_quiet);
+    rig.run_until(Log::is_quiet);
     assert_eq!(rig.log.file(first).state, State::Sealed);
     assert_eq!(rig.log.counters.sync_count, 1);
 }
@@ -428,12 +428,12 @@ fn steady_writes_do_not_starve_syncs() {
 }
 
 #[test]
-fn sync_takes_until_its_end_is_seen() {
+fn sync_latency_is_measured_until_completion() {
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
     let (mut last, mut longest) = (0, 0);
     for millis in [3, 1] {
         rig.append(500, Priority::Ordinary).unwrap();
-        rig.turn(TURN);
+        rig.turn(TICK);
         let start = rig.now;
         while rig.log.durable < rig.log.position {
             rig.turn(Duration::from_millis(millis));
@@ -456,7 +456,7 @@ fn log_reports_its_buffered_memory() {
     let told = |rig: &Rig| rig.log.buffer_bytes() - idle;
     let all = 5 << 20..16 << 20;
     assert!(all.contains(&told(&rig)), "{}", told(&rig));
-    rig.turn_until(|log| log.durable == log.position && log.spare.is_some());
+    rig.run_until(|log| log.durable == log.position && log.spare.is_some());
     let contents = 200 << 10..5 << 20;
     assert!(contents.contains(&told(&rig)), "{}", told(&rig));
     let before = told(&rig);
@@ -465,7 +465,7 @@ fn log_reports_its_buffered_memory() {
     assert!(all.contains(&told(&rig)), "the contents are not written yet");
     rig.log.write_contents();
     assert!(contents.contains(&told(&rig)), "{}", told(&rig));
-    rig.turn_until(Log::is_quiet);
+    rig.run_until(Log::is_quiet);
     assert!(told(&rig) + (300 << 10) < before);
 }
 
@@ -473,20 +473,21 @@ fn log_reports_its_buffered_memory() {
 fn record_waits_for_the_write_that_carries_it() {
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
     let first = rig.append(500, Priority::Ordinary).unwrap();
-    rig.turn(TURN);
+    rig.turn(TICK);
     let second = rig.append(500, Priority::Ordinary).unwrap();
-    let waits = |rig: &Rig| [first, second].map(|place| rig.log.unsettled(place).map(|it| it.0));
+    let waits =
+        |rig: &Rig| [first, second].map(|location| rig.log.unsettled(location).map(|it| it.0));
     assert_eq!(waits(&rig), [Some(1), Some(2)]);
-    rig.turn_until(|log| log.durable == LogPosition(1));
+    rig.run_until(|log| log.durable == LogPosition(1));
     assert_eq!(waits(&rig), [None, Some(2)]);
-    rig.turn_until(Log::is_quiet);
+    rig.run_until(Log::is_quiet);
     assert_eq!(waits(&rig), [None, None]);
 
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::None);
-    let place = rig.append(500, Priority::Ordinary).unwrap();
+    let location = rig.append(500, Priority::Ordinary).unwrap();
     rig.turn(LAZY_INTERVAL);
-    rig.turn_until(|log| log.written == log.position);
-    assert_eq!(rig.log.unsettled(place), Some(LogPosition(1)), "it was not synced");
+    rig.run_until(|log| log.written == log.position);
+    assert_eq!(rig.log.unsettled(location), Some(LogPosition(1)), "it was not synced");
 }
 
 /// A batch must be in one commit so that a crash keeps all of it or none.
@@ -495,11 +496,11 @@ fn admitted_writes_share_one_commit() {
     let mut rig = Rig::with_files(4 << 20, Durability::Commit, &[4 << 20]);
     rig.append(400 << 10, Priority::Ordinary).unwrap();
     rig.log.admit_all(601 << 10, 6, Priority::Ordinary).unwrap();
-    rig.log.set_joined(true);
+    rig.log.set_in_batch(true);
     for _ in 0..6 {
         rig.append(100 << 10, Priority::Ordinary).unwrap();
     }
-    rig.log.set_joined(false);
+    rig.log.set_in_batch(false);
     rig.log.close_commit();
     let counts: Vec<u32> = rig.log.queue.iter().map(|commit| commit.record_count).collect();
     assert_eq!(counts, [1, 6]);
@@ -511,9 +512,9 @@ fn buffer_pool_keeps_few_and_small_ones() {
     for _ in 0..10 {
         rig.append(600 << 10, Priority::Ordinary).unwrap();
     }
-    rig.turn_until(|log| log.durable == log.position);
+    rig.run_until(|log| log.durable == log.position);
     assert_eq!(rig.log.pool.len(), 4);
     rig.append(9 << 20, Priority::Ordinary).unwrap();
-    rig.turn_until(|log| log.durable == log.position);
+    rig.run_until(|log| log.durable == log.position);
     assert!(rig.log.pool.iter().all(|buffer| buffer.capacity() <= 1 << 20));
 }

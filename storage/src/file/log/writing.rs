@@ -6,7 +6,7 @@ use gridkv_cluster::Instant;
 
 use super::{COMMIT_BYTES_MAX, Log, Purpose};
 use crate::backend::{Durability, LogPosition};
-use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, is_no_room};
+use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, is_out_of_space};
 use crate::file::format::{CommitHeader, SegmentId};
 
 /// A group commit: records that are written to disk together.
@@ -73,7 +73,7 @@ impl<D: Disk> Log<D> {
         if let Err(error) = result {
             return self.on_failed(in_flight, error);
         }
-        self.tell_writable();
+        self.on_writable();
         let started_at = match in_flight {
             InFlight::Commit { commit, is_durable, started_at } => {
                 self.written = commit.position;
@@ -114,11 +114,11 @@ impl<D: Disk> Log<D> {
         match in_flight {
             // None of the commit was acknowledged, and rewriting all of it leaves no part in an
             // unknown state.
-            InFlight::Commit { mut commit, .. } if is_no_room(error) => {
+            InFlight::Commit { mut commit, .. } if is_out_of_space(error) => {
                 commit.bytes.resize(CommitHeader::bytes_of(&commit.bytes), 0);
                 self.queue_bytes += commit.bytes.len();
                 self.queue.push_front(commit);
-                self.lack_room(error);
+                self.on_out_of_space(error);
             }
             in_flight => {
                 self.in_flight = Some(in_flight);

@@ -8,7 +8,7 @@ use crate::backend::Eviction;
 const VALUE: [u8; 100] = [7; 100];
 
 #[test]
-fn largest_value_that_is_taken_is_written() {
+fn largest_accepted_value_survives_a_crash() {
     let (mut rig, disk) = Rig::new(1);
     let is_refused = |rig: &mut Rig<_>, len| {
         let value = vec![7; len as usize];
@@ -37,7 +37,7 @@ fn turns(store: &mut FileStorage<SimulatedDisk>, count: usize) -> usize {
     let now = Instant::from_nanos(1 << 40);
     for done in 0..count {
         store.turn(now);
-        if store.way_due_at().is_none() {
+        if store.reclaim_due_at().is_none() {
             return done + 1;
         }
     }
@@ -49,7 +49,7 @@ fn turns(store: &mut FileStorage<SimulatedDisk>, count: usize) -> usize {
 fn lowered_bound_is_reached_without_writes() {
     let mut store = filled(&SimulatedDisk::new(1, Faults::NONE), 30_000);
     turns(&mut store, 10);
-    assert_eq!(store.way_due_at(), None);
+    assert_eq!(store.reclaim_due_at(), None);
     let bound = 3 << 20;
     store.set_memory_limit(Some(bound), Eviction::Lfu);
     assert_eq!(store.cache.stats().key_count, 30_000, "nothing was let go of yet");
@@ -61,7 +61,7 @@ fn lowered_bound_is_reached_without_writes() {
     let count = turns(&mut store, 1_000);
     assert!((5..1_000).contains(&count), "{count} turns");
     assert!(store.memory_bytes() <= bound);
-    assert_eq!(store.way_due_at(), None);
+    assert_eq!(store.reclaim_due_at(), None);
     assert_eq!(store.stats().key_count, 30_001);
 }
 
@@ -81,7 +81,7 @@ fn bound_below_the_index_refuses_without_spinning() {
 }
 
 #[test]
-fn cleared_store_is_freed_beside_new_writes() {
+fn cleared_store_is_freed_during_new_writes() {
     let mut store = filled(&SimulatedDisk::new(3, Faults::NONE), 30_000);
     turns(&mut store, 10);
     store.set_memory_limit(Some(6 << 20), Eviction::Lfu);

@@ -21,7 +21,7 @@ fn writes_during_a_commit_are_grouped() {
         let before = rig.stats();
         rig.set(b"first", &round.to_be_bytes());
         rig.turn();
-        assert_eq!(disk.under_way_count(), 1, "its write has begun");
+        assert_eq!(disk.in_flight_count(), 1, "its write has begun");
         for number in 0..50_u32 {
             rig.set(&number.to_be_bytes(), &round.to_be_bytes());
         }

@@ -44,7 +44,7 @@ fn overwrite(rig: &mut Rig<SimulatedDisk>, model: &mut Model, rounds: u32) {
 }
 
 #[test]
-fn overwrites_cost_half_more_than_live_data() {
+fn overwrites_keep_space_amplification_bounded() {
     let (mut rig, disk) = Rig::new(1);
     let mut model = Model::new();
     overwrite(&mut rig, &mut model, 20);
@@ -66,7 +66,7 @@ fn compaction_catches_up_by_itself() {
 
 /// Returns compaction's throughput in live bytes per second under light write load, with or without
 /// readers and a full disk.
-fn calm_bytes_per_second(has_readers: bool, is_full: bool) -> f64 {
+fn light_load_bytes_per_second(has_readers: bool, is_full: bool) -> f64 {
     let disk = SimulatedDisk::new(9, Faults::NONE);
     let mut rig = Rig::open(disk, setup(1 << 20, 0));
     let key = |number: u32| format!("key-{number}").into_bytes();
@@ -97,12 +97,13 @@ fn calm_bytes_per_second(has_readers: bool, is_full: bool) -> f64 {
 }
 
 #[test]
-fn compaction_leaves_disk_to_readers_where_few_write() {
-    let beside = calm_bytes_per_second(true, false);
+fn compaction_yields_to_readers_under_light_writes() {
+    let with_readers = light_load_bytes_per_second(true, false);
     let others = [(false, false), (true, true)];
-    let others = others.map(|(has_readers, is_full)| calm_bytes_per_second(has_readers, is_full));
-    println!("{:.0} MB/s, and {others:.0?} B/s", beside / 1e6);
-    assert!(beside < 64e6);
+    let others =
+        others.map(|(has_readers, is_full)| light_load_bytes_per_second(has_readers, is_full));
+    println!("{:.0} MB/s, and {others:.0?} B/s", with_readers / 1e6);
+    assert!(with_readers < 64e6);
     assert!(others.into_iter().all(|it| it > 100e6), "without readers, or without room");
 }
 

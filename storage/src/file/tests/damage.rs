@@ -84,7 +84,7 @@ fn checked(disk: &SimulatedDisk) -> Vec<Damage> {
 #[test]
 fn sealed_segment_with_damaged_contents_is_scanned() {
     let (rig, disk, model) = written(1);
-    let (file, _) = rig.place_of(&key(0));
+    let (file, _) = rig.location_of(&key(0));
     let segment = segment_of(&rig, file);
     disk.crash();
     disk.flip_bit(file, u64::from(SEGMENT_BYTES) - BLOCK_BYTES as u64 + 5, 0);
@@ -105,7 +105,7 @@ fn sealed_segment_with_damaged_contents_is_scanned() {
 #[test]
 fn damaged_value_fails_its_reads_and_no_others() {
     let (rig, disk, mut model) = written(2);
-    let (file, offset) = rig.place_of(&key(3));
+    let (file, offset) = rig.location_of(&key(3));
     disk.crash();
     disk.flip_bit(file, offset + 500, 3);
     let found = checked(&disk);
@@ -127,7 +127,7 @@ fn damaged_value_fails_its_reads_and_no_others() {
 #[test]
 fn damage_in_open_segment_spares_the_rest() {
     let (rig, disk, mut model) = begun(3);
-    let (file, offset) = rig.place_of(&key(7));
+    let (file, offset) = rig.location_of(&key(7));
     let segment = segment_of(&rig, file);
     disk.crash();
     disk.flip_bit(file, offset + 100, 1);
@@ -145,7 +145,7 @@ fn damage_in_open_segment_spares_the_rest() {
 #[test]
 fn damaged_header_of_durable_commit_costs_that_commit() {
     let (rig, disk, mut model) = begun(4);
-    let (file, offset) = rig.place_of(&key(5));
+    let (file, offset) = rig.location_of(&key(5));
     disk.crash();
     let commit_at = offset - COMMIT_HEADER_BYTES as u64;
     assert!(commit_at.is_multiple_of(BLOCK_BYTES as u64), "it is the first of its commit");
@@ -163,12 +163,12 @@ fn damaged_header_of_durable_commit_costs_that_commit() {
 /// Regression test for seed 0x604bb2. Segments started after a clear carry its floor in their
 /// headers, which must not be taken as proof that the cleared records are gone.
 #[test]
-fn damaged_deletion_is_known_to_need_repair() {
+fn damaged_clear_record_is_detected() {
     let disk = SimulatedDisk::new(11, Faults::NONE);
     let (mut rig, mut model) = (Rig::open_keeping(disk.clone()), Model::new());
     rig.set(&key(0), &[1; 1_000]);
     rig.commit();
-    let (file, offset) = rig.place_of(&key(0));
+    let (file, offset) = rig.location_of(&key(0));
     let removed = contract::version(1);
     rig.store.clear(removed).unwrap();
     rig.commit();
@@ -191,7 +191,7 @@ fn damaged_deletion_is_known_to_need_repair() {
 fn one_damaged_header_is_reported_and_costs_nothing() {
     for (copy, is_wiped) in [(0, false), (1, false), (0, true), (1, true)] {
         let (rig, disk, mut model) = written(5);
-        let (file, _) = rig.place_of(&key(0));
+        let (file, _) = rig.location_of(&key(0));
         disk.crash();
         let at = copy * BLOCK_BYTES as u64;
         if is_wiped {
@@ -227,8 +227,8 @@ fn one_damaged_header_is_reported_and_costs_nothing() {
 #[test]
 fn segment_without_headers_is_set_aside() {
     let (rig, disk, mut model) = written(5);
-    let (file, _) = rig.place_of(&key(0));
-    let lost: Vec<u32> = (0..200).filter(|it| rig.place_of(&key(*it)).0 == file).collect();
+    let (file, _) = rig.location_of(&key(0));
+    let lost: Vec<u32> = (0..200).filter(|it| rig.location_of(&key(*it)).0 == file).collect();
     assert!((30..80).contains(&lost.len()));
     disk.crash();
     flip_headers(&disk, file);
@@ -257,13 +257,13 @@ fn segment_without_headers_is_set_aside() {
 }
 
 #[test]
-fn torn_tail_is_cut_and_no_damage() {
+fn torn_tail_is_truncated_without_damage_report() {
     let (mut rig, disk) = Rig::new(6);
     let mut model = Model::new();
     fill(&mut rig, &mut model, 0..30, 1);
     rig.set(b"torn", &[7; 10_000]);
     rig.commit();
-    let (file, offset) = rig.place_of(b"torn");
+    let (file, offset) = rig.location_of(b"torn");
     disk.crash();
     let torn_at = offset - COMMIT_HEADER_BYTES as u64 + BLOCK_BYTES as u64;
     disk.corrupt(file, torn_at, &[0; BLOCK_BYTES]);
@@ -287,7 +287,7 @@ fn torn(durability: Durability) -> (Rig<SimulatedDisk>, SimulatedDisk, SegmentId
     }
     rig.store.request_commit();
     rig.commit();
-    let segment = segment_of(&rig, rig.place_of(&key(599)).0);
+    let segment = segment_of(&rig, rig.location_of(&key(599)).0);
     (rig, disk, SegmentId(segment), model)
 }
 
@@ -315,7 +315,7 @@ fn write_after_a_torn_tail_survives_crashes() {
     let (mut rig, disk, segment, mut model) = torn(Durability::Commit);
     rig.set(b"torn", &[7; 10_000]);
     rig.commit();
-    let (file, offset) = rig.place_of(b"torn");
+    let (file, offset) = rig.location_of(b"torn");
     disk.crash();
     let torn_at = offset - COMMIT_HEADER_BYTES as u64 + BLOCK_BYTES as u64;
     disk.corrupt(file, torn_at, &[0; BLOCK_BYTES]);
@@ -335,7 +335,7 @@ fn write_after_a_torn_tail_survives_crashes() {
 fn records_after_a_hole_stay_absent() {
     let (mut rig, disk, segment, mut model) = torn(Durability::None);
     rig.set(b"lost", b"v");
-    let (file, offset) = rig.place_of(b"lost");
+    let (file, offset) = rig.location_of(b"lost");
     rig.turn_after(Duration::from_secs(3_600));
     (0..200).for_each(|_| rig.turn());
     rig.set(b"behind", b"v");
@@ -361,9 +361,9 @@ fn refusal(disk: &SimulatedDisk) -> String {
 }
 
 #[test]
-fn file_that_was_cut_is_refused() {
+fn truncated_file_is_refused() {
     let (rig, disk, _) = written(7);
-    let (file, _) = rig.place_of(&key(0));
+    let (file, _) = rig.location_of(&key(0));
     disk.crash();
     disk.truncate(file, u64::from(SEGMENT_BYTES) - 4_096);
     let expected =
@@ -374,7 +374,7 @@ fn file_that_was_cut_is_refused() {
 #[test]
 fn file_of_another_format_is_refused() {
     let (rig, disk, _) = written(8);
-    let (file, _) = rig.place_of(&key(0));
+    let (file, _) = rig.location_of(&key(0));
     disk.crash();
     [0, BLOCK_BYTES as u64]
         .into_iter()
@@ -389,8 +389,8 @@ fn file_of_another_format_is_refused() {
 #[test]
 fn check_finds_mismatched_contents() {
     let (rig, disk, _) = written(14);
-    let (file, _) = rig.place_of(&key(0));
-    let (other, _) = rig.place_of(&key(100));
+    let (file, _) = rig.location_of(&key(0));
+    let (other, _) = rig.location_of(&key(100));
     assert_ne!(file, other);
     disk.crash();
     assert_eq!(checked(&disk), []);
@@ -419,7 +419,7 @@ fn check_finds_mismatched_contents() {
 #[test]
 fn file_with_live_damage_is_never_reused() {
     let (rig, disk, mut model) = written(9);
-    let (file, offset) = rig.place_of(&key(0));
+    let (file, offset) = rig.location_of(&key(0));
     disk.crash();
     disk.flip_bit(file, offset + 500, 3);
     let kept = disk.bytes(file);
@@ -439,7 +439,7 @@ fn file_with_live_damage_is_never_reused() {
 #[test]
 fn segment_with_damaged_contents_is_never_used_again() {
     let (rig, disk, mut model) = written(10);
-    let (file, _) = rig.place_of(&key(0));
+    let (file, _) = rig.location_of(&key(0));
     disk.crash();
     disk.flip_bit(file, u64::from(SEGMENT_BYTES) - 10, 0);
     let kept = disk.bytes(file);
@@ -458,7 +458,7 @@ fn segment_with_damaged_contents_is_never_used_again() {
 #[test]
 fn file_set_aside_does_not_keep_compaction_busy() {
     let (rig, disk, _) = written(11);
-    let (file, _) = rig.place_of(&key(0));
+    let (file, _) = rig.location_of(&key(0));
     disk.crash();
     flip_headers(&disk, file);
     let mut rig = rig.reopen(disk.clone());
@@ -476,10 +476,10 @@ fn file_set_aside_does_not_keep_compaction_busy() {
 }
 
 #[test]
-fn segment_that_is_there_twice_does_no_harm() {
+fn duplicate_segment_is_harmless() {
     for is_sealed in [true, false] {
         let (mut rig, disk, model) = written(12);
-        let file = rig.place_of(&key(if is_sealed { 0 } else { 199 })).0;
+        let file = rig.location_of(&key(if is_sealed { 0 } else { 199 })).0;
         rig.commit();
         disk.crash();
         let (bytes, copy) = (disk.bytes(file).unwrap(), FileId(20));

@@ -7,7 +7,7 @@ use super::kit::{Rig, SEGMENT_BYTES, small};
 use super::*;
 
 /// Number of event loop iterations that the store is given to react.
-const TURNS: usize = 2_000;
+const TICKS: usize = 2_000;
 /// Maximum number of attempts for a write that has to wait.
 const TRIES_MAX: usize = 20_000;
 
@@ -33,7 +33,7 @@ fn after_a_failure(durability: Durability, faults: Faults) {
     disk.set_faults(faults);
     rig.set(b"staged", b"not acknowledged");
     rig.store.request_commit();
-    (0..TURNS).for_each(|_| rig.turn());
+    (0..TICKS).for_each(|_| rig.turn());
     assert!(rig.store.has_failed());
     assert!(rig.store.durable() < rig.store.appended());
     assert_eq!(rig.stats().failed_count, 1);
@@ -45,7 +45,7 @@ fn after_a_failure(durability: Durability, faults: Faults) {
     assert_eq!(rig.read(b"staged").unwrap().unwrap(), b"not acknowledged");
     model.iter().for_each(|(key, value)| assert_eq!(&rig.read(key).unwrap().unwrap(), value));
     rig.store.request_commit();
-    (0..TURNS).for_each(|_| rig.turn_after(Duration::from_millis(10)));
+    (0..TICKS).for_each(|_| rig.turn_after(Duration::from_millis(10)));
     rig.store.close();
     assert_eq!(changes(&disk), before, "nothing is written after a failure");
     assert!(rig.store.durable() < rig.store.appended());
@@ -134,7 +134,7 @@ fn full_disk_takes_deletions_and_recovers() {
 
 /// Repairs may use about one file more than client writes, which can never use that file.
 #[test]
-fn full_replica_has_room_for_repairs() {
+fn full_replica_has_space_for_repairs() {
     let disk = SimulatedDisk::new(2, full(8));
     let (mut rig, mut model) = (Rig::open_keeping(disk.clone()), BTreeMap::new());
     fill_up(&mut rig, &mut model);
@@ -165,7 +165,7 @@ fn full_replica_has_room_for_repairs() {
 
 /// A failed file creation is not retried once the file is no longer needed.
 #[test]
-fn log_that_was_full_lets_its_core_rest() {
+fn previously_full_log_becomes_idle() {
     let mut full_count = 0;
     for segment_count in 4..9 {
         let (mut rig, disk) = Rig::new(segment_count);
@@ -280,7 +280,7 @@ fn failed_read_does_not_fail_the_next() {
     rig.commit();
     rig.settle(&disk);
     let key = 3_u32.to_be_bytes();
-    let (file, offset) = rig.place_of(&key);
+    let (file, offset) = rig.location_of(&key);
     disk.set_faults(Faults { read_failure: 1.0, ..Faults::NONE });
     let error = rig.read(&key).unwrap_err();
     let ReadError::Disk { file: name, offset: at, .. } = error else { panic!("{error}") };
@@ -294,7 +294,7 @@ fn failed_read_does_not_fail_the_next() {
 
 /// Waiters are woken when space becomes available.
 #[test]
-fn freed_room_wakes_the_waiters() {
+fn freed_space_wakes_the_waiters() {
     let (mut rig, _) = Rig::new(5);
     let mut waited = 0;
     for number in 0..1_000_u32 {

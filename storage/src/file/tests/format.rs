@@ -117,7 +117,7 @@ fn restore_dump(text: &str) -> SimulatedDisk {
 }
 
 #[test]
-fn log_is_written_as_ever() {
+fn written_log_matches_the_fixture() {
     let found = dump(&write_directory());
     if std::env::var_os("UPDATE_FIXTURE").is_some() {
         std::fs::create_dir_all(path(FORMAT).parent().unwrap()).unwrap();

@@ -54,7 +54,7 @@ fn write_files() -> Vec<Vec<u8>> {
 fn read_as_all(segment: SegmentId, bytes: &Buffer) {
     first_block(bytes);
     CommitHeader::read(segment, bytes);
-    CommitHeader::was(segment, 0, bytes);
+    CommitHeader::is_corrupt_header(segment, 0, bytes);
     read_key(bytes);
     read_trailer(segment, bytes);
     let entry_count = read_contents(segment, bytes).map_or(0, Iterator::count);

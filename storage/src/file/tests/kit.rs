@@ -6,9 +6,9 @@ use super::*;
 use crate::backend::OnDisk;
 
 /// Upper bound on the event loop iterations that any wait in these tests needs.
-const TURNS_MAX: usize = 20_000;
+const TICKS_MAX: usize = 20_000;
 /// Number of 10 ms iterations without work after which a store counts as idle.
-const IDLE_TURNS: usize = 120;
+const IDLE_TICKS: usize = 120;
 
 pub(super) const SEGMENT_BYTES: u32 = 64 << 10;
 
@@ -122,7 +122,7 @@ impl<D: Disk> Rig<D> {
     }
 
     pub(super) fn wait_for(&mut self, ticket: Ticket) -> Result<(), ReadError> {
-        for _ in 0..TURNS_MAX {
+        for _ in 0..TICKS_MAX {
             if let Some(result) = self.ready.remove(&ticket) {
                 return result;
             }
@@ -133,7 +133,7 @@ impl<D: Disk> Rig<D> {
 
     /// Runs iterations until all writes are durable.
     pub(super) fn commit(&mut self) {
-        for _ in 0..TURNS_MAX {
+        for _ in 0..TICKS_MAX {
             if self.store.durable() == self.store.appended() {
                 return;
             }
@@ -143,10 +143,10 @@ impl<D: Disk> Rig<D> {
     }
 
     /// Returns the file and offset of a key's record.
-    pub(super) fn place_of(&self, key: &[u8]) -> (FileId, u64) {
-        let known = self.store.index.find(self.store.ident(contract::token_of(key), key));
-        let place = known.expect("a test asks for a key that is there").place;
-        (place.file, u64::from(place.offset))
+    pub(super) fn location_of(&self, key: &[u8]) -> (FileId, u64) {
+        let known = self.store.index.find(self.store.key_id(contract::token_of(key), key));
+        let location = known.expect("a test asks for a key that is there").location;
+        (location.file, u64::from(location.offset))
     }
 
     pub(super) fn stats(&self) -> LogStats {
@@ -156,7 +156,7 @@ impl<D: Disk> Rig<D> {
     /// Reads a key, from memory or disk.
     pub(super) fn read(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>, ReadError> {
         let token = contract::token_of(key);
-        for _ in 0..TURNS_MAX {
+        for _ in 0..TICKS_MAX {
             if let Ok(found) = self.peek(key) {
                 return Ok(found);
             }
@@ -180,7 +180,7 @@ impl<D: Disk> Rig<D> {
     }
 
     pub(super) fn assert_holds(&mut self, expected: &BTreeMap<Vec<u8>, Vec<u8>>) {
-        let found = contract::walked(&mut self.store, 100, self.now);
+        let found = contract::scan_all(&mut self.store, 100, self.now);
         let found: BTreeMap<_, _> = found.into_iter().map(|(_, key, value)| (key, value)).collect();
         assert_eq!(found.len(), expected.len(), "keys");
         for (key, value) in expected {
@@ -193,17 +193,17 @@ impl Rig<SimulatedDisk> {
     /// Returns true if an operation is in flight or work is due now.
     pub(super) fn is_at_work(&self, disk: &SimulatedDisk) -> bool {
         let now = Instant::from_nanos(self.clock);
-        disk.under_way_count() > 0 || self.store.turn_due_at().is_some_and(|due| due <= now)
+        disk.in_flight_count() > 0 || self.store.turn_due_at().is_some_and(|due| due <= now)
     }
 
     /// Runs iterations until no operation is in flight and no work is scheduled.
     pub(super) fn settle(&mut self, disk: &SimulatedDisk) {
         let mut idle = 0;
-        for _ in 0..TURNS_MAX {
+        for _ in 0..TICKS_MAX {
             self.turn_after(Duration::from_millis(10));
-            let is_busy = disk.under_way_count() > 0 || self.store.turn_due_at().is_some();
+            let is_busy = disk.in_flight_count() > 0 || self.store.turn_due_at().is_some();
             idle = if is_busy { 0 } else { idle + 1 };
-            if idle == IDLE_TURNS {
+            if idle == IDLE_TICKS {
                 return;
             }
         }
@@ -213,11 +213,11 @@ impl Rig<SimulatedDisk> {
     /// Runs iterations as a node does: only after disk completions and at the store's deadlines.
     /// Returns when neither is pending.
     pub(super) fn settle_by_due_times(&mut self, disk: &SimulatedDisk) {
-        for _ in 0..TURNS_MAX {
+        for _ in 0..TICKS_MAX {
             let at = Instant::from_nanos(self.clock);
             let wait = self.store.turn_due_at().map(|due| due.saturating_since(at));
             match wait {
-                _ if disk.under_way_count() > 0 => self.turn(),
+                _ if disk.in_flight_count() > 0 => self.turn(),
                 Some(wait) => self.turn_after(wait),
                 None => return,
             }

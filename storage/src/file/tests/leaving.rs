@@ -101,7 +101,7 @@ impl Churn {
         let listed = self.rig.store.record_files().unwrap();
         for file in self.names.borrow().leaving.values() {
             assert!(!listed.contains(&file.name()), "file {} is listed and leaves", file.0);
-            let is_leaving = self.rig.store.log.file(*file).state == State::Leaving;
+            let is_leaving = self.rig.store.log.file(*file).state == State::Releasing;
             self.leaving_count += u64::from(is_leaving);
         }
     }

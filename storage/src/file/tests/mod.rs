@@ -11,10 +11,10 @@ mod kit;
 mod leaving;
 mod promises;
 mod restores;
+mod scan_reads;
 mod scrub;
 mod shortage;
 mod tombstones;
-mod walks;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ use super::log::State;
 use super::*;
 use crate::backend::parts::*;
 use crate::contract;
-use crate::disk::{Faults, FileId, SharedRoom, SimulatedDisk};
+use crate::disk::{Faults, FileId, SharedSpace, SimulatedDisk};
 
 const START: WallTime = WallTime::from_millis(1_700_000_000_000);
 
@@ -35,19 +35,19 @@ fn setup(segment_bytes: u32, cache_bytes_max: u64) -> Setup {
         segment_bytes,
         scrub_interval: Duration::ZERO,
         directory: "simulated".to_owned(),
-        room: SharedRoom::default(),
+        space: SharedSpace::default(),
     }
 }
 
 #[test]
-fn contract_is_kept_with_cache_and_almost_without() {
+fn contract_holds_with_large_and_tiny_cache() {
     for cache_bytes in [64 << 20, 32 << 10] {
         check_contract(1 << 20, cache_bytes);
     }
 }
 
 #[test]
-fn contract_is_kept_with_the_largest_segments() {
+fn contract_holds_with_the_largest_segments() {
     check_contract(SEGMENT_BYTES_MAX as u32, 32 << 10);
 }
 

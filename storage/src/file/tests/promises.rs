@@ -2,7 +2,7 @@
 
 use super::kit::{Rig, SEGMENT_BYTES, small};
 use super::*;
-use crate::directory::{Directory, New};
+use crate::directory::{Directory, DirectorySettings};
 use crate::disk::{IoPort, SyncMethod};
 use crate::file::{Window, restore};
 
@@ -22,7 +22,7 @@ fn promised_long_ago() -> (Rig<SimulatedDisk>, SimulatedDisk) {
     let (mut rig, disk) = Rig::new(1);
     rig.set(b"first", b"v");
     rig.store.promise(PROMISED).unwrap();
-    let file = rig.place_of(b"first").0;
+    let file = rig.location_of(b"first").0;
     let id = rig.store.log.file(file).id;
     rig.commit();
     overwrite(&mut rig);
@@ -69,7 +69,7 @@ fn promised_by_a_snapshot(rig: &mut Rig<SimulatedDisk>, disk: &SimulatedDisk) ->
 }
 
 #[test]
-fn files_of_a_snapshot_tell_the_promise() {
+fn snapshot_files_contain_the_promise() {
     let (mut rig, disk) = promised_long_ago();
     assert_eq!(promised_by_a_snapshot(&mut rig, &disk), PROMISED);
 }
@@ -100,10 +100,11 @@ pub(super) fn open_shard(directory: &Directory, index: u16) -> FileStorage<Direc
 
 #[test]
 fn restored_directory_keeps_the_promises_of_all_shards() {
-    let place = tempfile::tempdir().unwrap();
+    let location = tempfile::tempdir().unwrap();
     let make = |name: &str, shard_count| {
-        let new = New { shard_count, segment_bytes: SEGMENT_BYTES, token_secret: [7; 16] };
-        Directory::create(&place.path().join(name), &new).unwrap()
+        let new =
+            DirectorySettings { shard_count, segment_bytes: SEGMENT_BYTES, token_secret: [7; 16] };
+        Directory::create(&location.path().join(name), &new).unwrap()
     };
     let (from, to) = (make("from", 2), make("to", 3));
     for (index, through) in [(0, contract::version(5)), (1, PROMISED)] {

@@ -7,18 +7,22 @@ use gridkv_cluster::Slot;
 use super::kit::SEGMENT_BYTES;
 use super::promises::open_shard;
 use super::*;
-use crate::directory::{Directory, New};
+use crate::directory::{Directory, DirectorySettings};
 use crate::disk::SyncMethod;
 use crate::file::portions::{Portion, restore_portions};
 use crate::file::{Restored, Window, restore};
 
 /// One member missed a flush, and the others no longer have a record of it (seed 0x817d6).
 #[test]
-fn restore_leaves_out_what_a_flush_removed() {
-    let place = tempfile::tempdir().unwrap();
+fn restore_omits_flushed_records() {
+    let location = tempfile::tempdir().unwrap();
     let make = |name: &str| {
-        let new = New { shard_count: 1, segment_bytes: SEGMENT_BYTES, token_secret: [7; 16] };
-        Directory::create(&place.path().join(name), &new).unwrap()
+        let new = DirectorySettings {
+            shard_count: 1,
+            segment_bytes: SEGMENT_BYTES,
+            token_secret: [7; 16],
+        };
+        Directory::create(&location.path().join(name), &new).unwrap()
     };
     let from = [make("late"), make("flushed")];
     let mut late = open_shard(&from[0], 0);
@@ -41,10 +45,11 @@ fn restore_leaves_out_what_a_flush_removed() {
 /// slots.
 #[test]
 fn portions_combine_the_wanted_slots_only() {
-    let place = tempfile::tempdir().unwrap();
+    let location = tempfile::tempdir().unwrap();
     let make = |name: &str, shard_count| {
-        let new = New { shard_count, segment_bytes: SEGMENT_BYTES, token_secret: [7; 16] };
-        Directory::create(&place.path().join(name), &new).unwrap()
+        let new =
+            DirectorySettings { shard_count, segment_bytes: SEGMENT_BYTES, token_secret: [7; 16] };
+        Directory::create(&location.path().join(name), &new).unwrap()
     };
     let keys = (0..=u8::MAX).map(|byte| [byte]);
     let low: Vec<[u8; 1]> = keys.filter(|key| Slot::of(key).number() < 8_192).take(3).collect();

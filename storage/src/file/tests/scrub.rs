@@ -23,7 +23,7 @@ fn scrubbing(
     if cache_bytes_max > 0 {
         rig.assert_holds(&model);
     }
-    let (file, offset) = rig.place_of(&key(3));
+    let (file, offset) = rig.location_of(&key(3));
     harm(&disk, file, offset);
     (rig, disk, model)
 }
@@ -49,7 +49,7 @@ fn versions(rig: &Rig<SimulatedDisk>) -> BTreeSet<(Token, Version)> {
 }
 
 #[test]
-fn round_takes_its_interval_and_reads_everything() {
+fn scrub_pass_reads_everything_within_its_interval() {
     let (mut rig, _, _) = scrubbing(1, 0, |_, _, _| {});
     let files = rig.store.log.files.iter().flatten().filter(|file| file.state == State::Sealed);
     let total: u64 = files.map(|file| u64::from(file.data_end) - DATA_START as u64).sum();
@@ -87,7 +87,7 @@ fn damaged_record_is_missing_until_repaired() {
 }
 
 #[test]
-fn commit_that_is_damaged_costs_nothing_else() {
+fn damaged_commit_header_loses_no_records() {
     let (mut rig, _, model) = scrubbing(3, 0, |disk, file, _| {
         disk.flip_bit(file, DATA_START as u64 + 9, 0);
     });

@@ -5,8 +5,8 @@ use super::kit::*;
 use super::*;
 
 /// Returns the fault settings of a copy-on-write disk.
-fn copying(capacity_bytes: Option<u64>) -> Faults {
-    Faults { copies: true, capacity_bytes, ..Faults::NONE }
+fn copy_on_write(capacity_bytes: Option<u64>) -> Faults {
+    Faults { is_copy_on_write: true, capacity_bytes, ..Faults::NONE }
 }
 
 fn get(rig: &mut Rig<SimulatedDisk>, key: &[u8]) -> Option<Vec<u8>> {
@@ -14,13 +14,13 @@ fn get(rig: &mut Rig<SimulatedDisk>, key: &[u8]) -> Option<Vec<u8>> {
 }
 
 #[test]
-fn write_that_finds_no_room_is_repeated() {
+fn out_of_space_write_is_retried() {
     for seed in 0..20 {
-        let disk = SimulatedDisk::new(seed, copying(None));
+        let disk = SimulatedDisk::new(seed, copy_on_write(None));
         let mut rig = Rig::open(disk.clone(), small());
         rig.set(b"before", b"1");
         rig.commit();
-        disk.set_faults(copying(Some(0)));
+        disk.set_faults(copy_on_write(Some(0)));
         assert!(rig.write(b"late", Some(b"2"), None).is_ok());
         while !rig.store.is_blocked() {
             rig.turn();
@@ -32,7 +32,7 @@ fn write_that_finds_no_room_is_repeated() {
         assert!(rig.store.is_blocked() && !rig.store.has_failed());
         assert_eq!(rig.stats().full_count, 1);
         assert_eq!(get(&mut rig, b"before"), Some(b"1".to_vec()));
-        disk.set_faults(copying(None));
+        disk.set_faults(copy_on_write(None));
         rig.commit();
         (0..20).for_each(|_| rig.turn_after(Duration::from_millis(100)));
         assert_eq!((rig.store.is_blocked(), rig.stats().full_count), (false, 0));
@@ -52,13 +52,13 @@ fn write_that_finds_no_room_is_repeated() {
 #[test]
 fn recurring_shortage_loses_nothing() {
     for seed in 0..20 {
-        let disk = SimulatedDisk::new(seed, copying(None));
+        let disk = SimulatedDisk::new(seed, copy_on_write(None));
         let mut rig = Rig::open(disk.clone(), small());
         let mut model = BTreeMap::new();
         for number in 0..2_000 {
             if number % 40 == 0 {
                 let is_full = number % 80 == 0;
-                disk.set_faults(copying(is_full.then_some(0)));
+                disk.set_faults(copy_on_write(is_full.then_some(0)));
                 (0..20).for_each(|_| rig.turn_after(Duration::from_millis(50)));
             }
             let key = key(number * 7 % 300);
@@ -68,7 +68,7 @@ fn recurring_shortage_loses_nothing() {
             }
             rig.turn();
         }
-        disk.set_faults(copying(None));
+        disk.set_faults(copy_on_write(None));
         rig.commit();
         assert!(!rig.store.has_failed() && disk.counts().full_count > 0);
         rig.assert_holds(&model);
@@ -101,8 +101,8 @@ fn small_store_takes_deletions_after_a_start() {
 }
 
 #[test]
-fn store_starts_where_nothing_can_be_written() {
-    let disk = SimulatedDisk::new(3, copying(None));
+fn store_starts_on_an_unwritable_disk() {
+    let disk = SimulatedDisk::new(3, copy_on_write(None));
     let mut rig = Rig::open(disk.clone(), small());
     (0..500).for_each(|number| rig.set(&key(number), &[1; 300]));
     rig.commit();
@@ -111,11 +111,11 @@ fn store_starts_where_nothing_can_be_written() {
             rig.store.close();
         }
         disk.crash();
-        disk.set_faults(copying(Some(0)));
+        disk.set_faults(copy_on_write(Some(0)));
         rig = rig.reopen(disk.clone());
         assert_eq!(get(&mut rig, &key(7)), Some(vec![1; 300]));
         assert_eq!(rig.write(b"new", Some(b"v"), None), Err(Error::DiskFull));
-        disk.set_faults(copying(None));
+        disk.set_faults(copy_on_write(None));
         (0..20).for_each(|_| rig.turn_after(Duration::from_millis(100)));
         rig.set(b"new", b"v");
         rig.commit();
@@ -127,10 +127,10 @@ fn store_starts_where_nothing_can_be_written() {
 /// are rejected only if no such space exists.
 #[test]
 fn write_waits_for_space_of_another_log() {
-    let room = SharedRoom::default();
+    let space = SharedSpace::default();
     let open = |seed| {
         let disk = SimulatedDisk::new(seed, Faults::NONE);
-        let rig = Rig::open(disk.clone(), Setup { room: room.clone(), ..small() });
+        let rig = Rig::open(disk.clone(), Setup { space: space.clone(), ..small() });
         (rig, disk)
     };
     let ((mut giver, _), (mut taker, disk)) = (open(1), open(2));

@@ -24,7 +24,7 @@ fn roll(rig: &mut Rig<SimulatedDisk>) {
 }
 
 #[test]
-fn values_of_the_expired_leave_the_disk() {
+fn expired_values_leave_the_disk() {
     const KEY_COUNT: u64 = 500;
     let (mut rig, disk) = keeping(1);
     let expires_at = rig.now + Duration::from_secs(1);
@@ -56,7 +56,7 @@ fn values_of_the_expired_leave_the_disk() {
 
 /// Creates a store in which a clear record shares a file with a tombstone that is newer than the
 /// clear.
-fn cleared_beside_a_tombstone() -> (Rig<SimulatedDisk>, SimulatedDisk) {
+fn cleared_with_a_tombstone() -> (Rig<SimulatedDisk>, SimulatedDisk) {
     let (mut rig, disk) = keeping(2);
     rig.set(b"cleared", b"v");
     rig.skip_version();
@@ -72,13 +72,13 @@ fn cleared_beside_a_tombstone() -> (Rig<SimulatedDisk>, SimulatedDisk) {
 #[test]
 fn flush_outlives_the_file_that_records_it() {
     for is_reopened in [false, true] {
-        let (mut rig, disk) = cleared_beside_a_tombstone();
+        let (mut rig, disk) = cleared_with_a_tombstone();
         if is_reopened {
             disk.crash();
             rig = rig.reopen(disk.clone());
         }
         roll(&mut rig);
-        let cleared_in = rig.place_of(b"deleted").0;
+        let cleared_in = rig.location_of(b"deleted").0;
         let id = rig.store.log.file(cleared_in).id;
         rig.set(b"deleted", b"is back");
         rig.commit();
@@ -108,7 +108,7 @@ fn deletion_after_a_flush_persists() {
     rig.set(b"often", b"v");
     rig.delete(b"deleted");
     rig.commit();
-    let file = rig.place_of(b"often").0;
+    let file = rig.location_of(b"often").0;
     let id = rig.store.log.file(file).id;
     roll(&mut rig);
     // The clear comes from a node whose clock is behind.
@@ -143,7 +143,7 @@ fn expired_record_keeps_covering_older_ones() {
     let version = accepted(&mut rig, b"ended").unwrap();
     let token = contract::token_of(b"ended");
     assert_eq!(rig.store.accepted(token, b"ended"), Accepted::Ended(version, expires_at));
-    let id = rig.store.log.file(rig.place_of(b"ended").0).id;
+    let id = rig.store.log.file(rig.location_of(b"ended").0).id;
     disk.crash();
     let mut rig = Rig::open(disk.clone(), small());
     for _ in 0..3 {

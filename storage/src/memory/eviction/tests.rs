@@ -132,7 +132,7 @@ fn volatile_policies_spare_records_without_expiry() {
 }
 
 #[test]
-fn volatile_ttl_evicts_what_ends_first() {
+fn volatile_ttl_evicts_earliest_expiry_first() {
     let mut cache = Cache::new(1 << 20, Eviction::VolatileTtl);
     for (numbers, seconds) in [(0..2_000, 600), (2_000..20_000, 60)] {
         cache.ttl = Some(Duration::from_secs(seconds));
@@ -144,7 +144,7 @@ fn volatile_ttl_evicts_what_ends_first() {
 /// The large write succeeds even though small writes continue, more per iteration than one
 /// iteration evicts.
 #[test]
-fn large_write_waits_for_its_room() {
+fn large_write_waits_for_eviction() {
     let mut cache = Cache::new(4 << 20, Eviction::Lfu);
     cache.fill(1..100_000, 20);
     let Err(Error::Busy(ticket)) = cache.try_write(0, 2 << 20) else { panic!("it has to wait") };

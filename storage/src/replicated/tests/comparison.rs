@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gridkv_cluster::Timestamp;
 use gridkv_cluster::anti_entropy::{Digest, Stretch};
 use gridkv_cluster::topology::Change;
-use gridkv_cluster::wire::comparison::{ComparisonAnswer, Own, Question};
+use gridkv_cluster::wire::comparison::{ComparisonReply, ComparisonRequest, Own};
 
 use super::*;
 
@@ -17,10 +17,10 @@ fn written() -> Vec<(Token, Version)> {
     written
 }
 
-fn ask(world: &mut World, question: &Question) -> AlignedVec {
+fn ask(world: &mut World, question: &ComparisonRequest) -> AlignedVec {
     let asked = question.encode();
     let Mutation { key, value, .. } = mutation::access(&asked).expect("it was just encoded");
-    world.ask(1, AskKind::Compare, 1, key, value, 1);
+    world.ask(1, PeerRequestKind::Compare, 1, key, value, 1);
     let Some((1, ReplyKind::Compared { is_whole: true }, Some(answer))) = world.settled().pop()
     else {
         panic!("there is an answer");
@@ -36,42 +36,43 @@ fn comparison_finds_exactly_the_missing_records() {
     let written = written();
     let mut stretch = Stretch::new(written[50].0, written[449].0).unwrap();
     let (newer_than, known) = (written[200].1.timestamp, written[300..340].to_vec());
-    let lacking = written[50..450].iter().filter(|it| it.1.timestamp > newer_than);
-    let lacking: BTreeSet<_> = lacking.filter(|it| !known.contains(it)).copied().collect();
-    let mut told = BTreeSet::new();
+    let missing = written[50..450].iter().filter(|it| it.1.timestamp > newer_than);
+    let missing: BTreeSet<_> = missing.filter(|it| !known.contains(it)).copied().collect();
+    let mut received = BTreeSet::new();
     loop {
-        let question = Question { stretch, newer_than, own: Own::Versions(known.clone()) };
+        let question = ComparisonRequest { stretch, newer_than, own: Own::Versions(known.clone()) };
         let answer = ask(&mut world, &question);
-        let answer = ComparisonAnswer::decode(&mutation::access(&answer).unwrap());
-        let Ok(ComparisonAnswer::Records(records)) = answer else { panic!("{answer:?}") };
+        let answer = ComparisonReply::decode(&mutation::access(&answer).unwrap());
+        let Ok(ComparisonReply::Records(records)) = answer else { panic!("{answer:?}") };
         for record in records.iter() {
             let (_, record) = record.unwrap();
-            assert!(told.insert((token_of(record.key), record.version)), "once");
+            assert!(received.insert((token_of(record.key), record.version)), "once");
         }
         let Some(next) = records.next else { break };
         stretch = Stretch::new(next, stretch.last).expect("there is more");
     }
-    assert_eq!(told, lacking);
+    assert_eq!(received, missing);
 }
 
 #[test]
-fn peer_that_has_the_same_is_told_so() {
+fn equal_digest_is_reported_as_same() {
     let mut world = World::with_values_on_disk();
     let written = written();
     let stretch = Stretch::new(written[50].0, written[449].0).unwrap();
     let mut digest = Digest::default();
     written[50..450].iter().for_each(|(token, version)| digest.add(*token, *version));
     for (digest, is_same) in [(digest, true), (Digest::default(), false)] {
-        let question = Question { stretch, newer_than: Timestamp::ZERO, own: Own::Digest(digest) };
+        let question =
+            ComparisonRequest { stretch, newer_than: Timestamp::ZERO, own: Own::Digest(digest) };
         let answer = ask(&mut world, &question);
-        let answer = ComparisonAnswer::decode(&mutation::access(&answer).unwrap()).unwrap();
-        assert_eq!(answer == ComparisonAnswer::Same, is_same, "{answer:?}");
+        let answer = ComparisonReply::decode(&mutation::access(&answer).unwrap()).unwrap();
+        assert_eq!(answer == ComparisonReply::Same, is_same, "{answer:?}");
     }
 }
 
 /// The peer has lost the tombstone, so the deleted record has reappeared there.
 #[test]
-fn peer_is_told_what_was_deleted_and_forgotten() {
+fn peer_learns_of_garbage_collected_deletions() {
     let mut world = World::with_values_on_disk();
     let settled = (0..4).fold((*world.view.topology).clone(), |topology, _| {
         let change = Change::Settled(1, topology.collection.round, version(600).timestamp.0);
@@ -83,10 +84,11 @@ fn peer_is_told_what_was_deleted_and_forgotten() {
     let mut known = vec![written()[0], (gone, version(600)), (new, version(601))];
     known.sort_unstable();
     let stretch = Stretch::new(Token::MIN, Token::MAX).unwrap();
-    let question = Question { stretch, newer_than: Timestamp::ZERO, own: Own::Versions(known) };
+    let question =
+        ComparisonRequest { stretch, newer_than: Timestamp::ZERO, own: Own::Versions(known) };
     let answer = ask(&mut world, &question);
-    let Ok(ComparisonAnswer::Records(records)) =
-        ComparisonAnswer::decode(&mutation::access(&answer).unwrap())
+    let Ok(ComparisonReply::Records(records)) =
+        ComparisonReply::decode(&mutation::access(&answer).unwrap())
     else {
         panic!("versions are answered with records");
     };
@@ -95,18 +97,18 @@ fn peer_is_told_what_was_deleted_and_forgotten() {
 
 /// Repeats the request until the range is complete. Returns the number of records and bytes in each
 /// reply.
-fn told(world: &mut World, newer_than: u64) -> Vec<(usize, usize)> {
-    let (mut first, mut told) = (Token(0), Vec::new());
+fn received(world: &mut World, newer_than: u64) -> Vec<(usize, usize)> {
+    let (mut first, mut received) = (Token(0), Vec::new());
     loop {
         let stretch = Stretch::new(first, Token(u64::MAX)).expect("there is more");
         let own = Own::Versions(Vec::new());
-        let question = Question { stretch, newer_than: Timestamp(newer_than), own };
+        let question = ComparisonRequest { stretch, newer_than: Timestamp(newer_than), own };
         let bytes = ask(world, &question);
         let answer = mutation::access(&bytes).expect("an answer is a mutation");
-        let answer = ComparisonAnswer::decode(&answer);
-        let Ok(ComparisonAnswer::Records(records)) = answer else { panic!("{answer:?}") };
-        told.push((records.iter().count(), bytes.len()));
-        let Some(next) = records.next else { return told };
+        let answer = ComparisonReply::decode(&answer);
+        let Ok(ComparisonReply::Records(records)) = answer else { panic!("{answer:?}") };
+        received.push((records.iter().count(), bytes.len()));
+        let Some(next) = records.next else { return received };
         first = next;
     }
 }
@@ -120,10 +122,10 @@ fn answer_is_bounded_in_size_and_work() {
         world.write(0, &number.to_be_bytes(), &[7; 10], number + 1);
     }
     world.settled();
-    let nothing = told(&mut world, count);
+    let nothing = received(&mut world, count);
     assert!((2..5).contains(&nothing.len()), "{nothing:?}");
     assert!(nothing.iter().all(|it| it.0 == 0));
-    let all = told(&mut world, 0);
+    let all = received(&mut world, 0);
     assert_eq!(all.iter().map(|it| it.0 as u64).sum::<u64>(), count);
     let (_, whole) = all.split_last().unwrap();
     assert!(whole.len() > 5);
@@ -137,6 +139,6 @@ fn loaded_records_are_sent_before_further_reads() {
         world.write(0, &number.to_be_bytes(), &[7], number + 1);
     }
     world.settled();
-    let told = told(&mut world, 0);
-    assert!(told.len() > 2 && told.iter().all(|it| it.0 <= 4_500), "{told:?}");
+    let received = received(&mut world, 0);
+    assert!(received.len() > 2 && received.iter().all(|it| it.0 <= 4_500), "{received:?}");
 }

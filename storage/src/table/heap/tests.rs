@@ -27,10 +27,10 @@ impl Heap {
     /// marked.
     pub(in crate::table) fn item_count(&self) -> u64 {
         let mut count = self.large.len() - self.free_large.len();
-        for row in &self.rows {
-            let taken_count = row.cell_count - (row.last_page_len() - row.taken) as usize;
-            count += taken_count - row.holes.len();
-            for (index, hole) in row.holes.iter().enumerate() {
+        for class in &self.classes {
+            let taken_count = class.cell_count - (class.last_page_len() - class.taken) as usize;
+            count += taken_count - class.holes.len();
+            for (index, hole) in class.holes.iter().enumerate() {
                 assert_eq!(self.hole_index(*hole), Some(index));
             }
         }
@@ -39,7 +39,7 @@ impl Heap {
 
     /// Returns the memory used by all pages, in bytes.
     pub(in crate::table) fn page_bytes(&self) -> u64 {
-        let pages = self.rows.iter().flat_map(|row| &row.pages);
+        let pages = self.classes.iter().flat_map(|class| &class.pages);
         let bytes = |&(number, len): &(u32, u32)| {
             page_bytes(len as usize, self.pages[number as usize].cell_bytes()) as u64
         };
@@ -68,7 +68,7 @@ fn len() -> impl Strategy<Value = usize> {
 
 proptest! {
     #[test]
-    fn item_gives_back_what_was_written_over_it(
+    fn overwritten_item_returns_the_new_data(
         writes in proptest::collection::vec(
             (proptest::option::of(len()), proptest::option::of(0..1_u64 << 48), any::<(u64, u16)>()), 1..8),
         key_len in len(), stamp in 0..STAMP_COUNT,
@@ -87,7 +87,7 @@ proptest! {
 
     /// After any sequence of writes, frees and moves, each key has its value and no cell is leaked.
     #[test]
-    fn heap_keeps_what_a_map_keeps(
+    fn heap_matches_a_map_model(
         steps in proptest::collection::vec((0_u16..600, proptest::option::of(len()), 1_usize..300), 1..40),
     ) {
         let mut heap = Heap::new();
@@ -129,8 +129,8 @@ proptest! {
         prop_assert!(cell >= bytes.max(CELL_BYTES_MIN));
         prop_assert!(cell <= (bytes + (bytes / 30).max(3)).max(CELL_BYTES_MIN));
         prop_assert_eq!(cell_bytes(cell), cell);
-        prop_assert_eq!(row_of(cell), row_of(bytes));
-        prop_assert!(row_of(bytes) < ROW_COUNT);
+        prop_assert_eq!(class_of(cell), class_of(bytes));
+        prop_assert!(class_of(bytes) < CLASS_COUNT);
     }
 
     /// A rounded size is itself a size class, and wastes at most a quarter.
@@ -172,7 +172,7 @@ fn longest_key_and_an_empty_one_fit() {
 
 /// When records change size, the memory of the old size classes is reused for the new ones.
 #[test]
-fn memory_follows_the_sizes_that_records_have_now() {
+fn memory_follows_current_record_sizes() {
     const COUNT: u32 = 20_000;
     let mut heap = Heap::new();
     let mut slots = BTreeMap::new();
@@ -195,7 +195,7 @@ fn memory_follows_the_sizes_that_records_have_now() {
 }
 
 #[test]
-fn classes_are_those_of_the_allocator() {
+fn size_classes_match_the_allocator() {
     let classes = [
         (0, 0),
         (1, 16),

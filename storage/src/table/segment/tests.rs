@@ -9,7 +9,7 @@ use super::*;
 impl Segment {
     /// Checks all invariants of the segment.
     pub(in crate::table) fn assert_invariants(&self, items: &Items) {
-        let mut passed = vec![0_u64; self.buckets.len()];
+        let mut overflow_count = vec![0_u64; self.buckets.len()];
         let mut counts = (0, 0);
         for cell in self.cells() {
             let slot = self.slot(cell);
@@ -26,8 +26,8 @@ impl Segment {
             );
             let mut index = self.home(position);
             while index != cell.bucket() {
-                passed[index] += 1;
-                index = self.following(index);
+                overflow_count[index] += 1;
+                index = self.next_bucket(index);
             }
             counts.0 += 1;
             counts.1 += u32::from(slot.has_expiry());
@@ -36,15 +36,18 @@ impl Segment {
             assert!(self.timestamp_max >= item.version().timestamp);
         }
         assert_eq!((self.item_count, self.expiring_count), counts);
-        for (bucket, passed) in self.buckets.iter().zip(passed) {
-            assert!(u64::from(bucket.passed()) == passed.min(255) || bucket.passed() == 255);
+        for (bucket, overflow_count) in self.buckets.iter().zip(overflow_count) {
+            assert!(
+                u64::from(bucket.overflow_count()) == overflow_count.min(255)
+                    || bucket.overflow_count() == 255
+            );
         }
     }
 
     /// Returns the bucket at which a prefetch-only lookup stops.
     fn probed(&self, position: u64, tag: Tag, heap: &Heap) -> usize {
-        let mut probe = self.begin_probe(position).expect("there is an item");
-        while let Some(next) = probe.go_on(tag, heap) {
+        let mut probe = self.start_probe(position).expect("there is an item");
+        while let Some(next) = probe.advance(tag, heap) {
             probe = next;
         }
         probe.index
@@ -81,7 +84,7 @@ fn insert(segment: &mut Segment, items: &mut Items, token: u64, expires_at: Opti
 
 proptest! {
     #[test]
-    fn items_are_found_however_close_their_tokens_are(
+    fn lookups_work_for_any_token_spacing(
         changes in proptest::collection::vec((any::<bool>(), 0_u64..60, 0..3_u32), 1..400),
     ) {
         let mut items = no_items();
@@ -101,7 +104,7 @@ proptest! {
                     model.remove(&token);
                 }
                 None if is_insertion => {
-                    if !segment.has_room() {
+                    if !segment.has_space() {
                         segment.grow(&items);
                     }
                     insert(&mut segment, &mut items, token, (number % 3 == 0).then_some(number));
@@ -115,11 +118,11 @@ proptest! {
         if model.is_empty() {
             return Ok(());
         }
-        let Split { path, given } = segment.split(20, &items);
+        let Split { path, new_segments } = segment.split(20, &items);
         prop_assert!(model.contains_key(&path));
-        prop_assert_eq!(given.len(), usize::from(segment.depth));
+        prop_assert_eq!(new_segments.len(), usize::from(segment.depth));
         let mut item_count = segment.item_count;
-        for (depth, other) in (1..).zip(&given) {
+        for (depth, other) in (1..).zip(&new_segments) {
             prop_assert_eq!(other.depth, depth);
             other.assert_invariants(&items);
             for cell in other.cells() {
@@ -191,7 +194,7 @@ fn growth_stays_within_its_bound() {
     let mut segment = Segment::new(0);
     let mut number = 0_u64;
     while segment.bucket_count() < 600 {
-        while segment.has_room() {
+        while segment.has_space() {
             number += 1;
             let token = number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
             insert(&mut segment, &mut items, token, None);
@@ -201,8 +204,8 @@ fn growth_stays_within_its_bound() {
         assert!(segment.array_bytes() <= before + bound);
     }
     let (before, bound) = (segment.array_bytes(), segment.growth_bytes_max());
-    let Split { given, .. } = segment.split(16, &items);
-    let given_bytes: u64 = given.iter().map(Segment::array_bytes).sum();
+    let Split { new_segments, .. } = segment.split(16, &items);
+    let given_bytes: u64 = new_segments.iter().map(Segment::array_bytes).sum();
     assert!(segment.array_bytes() + given_bytes <= before + bound);
 }
 

@@ -76,7 +76,7 @@ proptest! {
                 prop_assert_eq!(trie.leaf(position) as usize, leaf);
             }
         }
-        while !trie.shed() {
+        while !trie.free_subtree() {
             prop_assert_eq!(trie.bytes(), trie.root.bytes_below());
         }
         prop_assert_eq!(trie.bytes(), trie.root.bytes());
@@ -85,7 +85,7 @@ proptest! {
 
 /// Many leaves under one prefix do not grow any node beyond its limit.
 #[test]
-fn crowded_prefix_keeps_nodes_bounded() {
+fn clustered_prefix_keeps_nodes_bounded() {
     let mut trie = Trie::new();
     let crowd = 0x2a51 << 50;
     for depth in 1..=48 {
@@ -98,7 +98,7 @@ fn crowded_prefix_keeps_nodes_bounded() {
 }
 
 #[test]
-fn evenly_spread_positions_need_few_bytes_a_leaf() {
+fn uniform_positions_need_few_bytes_per_leaf() {
     for depth in [6_u8, 10, 12, 14, 16] {
         let mut trie = Trie::new();
         for leaf in 1..1_u64 << depth {

@@ -15,7 +15,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use gridkv_sim::report::Report;
 use gridkv_sim::shrink::{Reduction, kind_of};
 use gridkv_sim::{
-    Done, Failure, assert_busy, histories, parse_seed, run, run_reduced, say, standalone,
+    Done, Failure, assert_coverage, histories, parse_seed, run, run_reduced, say, standalone,
 };
 
 fn main() -> ExitCode {
@@ -45,14 +45,18 @@ fn main() -> ExitCode {
     let run = if is_standalone { standalone::run } else { run };
     let (report, failed) = run_all(run, first, count, threads, number("failures"));
     let seconds = start.elapsed().as_secs_f64();
-    tell(&format!("{report}"));
-    tell(&format!("{} seeds in {seconds:.1} s: {:.1} a second", count, count as f64 / seconds));
+    print_line(&format!("{report}"));
+    print_line(&format!(
+        "{} seeds in {seconds:.1} s: {:.1} a second",
+        count,
+        count as f64 / seconds
+    ));
     if failed.is_empty() {
         // Panics, naming the first expected event that no seed triggered.
         if is_standalone {
-            standalone::assert_busy(&report, count);
+            standalone::assert_coverage(&report, count);
         } else {
-            assert_busy(&report, count);
+            assert_coverage(&report, count);
         }
         return ExitCode::SUCCESS;
     }
@@ -61,7 +65,7 @@ fn main() -> ExitCode {
         by_reason.entry(kind_of(&failure.reason)).or_default().push(failure.seed);
     }
     for (reason, seeds) in by_reason {
-        tell(&format!(
+        print_line(&format!(
             "FAILED {} times: {reason}: {:#x?}",
             seeds.len(),
             &seeds[..seeds.len().min(5)]
@@ -73,7 +77,7 @@ fn main() -> ExitCode {
 fn show(result: Result<Done, Failure>) -> ExitCode {
     match result {
         Ok(done) => {
-            tell(&format!("{}\nhash {:#x}", done.report, done.hash));
+            print_line(&format!("{}\nhash {:#x}", done.report, done.hash));
             ExitCode::SUCCESS
         }
         Err(_) => ExitCode::FAILURE,
@@ -183,7 +187,7 @@ fn reduction(matches: &ArgMatches) -> Result<Reduction, String> {
     })
 }
 
-fn tell(line: &str) {
+fn print_line(line: &str) {
     // The line is dropped if standard output is closed.
     let _ = writeln!(std::io::stdout(), "{line}");
 }

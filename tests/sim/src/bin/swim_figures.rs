@@ -19,21 +19,21 @@ fn main() {
     }
     let number = |name| *matches.get_one::<u32>(name).expect("it has a default");
     let seed = *matches.get_one::<u64>("seed").expect("it has a default");
-    tell(&format!("seed {seed}"));
+    print_line(&format!("seed {seed}"));
     print_detections(&matches, seed);
     let (nodes, minutes) = (number("nodes") as usize, number("minutes"));
     print_false_positives(nodes, minutes, seed);
     let many = number("join") as usize;
     let joined = join(Options::lan(seed), many);
-    tell(&format!(
+    print_line(&format!(
         "\n{many} nodes started simultaneously converge after {} s; {} datagrams and {} exchanges each",
         seconds(joined.agreed_after),
         joined.datagram_count / many as u64,
         joined.exchange_count / many as u64,
     ));
-    tell(&format!(
+    print_line(&format!(
         "an additional node is known to all members after {} s",
-        seconds(joined.newcomer_after)
+        seconds(joined.late_join_after)
     ));
 }
 
@@ -79,11 +79,11 @@ fn options(is_lifeguard: bool, loss_percent: u32, seed: u64) -> Options {
 fn print_detections(matches: &ArgMatches, seed: u64) {
     let nodes = *matches.get_one::<u32>("nodes").expect("it has a default") as usize;
     let kills = *matches.get_one::<u32>("kills").expect("it has a default") as usize;
-    tell(&format!("\nfailure detection time in seconds, {kills} kills"));
-    tell("nodes  Lifeguard  first p50  first p99  last p50  last p99");
+    print_line(&format!("\nfailure detection time in seconds, {kills} kills"));
+    print_line("nodes  Lifeguard  first p50  first p99  last p50  last p99");
     for (count, is_lifeguard) in [(3, true), (3, false), (nodes, true), (nodes, false)] {
         let found = detections(options(is_lifeguard, 0, seed), count, kills);
-        tell(&format!(
+        print_line(&format!(
             "{count:5}  {:9}  {:>9}  {:>9}  {:>8}  {:>8}",
             yes(is_lifeguard),
             seconds(quantile(&found.first, 50)),
@@ -95,13 +95,13 @@ fn print_detections(matches: &ArgMatches, seed: u64) {
 }
 
 fn print_false_positives(nodes: usize, minutes: u32, seed: u64) {
-    tell(&format!("\n{nodes} healthy nodes, observed for {minutes} minutes"));
-    tell("loss  Lifeguard  called dead per node-hour  datagrams per node-second");
+    print_line(&format!("\n{nodes} healthy nodes, observed for {minutes} minutes"));
+    print_line("loss  Lifeguard  called dead per node-hour  datagrams per node-second");
     for (loss, is_lifeguard) in [(10, true), (10, false), (30, true), (30, false)] {
         let time = Duration::from_secs(60) * minutes;
         let sum = false_positives(options(is_lifeguard, loss, seed), nodes, time);
         let node_seconds = nodes as f64 * time.as_secs_f64();
-        tell(&format!(
+        print_line(&format!(
             "{loss:3}%  {:9}  {:>25.3}  {:>25.1}",
             yes(is_lifeguard),
             sum.death_count as f64 * 3_600.0 / node_seconds,
@@ -114,11 +114,11 @@ fn print_scale(counts: impl Iterator<Item = usize>) {
     // Peak memory never decreases, so measure the smallest cluster first.
     let mut counts: Vec<usize> = counts.collect();
     counts.sort_unstable();
-    tell("nodes  step         seconds  epochs  messages a node  KiB a node");
+    print_line("nodes  step         seconds  epochs  messages a node  KiB a node");
     for count in counts {
         let steps = ["all start", "at rest", "one joins", "one leaves"];
         for (step, cost) in steps.iter().zip(measure(1, count)) {
-            tell(&format!(
+            print_line(&format!(
                 "{count:5}  {step:11}  {:>7}  {:>6}  {:>15}  {:>10}",
                 seconds(cost.time),
                 cost.epoch_count,
@@ -127,7 +127,7 @@ fn print_scale(counts: impl Iterator<Item = usize>) {
             ));
         }
         let kib = peak_kib() / count;
-        tell(&format!(
+        print_line(&format!(
             "{count:5}  {kib} KiB peak memory per node, including its simulated disk and network"
         ));
     }
@@ -154,6 +154,6 @@ fn seconds(time: Duration) -> String {
 }
 
 /// Writes a line to standard output, which may be closed.
-fn tell(line: &str) {
+fn print_line(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }

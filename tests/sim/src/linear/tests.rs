@@ -140,7 +140,7 @@ fn long_history_of_many_clients_is_decided() {
 }
 
 /// Returns a 1 ms write of a value that expires one second after the start of the run.
-fn mortal(value: &str, from_ms: u64) -> Operation {
+fn expiring_write(value: &str, from_ms: u64) -> Operation {
     let expires_at = Some(WallTime::from_millis(WALL_START + 1_000));
     let at = Instant::from_nanos(from_ms * 1_000_000);
     let completed = Some(at + Duration::from_millis(1));
@@ -154,20 +154,20 @@ fn read_at(value: Option<&str>, from_ms: u64) -> Operation {
 /// A key expires exactly once, within the clock drift of its expiry time.
 #[test]
 fn key_expires_once_within_the_drift() {
-    let early = [mortal("a,", 0), read_at(None, 400)];
+    let early = [expiring_write("a,", 0), read_at(None, 400)];
     assert!(matches!(verdict(&early), Verdict::Not(_)));
-    let in_time = [mortal("a,", 0), read_at(Some("a,"), 400), read_at(None, 600)];
+    let in_time = [expiring_write("a,", 0), read_at(Some("a,"), 400), read_at(None, 600)];
     assert_eq!(verdict(&in_time), Verdict::Linearizable);
-    let late = [mortal("a,", 0), read_at(Some("a,"), 1_499)];
+    let late = [expiring_write("a,", 0), read_at(Some("a,"), 1_499)];
     assert_eq!(verdict(&late), Verdict::Linearizable);
-    let too_late = [mortal("a,", 0), read_at(Some("a,"), 1_501)];
+    let too_late = [expiring_write("a,", 0), read_at(Some("a,"), 1_501)];
     assert!(matches!(verdict(&too_late), Verdict::Not(_)));
-    let again = [mortal("a,", 0), read_at(None, 600), read_at(Some("a,"), 700)];
+    let again = [expiring_write("a,", 0), read_at(None, 600), read_at(Some("a,"), 700)];
     assert!(matches!(verdict(&again), Verdict::Not(_)));
-    let unseen = [mortal("a,", 0), write("b,", 2_000_000_000, 2_000_000_001)];
+    let unseen = [expiring_write("a,", 0), write("b,", 2_000_000_000, 2_000_000_001)];
     assert_eq!(verdict(&unseen), Verdict::Linearizable);
     let absent = [
-        mortal("a,", 0),
+        expiring_write("a,", 0),
         change(Kind::SetIfAbsent, "b,", None, 900_000_000, 901_000_000),
         read_at(Some("b,"), 3_000),
     ];

@@ -4,7 +4,7 @@
 //! "Earlier" refers to real time as clients observe it. This property never inspects versions,
 //! because a version-based check would accept a later write that was assigned the smaller version.
 
-use super::{do_meet, is_kept, operations_on, reach};
+use super::{is_kept, must_intersect, operations_on, reach};
 use crate::history::{Ending, Kind, Operation};
 use crate::world::World;
 use gridkv_cluster::Instant;
@@ -22,7 +22,7 @@ pub(super) fn check(world: &World, kind: Kind) -> u64 {
     for key in 0..world.options.key_count {
         let operations = operations_on(world, key);
         let overwrites = |it: &&Operation| {
-            let is_majority = do_meet(world, reach(world, it), reach(world, it));
+            let is_majority = must_intersect(world, reach(world, it), reach(world, it));
             it.kind == kind && is_acknowledged(it) && is_majority && is_kept(world, it, it.needed)
         };
         let overwrites: Vec<&Operation> = operations.iter().copied().filter(overwrites).collect();
@@ -30,7 +30,7 @@ pub(super) fn check(world: &World, kind: Kind) -> u64 {
             let Ending::Found(found) = &read.ending else { continue };
             let is_seen = |it: &&&Operation| {
                 has_ended_by(it, read.invoked)
-                    && do_meet(world, reach(world, it), reach(world, read))
+                    && must_intersect(world, reach(world, it), reach(world, read))
             };
             let Some(later) = overwrites.iter().rfind(is_seen) else { continue };
             checked += 1;
@@ -82,8 +82,8 @@ fn check_absence(world: &World, all: &[&Operation], later: &Operation, read: &Op
 
 /// Returns `true` if `consistency.md` guarantees that `later` wins over `earlier`.
 fn precedes(world: &World, earlier: &Operation, later: &Operation) -> bool {
-    let do_meet = do_meet(world, reach(world, earlier), reach(world, later));
-    if is_acknowledged(earlier) && do_meet && is_kept(world, earlier, earlier.needed) {
+    let must_intersect = must_intersect(world, reach(world, earlier), reach(world, later));
+    if is_acknowledged(earlier) && must_intersect && is_kept(world, earlier, earlier.needed) {
         return has_ended_by(earlier, later.invoked);
     }
     // A plain write with an unknown outcome, or on too few replicas, is ordered by timestamp.

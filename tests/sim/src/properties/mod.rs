@@ -1,79 +1,79 @@
 //! The properties that the simulator checks, one per file. A violated property panics with, or
 //! returns, a description of the violation.
 
-pub mod a_flush_removes_what_was_there;
-pub mod a_refused_flush_never_happens;
-pub mod a_version_names_one_value;
 pub mod acknowledged_writes_survive;
-pub mod backups_have_what_was_there;
-pub mod changes_of_members_end;
-pub mod deletions_outlast_late_writes;
+pub mod backups_contain_acknowledged_writes;
+pub mod deleted_values_stay_deleted;
+pub mod each_epoch_has_one_topology;
+pub mod flush_preserves_later_writes;
+pub mod flush_removes_earlier_writes;
 pub mod increments_add_up;
 pub mod later_writes_win;
 pub mod linearizable_keys_have_linearizable_histories;
-pub mod members_that_are_behind_do_not_vote;
+pub mod membership_changes_complete;
 pub mod memory_stays_bounded;
-pub mod moves_keep_zones_apart;
-pub mod new_voters_have_a_say;
-pub mod no_flush_removes_what_came_after_it;
-pub mod no_majority_is_given_up;
-pub mod nobody_reachable_is_dead_for_ever;
+pub mod migrations_keep_zones_distinct;
+pub mod new_voters_are_consulted;
 pub mod nodes_agree_on_the_ring_after_healing;
-pub mod nodes_that_have_lost_data_heal;
-pub mod nothing_deleted_comes_back;
-pub mod one_topology_an_epoch;
-pub mod operations_end;
+pub mod nodes_recover_lost_data;
+pub mod operations_complete;
 pub mod quorum_reads_see_acknowledged_writes;
-pub mod quorums_count_present_answers;
-pub mod refused_copies_stay_missed;
+pub mod quorums_count_only_valid_replies;
+pub mod reachable_nodes_are_considered_alive;
+pub mod recovering_members_do_not_vote;
+pub mod rejected_flush_has_no_effect;
+pub mod rejected_repairs_are_retried;
+pub mod removals_preserve_a_majority;
 pub mod replicas_converge_after_healing;
-pub mod replicas_keep_what_they_confirm;
+pub mod replicas_keep_acknowledged_writes;
+pub mod scans_return_every_stable_key;
 mod tap;
-pub mod walks_show_each_lasting_key;
+pub mod tombstones_are_collected;
+pub mod tombstones_outlast_late_writes;
+pub mod unapplied_writes_are_never_visible;
+pub mod version_identifies_one_value;
 pub(super) mod watch;
-pub mod what_is_dead_is_forgotten;
-pub mod what_was_not_applied_is_never_seen;
 
 use gridkv_cluster::Version;
 use gridkv_cluster::replication::Level;
 
 pub(super) use self::linearizable_keys_have_linearizable_histories::flushes;
-use self::members_that_are_behind_do_not_vote::members_that_are_behind_do_not_vote;
-pub(super) use self::quorums_count_present_answers::quorums_count_present_answers;
-use self::refused_copies_stay_missed::refused_copies_stay_missed;
+pub(super) use self::quorums_count_only_valid_replies::quorums_count_only_valid_replies;
+use self::recovering_members_do_not_vote::recovering_members_do_not_vote;
+use self::rejected_repairs_are_retried::rejected_repairs_are_retried;
 pub(super) use self::replicas_converge_after_healing::replicas_are_equal_unread;
-pub(super) use self::replicas_keep_what_they_confirm::replicas_keep_what_they_confirm;
-pub(super) use self::what_is_dead_is_forgotten::what_is_dead_is_forgotten;
+pub(super) use self::replicas_keep_acknowledged_writes::replicas_keep_acknowledged_writes;
+pub(super) use self::tombstones_are_collected::tombstones_are_collected;
 use super::clients::token_of_key;
 use super::history::{Ending, Kind, Operation};
 use super::world::World;
 
 /// Checks that the cluster is healthy after the faults have stopped. The error says why it is not.
-pub(super) fn is_well(world: &World) -> Result<(), String> {
-    nobody_reachable_is_dead_for_ever::nobody_reachable_is_dead_for_ever(world)?;
+pub(super) fn check_health(world: &World) -> Result<(), String> {
+    reachable_nodes_are_considered_alive::reachable_nodes_are_considered_alive(world)?;
     nodes_agree_on_the_ring_after_healing::nodes_agree_on_the_ring_after_healing(world)?;
-    changes_of_members_end::changes_of_members_end(world)?;
-    nodes_that_have_lost_data_heal::nodes_that_have_lost_data_heal(world)?;
-    operations_end::operations_end(world)
+    membership_changes_complete::membership_changes_complete(world)?;
+    nodes_recover_lost_data::nodes_recover_lost_data(world)?;
+    operations_complete::operations_complete(world)
 }
 
 /// Checks the end-of-run properties.
 pub(super) fn check(world: &mut World) {
-    what_was_not_applied_is_never_seen::what_was_not_applied_is_never_seen(world);
-    a_version_names_one_value::a_version_names_one_value(world);
+    unapplied_writes_are_never_visible::unapplied_writes_are_never_visible(world);
+    version_identifies_one_value::version_identifies_one_value(world);
     quorum_reads_see_acknowledged_writes::quorum_reads_see_acknowledged_writes(world);
     acknowledged_writes_survive::acknowledged_writes_survive(world);
     later_writes_win::later_writes_win(world);
-    nothing_deleted_comes_back::nothing_deleted_comes_back(world);
-    no_flush_removes_what_came_after_it::no_flush_removes_what_came_after_it(world);
-    a_flush_removes_what_was_there::a_flush_removes_what_was_there(world);
+    deleted_values_stay_deleted::deleted_values_stay_deleted(world);
+    flush_preserves_later_writes::flush_preserves_later_writes(world);
+    flush_removes_earlier_writes::flush_removes_earlier_writes(world);
     replicas_converge_after_healing::replicas_converge_after_healing(world);
     linearizable_keys_have_linearizable_histories::linearizable_keys_have_linearizable_histories(
         world,
     );
     increments_add_up::increments_add_up(world);
-    backups_have_what_was_there::backups_have_what_was_there(world);
-    walks_show_each_lasting_key::walks_show_each_lasting_key(world);
+    backups_contain_acknowledged_writes::backups_contain_acknowledged_writes(world);
+    scans_return_every_stable_key::scans_return_every_stable_key(world);
     memory_stays_bounded::memory_stays_bounded(world);
 }
 
@@ -116,7 +116,7 @@ fn is_kept(world: &World, operation: &Operation, needed: usize) -> bool {
     let placements = &world.watch.placements;
     let keeps = |own| placements.values().any(|it| it.replicas(token).contains(&own));
     let lost = world.loss_tracker.most_at_once(operation.invoked, keeps);
-    let is_promised = world.options.is_within_promise && needed > world.spare_count();
+    let is_promised = world.options.is_within_tolerance && needed > world.spare_count();
     assert!(lost < needed || !is_promised, "more went wrong than was to: {lost}");
     lost < needed
 }
@@ -138,7 +138,7 @@ fn reach(world: &World, operation: &Operation) -> usize {
 }
 
 /// Returns `true` if the quorums of two operations must intersect.
-fn do_meet(world: &World, one: usize, other: usize) -> bool {
+fn must_intersect(world: &World, one: usize, other: usize) -> bool {
     one + other > 2 * usize::from(world.options.replica_count)
 }
 

@@ -3,7 +3,7 @@
 
 use gridkv_cluster::Version;
 
-use super::{cleared, do_meet, forgotten, is_kept, operations_on, reach};
+use super::{cleared, forgotten, is_kept, must_intersect, operations_on, reach};
 use crate::history::{Ending, Operation};
 use crate::world::World;
 
@@ -20,7 +20,7 @@ pub(super) fn quorum_reads_see_acknowledged_writes(world: &mut World) {
 
 /// Returns `true` if the written value may have expired on some node's clock by the time the read
 /// completed.
-fn has_ended(world: &World, write: &Operation, read: &Operation) -> bool {
+fn may_have_expired(world: &World, write: &Operation, read: &Operation) -> bool {
     write.may_expire_by(read.completed.unwrap_or(read.invoked) + world.options.drift_max)
 }
 
@@ -29,7 +29,7 @@ fn check(world: &World, operations: &[&Operation], read_reach: usize) -> u64 {
     let forgotten = forgotten(world, operations);
     let mut writes: Vec<(&Operation, Version)> = operations
         .iter()
-        .filter(|it| do_meet(world, reach(world, it), read_reach))
+        .filter(|it| must_intersect(world, reach(world, it), read_reach))
         .filter_map(|it| Some((*it, it.written()?)))
         .filter(|(it, version)| *version > cleared(world) && is_kept(world, it, it.needed))
         .collect();
@@ -49,7 +49,7 @@ fn check(world: &World, operations: &[&Operation], read_reach: usize) -> u64 {
             continue;
         }
         let Some((write, version)) = newest else { continue };
-        if found.is_none() && has_ended(world, write, read) {
+        if found.is_none() && may_have_expired(world, write, read) {
             // An expired record is not copied to a replica that has lost it.
             continue;
         }

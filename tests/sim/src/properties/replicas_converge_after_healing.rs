@@ -35,24 +35,25 @@ fn compare(world: &mut World, key: usize) -> bool {
     if world.is_only_copy_damaged() {
         return false;
     }
-    let mut copies = copies(world, &placement, key);
+    let mut replica_records = replica_records(world, &placement, key);
     let collected = super::collected(world);
     // One replica may have collected a tombstone that another still has.
-    let dead =
-        copies.iter_mut().filter(|(_, version, value)| value.is_none() && *version <= collected);
+    let dead = replica_records
+        .iter_mut()
+        .filter(|(_, version, value)| value.is_none() && *version <= collected);
     dead.for_each(|(_, version, _)| *version = Version::ZERO);
     // Other replicas reject a version from a clock that was far ahead until their own clocks reach
     // it.
     let bound = world.node_now(0).wall + world.options.drift_max;
-    if copies.iter().any(|(_, version, _)| version.timestamp.wall() > bound) {
+    if replica_records.iter().any(|(_, version, _)| version.timestamp.wall() > bound) {
         return false;
     }
-    let (_, version, value) = copies.first().expect("it has replicas");
-    let is_same = copies.iter().all(|(_, its, one)| its == version && one == value);
+    let (_, version, value) = replica_records.first().expect("it has replicas");
+    let is_same = replica_records.iter().all(|(_, its, one)| its == version && one == value);
     assert!(
         is_same,
         "the replicas of key-{key} differ: {:?}",
-        copies
+        replica_records
             .iter()
             .map(|(node, version, value)| (node, version, value.as_deref().map(text)))
             .collect::<Vec<_>>()
@@ -61,7 +62,7 @@ fn compare(world: &mut World, key: usize) -> bool {
 }
 
 /// Returns the record on each of a key's serving replicas.
-fn copies(
+fn replica_records(
     world: &mut World,
     placement: &Arc<Placement>,
     key: usize,
@@ -70,7 +71,7 @@ fn copies(
     let late = world.node_now(0).wall + Duration::from_secs(100);
     let name = key_of(key);
     let token = crate::token_of(&name);
-    let mut copies = Vec::new();
+    let mut replica_records = Vec::new();
     for (number, node) in world.nodes.iter_mut().enumerate() {
         let Some(process) = &mut node.process else { continue };
         let is_replica = process.own().is_some_and(|own| placement.replicas(token).contains(&own));
@@ -95,7 +96,7 @@ fn copies(
             }
         };
         ticket.into_iter().for_each(|ticket| storage.release(ticket));
-        copies.push((number, version, value));
+        replica_records.push((number, version, value));
     }
-    copies
+    replica_records
 }

@@ -7,10 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use gridkv_cluster::replication::op_of;
-use gridkv_cluster::wire::message::{self, Ask, AskKind, Message, Reply, ReplyKind, RequestId};
+use gridkv_cluster::wire::message::{
+    self, Message, PeerRequest, PeerRequestKind, Reply, ReplyKind, RequestId,
+};
 use gridkv_cluster::{Instant, Mutation, Version};
 
-use super::{members_that_are_behind_do_not_vote, refused_copies_stay_missed};
+use super::{recovering_members_do_not_vote, rejected_repairs_are_retried};
 use crate::clients::number_of;
 use crate::process::Port;
 use crate::world::World;
@@ -18,7 +20,7 @@ use crate::world::World;
 /// A request for a key, and the state of the replica when the request arrived.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Asked {
-    pub(super) ask: Ask,
+    pub(super) ask: PeerRequest,
     pub(super) key: usize,
     pub(super) version: Version,
     pub(super) at: Instant,
@@ -55,21 +57,21 @@ impl World {
         }
         for message in message::read(messages).flatten() {
             match message {
-                Message::Ask(ask, mutation) => self.tap_request(ends, ask, &mutation),
+                Message::PeerRequest(ask, mutation) => self.tap_request(ends, ask, &mutation),
                 Message::Reply(reply, _) => self.tap_reply(ends, reply),
             }
         }
     }
 
-    fn tap_request(&mut self, (from, to): (Port, Port), ask: Ask, mutation: &Mutation<'_>) {
+    fn tap_request(&mut self, (from, to): (Port, Port), ask: PeerRequest, mutation: &Mutation<'_>) {
         let Some(key) = number_of(mutation.key) else { return };
-        let ask = Ask { kind: ask.kind.in_full(), ..ask };
+        let ask = PeerRequest { kind: ask.kind.base_kind(), ..ask };
         let (replica, version, node) = (to.0, mutation.version, &self.nodes[to.0]);
         let topology = node.process.as_ref().and_then(|process| process.topology());
         let (run, store, installed) = (node.run, node.store, topology.map_or(0, |it| it.epoch));
         let asked = Asked { ask, key, version, at: self.now, replica, run, store, installed };
         self.watch.tap.asked.insert((from, to, ask.request), asked);
-        if ask.kind == AskKind::Write {
+        if ask.kind == PeerRequestKind::Write {
             let newest = self.watch.tap.newest.entry((replica, key)).or_default();
             *newest = version.max(*newest);
             if version < *newest {
@@ -101,12 +103,12 @@ impl World {
             | ReplyKind::Promised { .. }
             | ReplyKind::PromisedBrief { .. }
             | ReplyKind::Accepted => {
-                members_that_are_behind_do_not_vote(self, &asked);
+                recovering_members_do_not_vote(self, &asked);
             }
             // Exclude the repair of a lease holder. It has a different attempt number and is sent
             // only once.
             ReplyKind::Refused { .. }
-                if asked.ask.kind == AskKind::Repair
+                if asked.ask.kind == PeerRequestKind::Repair
                     && reply.request != 0
                     && op_of(reply.request).1 == 0 =>
             {
@@ -119,7 +121,7 @@ impl World {
     /// Checks the coordinator's state after it has processed the last tapped frame.
     pub(crate) fn end_tap(&mut self, coordinator: usize) {
         for asked in std::mem::take(&mut self.watch.tap.refused) {
-            refused_copies_stay_missed(self, coordinator, &asked);
+            rejected_repairs_are_retried(self, coordinator, &asked);
         }
     }
 }

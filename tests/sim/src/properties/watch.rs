@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use gridkv_cluster::replication::Level;
-use gridkv_cluster::topology::agreement::Failure;
+use gridkv_cluster::topology::consensus::Failure;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::{Epoch, Topology};
 use gridkv_cluster::{Instant, NodeId, Version};
@@ -170,19 +170,25 @@ impl World {
         self.trace.note(self.now, [13, node as u64, topology.epoch]);
         self.trace.say(self.now, || format!("n{node} installs {topology:?}"));
         self.report.count("topologies installed");
-        super::a_refused_flush_never_happens::a_refused_flush_never_happens(&self.watch, topology);
+        super::rejected_flush_has_no_effect::rejected_flush_has_no_effect(&self.watch, topology);
         if !self.watch.topologies.contains_key(&topology.epoch) {
-            super::deletions_outlast_late_writes::deletions_outlast_late_writes(
+            super::tombstones_outlast_late_writes::tombstones_outlast_late_writes(
                 &self.watch,
                 topology,
             );
-            if self.options.is_within_promise {
-                super::no_majority_is_given_up::no_majority_is_given_up(&self.watch, topology);
+            if self.options.is_within_tolerance {
+                super::removals_preserve_a_majority::removals_preserve_a_majority(
+                    &self.watch,
+                    topology,
+                );
             }
-            super::moves_keep_zones_apart::moves_keep_zones_apart(&self.watch, topology);
-            super::new_voters_have_a_say::new_voters_have_a_say(&self.watch, topology);
+            super::migrations_keep_zones_distinct::migrations_keep_zones_distinct(
+                &self.watch,
+                topology,
+            );
+            super::new_voters_are_consulted::new_voters_are_consulted(&self.watch, topology);
         }
-        super::one_topology_an_epoch::one_topology_an_epoch(&mut self.watch, topology);
+        super::each_epoch_has_one_topology::each_epoch_has_one_topology(&mut self.watch, topology);
         let installs = self.watch.installs.entry(node).or_default();
         if installs.last().is_none_or(|last| last.epoch < topology.epoch) {
             let served_at = self.nodes[node].served_at;

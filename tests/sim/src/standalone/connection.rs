@@ -13,7 +13,7 @@ use gridkv_core::error::Error;
 use gridkv_core::job::{self, Job, JobResult};
 use gridkv_core::machine::AtomicRequest;
 use gridkv_core::replies::Gather;
-use gridkv_core::reply_to::{Part, ReplySlot, ReplyTo};
+use gridkv_core::reply_to::{ReplyPart, ReplySlot, ReplyTo};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{
     Arguments, Limits, Parser, Protocol, Reply, Step, Value, encode_command, parse_reply,
@@ -24,7 +24,7 @@ use gridkv_core::walk;
 use gridkv_core::walk::listing::{Listing, NextStep};
 
 use super::SharedNode;
-use super::node::{Letter, Node, Socket};
+use super::node::{Envelope, Node, Socket};
 
 const PROTOCOL: Protocol = Protocol::Resp2;
 
@@ -89,7 +89,7 @@ impl Connection {
             };
             self.send(|node, slot, out| {
                 let done = node.core(self.core).run(header, &words, ReplyTo::Client(slot), out)?;
-                if done.result == Part::Failed {
+                if done.result == ReplyPart::Failed {
                     let text = std::mem::take(out);
                     Reply::new(out, PROTOCOL).error(String::from_utf8_lossy(&text));
                 }
@@ -107,7 +107,7 @@ impl Connection {
         let (command, words) = (parsed.command, parsed.words());
         self.send(|node, slot, out| {
             let request =
-                AtomicRequest { command, words: &words, protocol: PROTOCOL, rights: None };
+                AtomicRequest { command, words: &words, protocol: PROTOCOL, permissions: None };
             let done = node.core(self.core).attempt_atomic(request, out);
             if done.is_none() {
                 let mut transaction = Transaction::of(command, &words);
@@ -167,7 +167,7 @@ impl Connection {
         job: Box<dyn Job>,
         answer: JobResult<T>,
     ) -> Result<T, Error> {
-        self.node().letters[core][self.core].push_back(Letter::Job(job));
+        self.node().mailboxes[core][self.core].push_back(Envelope::Job(job));
         answer.await.map_err(|_| Error::Interrupted)?
     }
 
@@ -203,7 +203,7 @@ impl Connection {
             bytes.extend(replies.take_output(|hold| core.shards.hold_state(hold), |(), _| {}));
             *is_held =
                 replies.first_hold().inspect(|hold| core.hold_connection(*hold, self.id)).is_some();
-            replies.are_over().then_some(())
+            replies.is_drained().then_some(())
         };
         self.until(read).await;
         let (mut rest, mut replies) = (&bytes[..], Vec::new());

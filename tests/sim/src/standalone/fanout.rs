@@ -12,13 +12,13 @@ use std::sync::Arc;
 
 use fastrand::Rng;
 use gridkv_cluster::Instant;
-use gridkv_core::account::{Effort, Kept};
+use gridkv_core::account::{ClientMemory, WorkBudget};
 use gridkv_core::clock::ManualClock;
 use gridkv_core::pubsub::changed::ChangedKeys;
 use gridkv_core::pubsub::directory::Directory;
 use gridkv_core::pubsub::fanout::{self, Connections, Disconnect, Fanout, Outlet};
 use gridkv_core::pubsub::router::{self, Backlog, Delivery, Intent, Publisher, Router};
-use gridkv_core::pubsub::subscriptions::Applicant;
+use gridkv_core::pubsub::subscriptions::SubscribingClient;
 use gridkv_core::pubsub::{Entry, TopicKind};
 use gridkv_core::replies::Replies;
 use gridkv_core::replies::shared::{SharedBacklog, SharedFrame};
@@ -62,7 +62,7 @@ struct Subscribers(Vec<Subscriber>);
 struct Queues<'a>(usize, &'a mut Subscribers);
 
 struct Core {
-    effort: Effort,
+    effort: WorkBudget,
     router: Router,
     fanout: Fanout<usize>,
     mailbox: VecDeque<Delivery>,
@@ -173,7 +173,7 @@ impl World {
         let (directory, core_count) = (Arc::new(Directory::default()), rng.usize(1..=3));
         let backlogs: Vec<Arc<Backlog>> = (0..core_count).map(|_| Arc::default()).collect();
         let core = |number| {
-            let effort = Effort::new(Rc::new(ManualClock::default()));
+            let effort = WorkBudget::new(Rc::new(ManualClock::default()));
             let changed = Rc::new(ChangedKeys::new(Arc::clone(&directory)));
             let mut router = Router::new(number, &backlogs, changed, effort.clone(), 0);
             router.limits = ROUTER_LIMITS;
@@ -199,8 +199,8 @@ impl World {
     }
 
     fn subscribe(&mut self, id: usize, kind: TopicKind, name: &str) {
-        let owner = Kept::default().owner(None, usize::MAX);
-        let applicant = Applicant { client: id as u64, connection: id, user: None, owner };
+        let owner = ClientMemory::default().owner(None, usize::MAX);
+        let applicant = SubscribingClient { client: id as u64, connection: id, user: None, owner };
         let subscriptions = &mut self.cores[self.subscribers.0[id].core].fanout.subscriptions;
         subscriptions
             .subscribe(Instant::ZERO, &applicant, kind, name.as_bytes())
@@ -280,9 +280,9 @@ impl World {
         let Core { effort, router, fanout, mailbox, .. } = &mut self.cores[number];
         mailbox.drain(..).for_each(|delivery| fanout.on_delivery(delivery));
         effort.renew();
-        effort.add(Effort::TURN - [1, 20_000, 1_000_000][self.rng.usize(..3)]);
+        effort.add(WorkBudget::PER_TICK - [1, 20_000, 1_000_000][self.rng.usize(..3)]);
         fanout.deliver(Instant::ZERO, self.limits, &mut Queues(number, &mut self.subscribers));
-        router.poll_room();
+        router.poll_decongested();
         let bytes_max = self.limits.shared_bytes;
         assert!(fanout.shared_bytes() <= bytes_max, "shared frames exceed their limit");
         for subscriber in self.subscribers.0.iter_mut().filter(|it| it.core == number) {

@@ -119,7 +119,7 @@ impl History {
     }
 
     /// Returns the writes to a key that cannot have been removed before `read` completed.
-    pub(super) fn lasting_writes(
+    pub(super) fn surviving_writes(
         &self,
         key: &String,
         read: &Entry,

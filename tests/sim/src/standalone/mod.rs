@@ -39,7 +39,7 @@ type SharedNode = Rc<RefCell<Node>>;
 /// Returns a [`Failure`] if a property is violated.
 pub fn run(seed: u64) -> Result<Done, Failure> {
     let options = NodeOptions::of(seed);
-    catch_unwind(AssertUnwindSafe(|| live(seed, options))).map_err(|panic| {
+    catch_unwind(AssertUnwindSafe(|| simulate(seed, options))).map_err(|panic| {
         let reason = text_of(&*panic);
         let again = format!("cargo run --release -p gridkv-sim -- --standalone --seed {seed:#x}");
         say(&format!("seed {seed:#018x} failed: {reason}\n{options:?}\n    {again}"));
@@ -47,7 +47,7 @@ pub fn run(seed: u64) -> Result<Done, Failure> {
     })
 }
 
-fn live(seed: u64, options: NodeOptions) -> Done {
+fn simulate(seed: u64, options: NodeOptions) -> Done {
     let node = &Rc::new(RefCell::new(Node::new(options)));
     serve(node, 1, workload::load);
     // Restart so that the records on disk are no longer cached.
@@ -77,7 +77,7 @@ fn serve(node: &SharedNode, client_count: usize, client: impl AsyncFn(Connection
             is_running && (*core != turn || client.as_mut().poll(context).is_pending())
         });
         node.borrow_mut().end_turn(turn);
-        properties::each_request_ends(&node.borrow());
+        properties::each_request_completes(&node.borrow());
     }
     properties::lock_without_holder_is_free(&mut node.borrow_mut());
 }
@@ -88,7 +88,7 @@ fn serve(node: &SharedNode, client_count: usize, client: impl AsyncFn(Connection
 /// # Panics
 ///
 /// Panics if any event occurred too rarely.
-pub fn assert_busy(report: &Report, seed_count: u64) {
+pub fn assert_coverage(report: &Report, seed_count: u64) {
     let events = [
         "crashes",
         "stopped cores",

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use gridkv_cluster::{Instant, Now, WallTime};
-use gridkv_core::account::Effort;
+use gridkv_core::account::WorkBudget;
 use gridkv_core::clock::ManualClock;
-use gridkv_core::forward::Mail;
+use gridkv_core::core_forwarding::Mail;
 use gridkv_core::job::Job;
 use gridkv_core::machine::{Core, CoreOutput, Setup};
 use gridkv_core::replies::Replies;
@@ -26,7 +26,7 @@ use crate::store;
 use crate::stream::stream;
 
 /// Simulated time between two event loop iterations.
-const TURN: Duration = Duration::from_micros(100);
+const PER_TICK: Duration = Duration::from_micros(100);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NodeOptions {
@@ -76,7 +76,7 @@ impl NodeOptions {
     }
 }
 
-pub(super) enum Letter {
+pub(super) enum Envelope {
     Mail(Mail),
     Job(Box<dyn Job>),
     /// The sender has stopped.
@@ -100,7 +100,7 @@ pub(super) struct Node {
     pub(super) shared_reads: Vec<SharedReads>,
     pub(super) disks: Vec<SimulatedDisk>,
     /// Mailboxes, indexed by receiver and sender.
-    pub(super) letters: Vec<Vec<VecDeque<Letter>>>,
+    pub(super) mailboxes: Vec<Vec<VecDeque<Envelope>>>,
     pub(super) sockets: Vec<Socket>,
     pub(super) now: Now,
     pub(super) turn_count: u64,
@@ -123,7 +123,7 @@ impl Node {
             cores: Vec::new(),
             shared_reads: Vec::new(),
             disks: disks.map(|_| SimulatedDisk::new(rng.u64(..), Faults::NONE)).collect(),
-            letters: Vec::new(),
+            mailboxes: Vec::new(),
             sockets: Vec::new(),
             now: Now::new(Instant::ZERO, WallTime::from_millis(1_700_000_000_000)),
             turn_count: 0,
@@ -167,7 +167,7 @@ impl Node {
         let open_views = |core| SharedReads::open(core, self.options.is_ordered);
         self.shared_reads = self.cores.iter_mut().flatten().map(open_views).collect();
         let inbox = |_| (0..layout.core_count).map(|_| VecDeque::new()).collect();
-        self.letters = (0..layout.core_count).map(inbox).collect();
+        self.mailboxes = (0..layout.core_count).map(inbox).collect();
         self.is_in_snapshot = false;
     }
 
@@ -229,22 +229,22 @@ impl Node {
     /// Chooses a core and delivers some of its messages. Returns `None` if the machine crashes.
     pub(super) fn begin_turn(&mut self) -> Option<usize> {
         self.turn_count += 1;
-        self.now.at = self.now.at + TURN;
+        self.now.at = self.now.at + PER_TICK;
         if self.turn_count.is_multiple_of(10) {
-            self.now.wall = self.now.wall + TURN * 10;
+            self.now.wall = self.now.wall + PER_TICK * 10;
         }
         if self.has_faults {
             self.draw_fault()?;
         }
         let (id, wall) = (self.any_core(), self.now.wall);
-        let spent = if self.has_faults && self.rng.u8(..8) == 0 { Effort::TURN } else { 0 };
+        let spent = if self.has_faults && self.rng.u8(..8) == 0 { WorkBudget::PER_TICK } else { 0 };
         let core = self.core(id);
         core.shards.set_now(wall);
         core.effort().renew();
         core.effort().add(spent);
         for from in 0..self.cores.len() {
             while self.rng.u8(..4) > 0
-                && let Some(letter) = self.letters[id][from].pop_front()
+                && let Some(letter) = self.mailboxes[id][from].pop_front()
             {
                 self.deliver(from, id, letter);
             }
@@ -252,20 +252,20 @@ impl Node {
         Some(id)
     }
 
-    fn deliver(&mut self, from: usize, to: usize, letter: Letter) {
+    fn deliver(&mut self, from: usize, to: usize, letter: Envelope) {
         let core = self.core(to);
         match letter {
-            Letter::Job(job) => core.start(job),
-            Letter::Stopped => core.on_stopped(from),
-            Letter::Mail(Mail::Steps(steps)) => core.take_steps(steps),
-            Letter::Mail(Mail::Requests(mut batch)) => {
+            Envelope::Job(job) => core.start(job),
+            Envelope::Stopped => core.on_stopped(from),
+            Envelope::Mail(Mail::Steps(steps)) => core.take_steps(steps),
+            Envelope::Mail(Mail::RequestBatch(mut batch)) => {
                 core.serve(&mut batch);
                 if batch.count() > 0 {
-                    self.letters[to][from].push_front(Letter::Mail(Mail::Requests(batch)));
+                    self.mailboxes[to][from].push_front(Envelope::Mail(Mail::RequestBatch(batch)));
                 }
             }
-            Letter::Mail(Mail::Answers(batch)) => {
-                for (slot, part, bytes) in core.take_answers(&batch) {
+            Envelope::Mail(Mail::ReplyBatch(batch)) => {
+                for (slot, part, bytes) in core.take_replies(&batch) {
                     self.socket(slot.connection).replies.deliver(slot.sequence, part, bytes);
                 }
             }
@@ -281,7 +281,7 @@ impl Node {
         self.core(id).turn(now);
         while let Some(output) = self.core(id).poll_output() {
             match output {
-                CoreOutput::Part(slot, part, bytes) => {
+                CoreOutput::ReplyPart(slot, part, bytes) => {
                     self.socket(slot.connection).replies.deliver(slot.sequence, part, &bytes);
                 }
                 CoreOutput::Reply(slot, reply) => {
@@ -296,15 +296,15 @@ impl Node {
             }
         }
         self.cores[id].as_mut().expect("the core has its turn").post(|to, mail| {
-            if self.letters[to][id].len() >= self.options.mail_count_max {
+            if self.mailboxes[to][id].len() >= self.options.mail_count_max {
                 return Some(mail);
             }
             self.mail_count += 1;
-            self.letters[to][id].push_back(Letter::Mail(mail));
+            self.mailboxes[to][id].push_back(Envelope::Mail(mail));
             None
         });
         for (_, inbox) in
-            self.cores.iter().zip(&mut self.letters).filter(|(core, _)| core.is_none())
+            self.cores.iter().zip(&mut self.mailboxes).filter(|(core, _)| core.is_none())
         {
             inbox.iter_mut().for_each(VecDeque::clear);
         }
@@ -327,7 +327,7 @@ impl Node {
                 self.report.count("stopped cores");
                 let id = self.any_core();
                 self.cores[id] = None;
-                self.letters.iter_mut().for_each(|inbox| inbox[id].push_back(Letter::Stopped));
+                self.mailboxes.iter_mut().for_each(|inbox| inbox[id].push_back(Envelope::Stopped));
             }
             10..30 => {
                 self.report.count("clock jumps");
@@ -340,9 +340,11 @@ impl Node {
             100..160 if self.options.has_disk_faults => {
                 let faults = match self.rng.u8(..10) {
                     0 | 1 => Faults { slow_operation: 0.1, ..Faults::NONE },
-                    2 | 3 => {
-                        Faults { capacity_bytes: Some(0), copies: self.rng.bool(), ..Faults::NONE }
-                    }
+                    2 | 3 => Faults {
+                        capacity_bytes: Some(0),
+                        is_copy_on_write: self.rng.bool(),
+                        ..Faults::NONE
+                    },
                     4 => Faults { read_failure: 0.2, ..Faults::NONE },
                     5 => Faults { sync_failure: 0.05, write_failure: 0.05, ..Faults::NONE },
                     _ => Faults::NONE,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use gridkv_cluster::{ShardRange, Timestamp, Token};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::error::Error;
-use gridkv_core::job::{self, Copies, JobHeader};
+use gridkv_core::job::{self, JobHeader, ReplicationHooks};
 use gridkv_core::resp::Value;
 use gridkv_core::shard::{Key, Shard};
 use gridkv_core::shards::{Shards, roll_logs};
@@ -240,7 +240,7 @@ impl Connection {
             JobHeader::ANYTHING,
             Some(token.slot().first()),
             work,
-            Copies::default(),
+            ReplicationHooks::default(),
         );
         let refusal = |error: Error| Value::Error(Failure::from(error).to_string().into());
         self.end(

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use gridkv_cluster::swim::{Input, State, SwimOutput};
 
-use super::{Happening, Options, Simulation};
+use super::{Observation, Options, Simulation};
 
 /// Failure detection times, one per kill.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub fn detections(options: Options, count: usize, kill_count: usize) -> Detectio
     let mut found = Detections { first: Vec::new(), last: Vec::new() };
     for _ in 0..kill_count {
         simulation.run_for(Duration::from_millis(rng.u64(5_000..15_000)));
-        simulation.take_happenings();
+        simulation.take_observations();
         let killed = rng.usize(..count);
         let (id, killed_at) = (simulation.own(killed).id, simulation.now());
         simulation.kill(killed);
@@ -37,9 +37,10 @@ pub fn detections(options: Options, count: usize, kill_count: usize) -> Detectio
             |it: &Simulation| it.running().all(|node| it.sees(node, killed) == Some(State::Dead));
         let known = simulation.run_until(LIMIT, is_known);
         assert!(known.is_some(), "seed {:#x}: {id} stays alive for somebody", options.seed);
-        let is_death = |it: &&Happening| matches!(it.output, SwimOutput::Changed(member) if member.id == id && member.state == State::Dead);
-        let happenings = simulation.take_happenings();
-        let times = happenings.iter().filter(is_death).map(|it| it.at.saturating_since(killed_at));
+        let is_death = |it: &&Observation| matches!(it.output, SwimOutput::Changed(member) if member.id == id && member.state == State::Dead);
+        let observations = simulation.take_observations();
+        let times =
+            observations.iter().filter(is_death).map(|it| it.at.saturating_since(killed_at));
         found.first.push(times.clone().min().expect("somebody noticed"));
         found.last.push(times.max().expect("somebody noticed"));
         simulation.start(killed, Simulation::address(killed));
@@ -75,7 +76,7 @@ pub struct FalsePositives {
 pub fn false_positives(options: Options, count: usize, time: Duration) -> FalsePositives {
     let mut simulation = Simulation::cluster(Options { loss_percent: 0, ..options }, count);
     simulation.run_for(Duration::from_secs(10));
-    simulation.take_happenings();
+    simulation.take_observations();
     simulation.set_loss(options.loss_percent);
     let before = simulation.stats();
     let mut sum = FalsePositives {
@@ -88,15 +89,15 @@ pub fn false_positives(options: Options, count: usize, time: Duration) -> FalseP
     let end = simulation.now() + time;
     while simulation.now() < end {
         simulation.run_for(Duration::from_secs(1));
-        for happening in simulation.take_happenings() {
-            let SwimOutput::Changed(member) = happening.output else { continue };
+        for observation in simulation.take_observations() {
+            let SwimOutput::Changed(member) = observation.output else { continue };
             if member.state != State::Dead {
                 continue;
             }
             sum.declaration_count += 1;
-            let last = counted.insert(member.id, happening.at);
-            let is_same =
-                last.is_some_and(|it| happening.at.saturating_since(it) < Duration::from_secs(10));
+            let last = counted.insert(member.id, observation.at);
+            let is_same = last
+                .is_some_and(|it| observation.at.saturating_since(it) < Duration::from_secs(10));
             sum.death_count += usize::from(!is_same);
         }
     }
@@ -116,7 +117,7 @@ pub struct Join {
     /// Exchanges sent until then.
     pub exchange_count: u64,
     /// Time from the start of an additional node until it and all other nodes know each other.
-    pub newcomer_after: Duration,
+    pub late_join_after: Duration,
 }
 
 /// Starts `count` nodes simultaneously, with the first three as seeds, and then starts one more.
@@ -132,15 +133,15 @@ pub fn join(options: Options, count: usize) -> Join {
         let node = simulation.add();
         simulation.input(node, Input::Join(&seeds));
     }
-    let agreed = simulation.run_until(LIMIT * 5, Simulation::is_agreed);
+    let agreed = simulation.run_until(LIMIT * 5, Simulation::has_converged);
     let stats = simulation.stats();
-    let newcomer = simulation.add();
-    simulation.input(newcomer, Input::Join(&seeds));
-    let joined = simulation.run_until(LIMIT * 5, Simulation::is_agreed);
+    let joiner = simulation.add();
+    simulation.input(joiner, Input::Join(&seeds));
+    let joined = simulation.run_until(LIMIT * 5, Simulation::has_converged);
     Join {
         agreed_after: agreed.expect("all find together"),
         datagram_count: stats.datagram_out_count,
         exchange_count: stats.exchange_out_count,
-        newcomer_after: joined.expect("the newcomer is known to all"),
+        late_join_after: joined.expect("the newcomer is known to all"),
     }
 }

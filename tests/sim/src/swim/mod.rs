@@ -62,7 +62,7 @@ impl Options {
 
 /// An output recorded from a state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Happening {
+pub struct Observation {
     /// Time of the report.
     pub at: Instant,
     /// Index of the node that reported it.
@@ -82,7 +82,7 @@ pub struct Simulation {
     event_count: u64,
     rng: fastrand::Rng,
     hash: u64,
-    happenings: Vec<Happening>,
+    observations: Vec<Observation>,
 }
 
 #[derive(Debug)]
@@ -125,7 +125,7 @@ impl Simulation {
             event_count: 0,
             rng: fastrand::Rng::with_seed(xxh3_64_with_seed(b"network", options.seed)),
             hash: options.seed,
-            happenings: Vec::new(),
+            observations: Vec::new(),
         }
     }
 
@@ -141,7 +141,7 @@ impl Simulation {
             let node = simulation.add();
             simulation.input(node, Input::Join(&[Self::address(0)]));
         }
-        let agreed = simulation.run_until(Duration::from_secs(120), Self::is_agreed);
+        let agreed = simulation.run_until(Duration::from_secs(120), Self::has_converged);
         assert!(agreed.is_some(), "{count} nodes find together");
         simulation
     }
@@ -354,7 +354,7 @@ impl Simulation {
                 }
                 output => {
                     self.note(&[3, node as u64]);
-                    self.happenings.push(Happening { at: self.now, node, output });
+                    self.observations.push(Observation { at: self.now, node, output });
                 }
             }
         }
@@ -414,8 +414,8 @@ impl Simulation {
     }
 
     /// Returns the outputs recorded since the last call.
-    pub fn take_happenings(&mut self) -> Vec<Happening> {
-        std::mem::take(&mut self.happenings)
+    pub fn take_observations(&mut self) -> Vec<Observation> {
+        std::mem::take(&mut self.observations)
     }
 
     /// Returns the state of `other` as seen by a running node.
@@ -433,7 +433,7 @@ impl Simulation {
     /// Returns `true` if every running node considers exactly the running nodes alive, each with
     /// its current run and address.
     #[must_use]
-    pub fn is_agreed(&self) -> bool {
+    pub fn has_converged(&self) -> bool {
         let me = |node: &Node| node.swim.as_ref()?.member(node.own.id).copied();
         let truth: Vec<_> = self.nodes.iter().filter_map(me).collect();
         self.nodes.iter().filter_map(|it| it.swim.as_ref()).all(|swim| {

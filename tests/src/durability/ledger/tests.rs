@@ -2,7 +2,7 @@ use super::*;
 
 /// Keys 0 and 1 hold text, and key 2 is a counter.
 const KEYS: Keys = Keys { text_count: 2, number_count: 1 };
-const SET: Deed = Deed::Set { filler_len: 10, life: None };
+const SET: WriteOp = WriteOp::Set { filler_len: 10, ttl: None };
 
 fn at(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -26,18 +26,18 @@ fn number(number: i64) -> Option<Vec<u8>> {
 }
 
 /// Returns a ledger with these writes, of which the first `acknowledged_count` are acknowledged.
-fn written(writes: &[(usize, Deed)], acknowledged_count: usize) -> Ledger {
+fn written(writes: &[(usize, WriteOp)], acknowledged_count: usize) -> Ledger {
     let mut ledger = ledger();
-    for &(key, deed) in writes {
-        let _request = ledger.send(key, deed, at(1_000));
+    for &(key, write_op) in writes {
+        let _request = ledger.send(key, write_op, at(1_000));
     }
     let mut counted = 0;
-    for &(_, deed) in &writes[..acknowledged_count] {
-        counted += i64::from(deed == Deed::Increment);
-        let reply = match deed {
-            Deed::Set { .. } => ok(),
-            Deed::Delete => Value::Integer(1),
-            Deed::Increment => Value::Integer(counted),
+    for &(_, write_op) in &writes[..acknowledged_count] {
+        counted += i64::from(write_op == WriteOp::Increment);
+        let reply = match write_op {
+            WriteOp::Set { .. } => ok(),
+            WriteOp::Delete => Value::Integer(1),
+            WriteOp::Increment => Value::Integer(counted),
         };
         ledger.answer(&reply, at(1_100)).unwrap();
     }
@@ -50,7 +50,7 @@ fn verify(ledger: &mut Ledger, values: [Option<Vec<u8>>; 3]) -> Result<Verified,
 
 #[test]
 fn acknowledged_write_is_expected() {
-    let writes = [(0, SET), (1, SET), (0, SET), (2, Deed::Increment), (1, Deed::Delete)];
+    let writes = [(0, SET), (1, SET), (0, SET), (2, WriteOp::Increment), (1, WriteOp::Delete)];
     let mut ledger = written(&writes, 5);
     let expected =
         Verified { key_count: 3, lasting_count: 2, counted_max: 2, ..Verified::default() };
@@ -59,49 +59,49 @@ fn acknowledged_write_is_expected() {
 }
 
 #[test]
-fn lost_write_is_told_with_what_was_expected() {
+fn lost_write_is_reported_with_expected_value() {
     for (found, words) in [
         (None, "holds nothing, but write 2"),
         (value(1), "holds write 1 of client 7 (10 bytes), but write 2"),
         (value(9), "holds write 9"),
     ] {
-        let told = verify(&mut written(&[(0, SET), (0, SET)], 2), [found, None, None]);
-        let told = told.unwrap_err();
-        assert!(told.starts_with("client:7:0: ") && told.contains(words), "{told}");
-        assert!(told.ends_with("write 2 of client 7 (10 bytes) was acknowledged"), "{told}");
+        let message = verify(&mut written(&[(0, SET), (0, SET)], 2), [found, None, None]);
+        let message = message.unwrap_err();
+        assert!(message.starts_with("client:7:0: ") && message.contains(words), "{message}");
+        assert!(message.ends_with("write 2 of client 7 (10 bytes) was acknowledged"), "{message}");
     }
 }
 
 #[test]
-fn deletion_stays_one() {
-    let mut ledger = written(&[(0, SET), (0, Deed::Delete)], 2);
-    let told = verify(&mut ledger, [value(1), None, None]).unwrap_err();
-    assert!(told.contains("but nothing was acknowledged"), "{told}");
+fn resurrected_key_is_reported() {
+    let mut ledger = written(&[(0, SET), (0, WriteOp::Delete)], 2);
+    let message = verify(&mut ledger, [value(1), None, None]).unwrap_err();
+    assert!(message.contains("but nothing was acknowledged"), "{message}");
 }
 
 #[test]
-fn half_a_write_is_told() {
+fn torn_write_is_reported() {
     let mut half = value(1);
     half.as_mut().unwrap().pop();
-    let told = verify(&mut written(&[(0, SET)], 0), [half, None, None]).unwrap_err();
-    assert!(told.contains("client:7:0: half a write"), "{told}");
-    let told = verify(&mut ledger(), [None, None, Some(b"1x".to_vec())]).unwrap_err();
-    assert!(told.contains("client:7:2: half a write: holds no number: 1x"), "{told}");
+    let message = verify(&mut written(&[(0, SET)], 0), [half, None, None]).unwrap_err();
+    assert!(message.contains("client:7:0: half a write"), "{message}");
+    let message = verify(&mut ledger(), [None, None, Some(b"1x".to_vec())]).unwrap_err();
+    assert!(message.contains("client:7:2: half a write: holds no number: 1x"), "{message}");
 }
 
 #[test]
-fn value_of_another_key_or_client_is_told() {
+fn foreign_value_is_reported() {
     let mut ledger = written(&[(0, SET), (1, SET)], 2);
     assert!(verify(&mut ledger, [value(2), value(1), None]).is_err());
     let other = Mark { client: 8, sequence: 1, filler_len: 10 }.value();
-    let told = verify(&mut written(&[(0, SET)], 1), [Some(other), None, None]).unwrap_err();
-    assert!(told.contains("write 1 of client 8"), "{told}");
+    let message = verify(&mut written(&[(0, SET)], 1), [Some(other), None, None]).unwrap_err();
+    assert!(message.contains("write 1 of client 8"), "{message}");
 }
 
 /// Any prefix of the unacknowledged writes may have been applied.
 #[test]
 fn unanswered_writes_allow_any_prefix() {
-    let writes = [(0, SET), (0, SET), (0, Deed::Delete), (0, SET)];
+    let writes = [(0, SET), (0, SET), (0, WriteOp::Delete), (0, SET)];
     for (found, kept_count) in [(value(1), 0), (value(2), 1), (None, 2), (value(4), 3)] {
         let is_there = usize::from(found.is_some());
         let expected = Verified {
@@ -118,16 +118,19 @@ fn unanswered_writes_allow_any_prefix() {
         assert_eq!(verify(&mut ledger, [found, None, None]), Ok(again));
         assert!(verify(&mut ledger, [value(5), None, None]).is_err());
     }
-    let told = verify(&mut written(&writes[..3], 2), [value(1), None, None]).unwrap_err();
-    assert!(told.ends_with("was acknowledged, then nothing sent without an answer"), "{told}");
+    let message = verify(&mut written(&writes[..3], 2), [value(1), None, None]).unwrap_err();
+    assert!(
+        message.ends_with("was acknowledged, then nothing sent without an answer"),
+        "{message}"
+    );
 }
 
 #[test]
-fn counters_take_any_number_from_the_acknowledged_on() {
-    let writes = [(2, Deed::Increment); 5];
+fn counter_may_include_unacknowledged_increments() {
+    let writes = [(2, WriteOp::Increment); 5];
     for (found, is_right) in [(2, false), (3, true), (4, true), (5, true), (6, false)] {
-        let told = verify(&mut written(&writes, 3), [None, None, number(found)]);
-        assert_eq!(told.is_ok(), is_right, "{found}: {told:?}");
+        let message = verify(&mut written(&writes, 3), [None, None, number(found)]);
+        assert_eq!(message.is_ok(), is_right, "{found}: {message:?}");
     }
     assert!(verify(&mut written(&writes, 3), [None, None, None]).is_err());
 }
@@ -145,21 +148,21 @@ fn observed_write_is_expected() {
 }
 
 #[test]
-fn answers_are_checked_too() {
-    let mut ledger = written(&[(2, Deed::Increment), (2, Deed::Increment)], 1);
-    let told = ledger.answer(&Value::Integer(3), at(1_100)).unwrap_err();
-    assert!(told.contains("client:7:2: Increment was answered with Integer(3)"), "{told}");
-    assert!(told.contains("although it held 1"), "{told}");
-    let mut ledger = written(&[(0, SET), (0, Deed::Delete), (0, Deed::Delete)], 2);
+fn replies_are_checked() {
+    let mut ledger = written(&[(2, WriteOp::Increment), (2, WriteOp::Increment)], 1);
+    let message = ledger.answer(&Value::Integer(3), at(1_100)).unwrap_err();
+    assert!(message.contains("client:7:2: Increment was answered with Integer(3)"), "{message}");
+    assert!(message.contains("although it held 1"), "{message}");
+    let mut ledger = written(&[(0, SET), (0, WriteOp::Delete), (0, WriteOp::Delete)], 2);
     assert!(ledger.answer(&Value::Integer(1), at(1_100)).is_err());
     let mut ledger = written(&[(0, SET)], 0);
     assert!(ledger.answer(&Value::Null, at(1_100)).is_err());
 }
 
 #[test]
-fn value_dies_at_its_time_whatever_happens_meanwhile() {
+fn value_expires_on_time() {
     // Sent at 1.0 s, acknowledged at 1.1 s: expires between 2.0 and 2.1 s.
-    let dying = Deed::Set { filler_len: 10, life: Some(at(1_000)) };
+    let dying = WriteOp::Set { filler_len: 10, ttl: Some(at(1_000)) };
     let look = |asked: Span, found: Option<Vec<u8>>| {
         written(&[(0, SET), (0, dying)], 2).verify(&[found, None, None], asked)
     };
@@ -179,22 +182,22 @@ fn value_dies_at_its_time_whatever_happens_meanwhile() {
 /// A key that was deleted after it expired may not have been collected yet.
 #[test]
 fn expired_then_deleted_key_may_linger() {
-    let dying = Deed::Set { filler_len: 10, life: Some(at(50)) };
-    let mut ledger = written(&[(0, dying), (0, Deed::Delete)], 1);
+    let dying = WriteOp::Set { filler_len: 10, ttl: Some(at(50)) };
+    let mut ledger = written(&[(0, dying), (0, WriteOp::Delete)], 1);
     ledger.answer(&Value::Integer(0), at(1_100)).unwrap();
     let expected = Verified { key_count: 3, counted_max: 1, ..Verified::default() };
     assert_eq!(verify(&mut ledger, [None, None, None]), Ok(expected));
 }
 
 #[test]
-fn requests_are_those_of_the_protocol() {
+fn requests_are_encoded_as_resp() {
     let mut ledger = ledger();
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
-    let delete = text(ledger.send(1, Deed::Delete, at(0)));
+    let delete = text(ledger.send(1, WriteOp::Delete, at(0)));
     assert_eq!(delete, "*2\r\n$3\r\nDEL\r\n$10\r\nclient:7:1\r\n");
-    let count = text(ledger.send(2, Deed::Increment, at(0)));
+    let count = text(ledger.send(2, WriteOp::Increment, at(0)));
     assert_eq!(count, "*2\r\n$4\r\nINCR\r\n$10\r\nclient:7:2\r\n");
-    let set = text(ledger.send(0, Deed::Set { filler_len: 0, life: Some(at(5)) }, at(0)));
+    let set = text(ledger.send(0, WriteOp::Set { filler_len: 0, ttl: Some(at(5)) }, at(0)));
     let expected =
         "*5\r\n$3\r\nSET\r\n$10\r\nclient:7:0\r\n$6\r\n7:3:0:\r\n$2\r\nPX\r\n$1\r\n5\r\n";
     assert_eq!(set, expected);

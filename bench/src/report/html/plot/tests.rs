@@ -51,7 +51,7 @@ fn line_goes_through_its_points() {
 }
 
 #[test]
-fn value_without_a_place_leaves_a_gap() {
+fn unplottable_value_leaves_a_gap() {
     let points = vec![(0.0, 1.0), (1.0, 10.0), (2.0, 0.0), (3.0, 100.0), (4.0, f64::NAN)];
     let figure = drawn(&plot(vec![points], Scale::Linear, Scale::Log));
     let path = figure.split("class=\"line\"").nth(2).unwrap().split("d=\"").nth(1).unwrap();
@@ -62,7 +62,7 @@ fn value_without_a_place_leaves_a_gap() {
 }
 
 #[test]
-fn empty_plot_says_so() {
+fn empty_plot_shows_no_data_message() {
     let odd = vec![(f64::NAN, 1.0), (1.0, f64::INFINITY), (f64::NEG_INFINITY, 0.0)];
     for scale in [Scale::Linear, Scale::Log, Scale::Percentile] {
         for series in [vec![], vec![vec![]], vec![odd.clone()]] {
@@ -94,7 +94,7 @@ fn odd_values_give_finite_coordinates() {
 }
 
 #[test]
-fn many_series_are_told_apart() {
+fn many_series_have_distinct_styles() {
     let plot = plot(vec![vec![(0.0, 1.0), (1.0, 2.0)]; 18], Scale::Linear, Scale::Linear);
     let looks: std::collections::BTreeSet<(usize, &str)> = (0..plot.series.len())
         .map(|it| (it % COLOR_COUNT, dashes(it, SeriesStyle::Solid)))
@@ -117,7 +117,7 @@ fn long_series_is_thinned() {
 }
 
 #[test]
-fn marks_make_room_for_their_labels() {
+fn marks_reserve_rows_for_their_labels() {
     let mut plot = plot(vec![vec![(0.0, 1.0), (60.0, 2.0)]], Scale::Linear, Scale::Linear);
     plot.marks = [20.0, 21.0, 22.0, 70.0]
         .map(|at| Mark { at, label: format!("node stopped at {at} s") })
@@ -137,7 +137,7 @@ fn marks_make_room_for_their_labels() {
 }
 
 #[test]
-fn labels_of_ticks_do_not_meet() {
+fn tick_labels_do_not_overlap() {
     let nines: Vec<(f64, f64)> = (0..14).map(|it| (1.0 - 0.1_f64.powi(it), 1.0)).collect();
     for (points, scale) in [
         (nines, Scale::Percentile),

@@ -14,7 +14,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The retry state of a connection whose server was unreachable or closed it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Trouble {
+pub(super) struct RetryState {
     /// Number of attempts since the last reply.
     attempts: usize,
     /// The time and message of the first error.
@@ -26,14 +26,16 @@ pub(super) struct Trouble {
 impl Driver<'_> {
     /// Closes connections that have timed out, moves idle ones away from servers that are not
     /// ready, and retries those whose backoff has expired.
-    pub(super) fn look_after(&mut self, now: Instant) -> Result<(), Failure> {
+    pub(super) fn check_connections(&mut self, now: Instant) -> Result<(), Failure> {
         for index in 0..self.plan.connections.len() {
             let connection = &self.plan.connections[index];
-            if self.troubles[index].retry_at.is_some_and(|at| now >= at) {
+            if self.retry_states[index].retry_at.is_some_and(|at| now >= at) {
                 self.reconnect(index)?;
                 continue;
             }
-            if connection.is_usable() && connection.in_flight.is_empty() && !self.is_welcome(index)
+            if connection.is_usable()
+                && connection.in_flight.is_empty()
+                && !self.is_server_ready(index)
             {
                 self.replace(index)?;
                 continue;
@@ -43,24 +45,24 @@ impl Driver<'_> {
                 oldest.is_some_and(|it| now.saturating_duration_since(it.sent_at) > limit)
             };
             let age = now.saturating_duration_since(connection.opened_at);
-            if !connection.is_usable() && !self.is_resting(index) && age > GREETING_TIMEOUT {
-                self.lose(index, "timed out during connection setup")?;
+            if !connection.is_usable() && !self.is_backing_off(index) && age > GREETING_TIMEOUT {
+                self.on_connection_lost(index, "timed out during connection setup")?;
                 continue;
             }
             if let Some(limit) = self.plan.request_timeout.filter(|limit| is_late(*limit)) {
-                self.lose(index, &format!("no reply for {} s", limit.as_secs_f64()))?;
+                self.on_connection_lost(index, &format!("no reply for {} s", limit.as_secs_f64()))?;
             }
         }
         Ok(())
     }
 
     /// Returns true if connection `index` is closed and waiting for its next attempt.
-    pub(super) fn is_resting(&self, index: usize) -> bool {
-        self.troubles[index].retry_at.is_some()
+    pub(super) fn is_backing_off(&self, index: usize) -> bool {
+        self.retry_states[index].retry_at.is_some()
     }
 
     /// Returns true if the server of connection `index` is ready, or if no server is.
-    pub(super) fn is_welcome(&self, index: usize) -> bool {
+    pub(super) fn is_server_ready(&self, index: usize) -> bool {
         let Address { readiness, endpoints, .. } = &*self.plan.address;
         readiness.is_set(self.plan.connections[index].endpoint)
             || !(0..endpoints.len()).any(|it| readiness.is_set(it))
@@ -68,22 +70,23 @@ impl Driver<'_> {
 
     /// Replaces a lost connection with one to the next server. A connection that never received a
     /// reply counts as a failed attempt.
-    pub(super) fn lose(&mut self, index: usize, cause: &str) -> Result<(), Failure> {
+    pub(super) fn on_connection_lost(&mut self, index: usize, cause: &str) -> Result<(), Failure> {
         let now = Instant::now();
         self.recorder.errors.lost_connections += 1;
-        self.give_up(index, now);
+        self.abandon_requests(index, now);
         self.fail(index, cause, now)
     }
 
     fn fail(&mut self, index: usize, cause: &str, now: Instant) -> Result<(), Failure> {
-        self.forsake(index);
+        self.deregister(index);
         let connection = &self.plan.connections[index];
-        let trouble = &mut self.troubles[index];
-        let is_first = trouble.first.is_none();
-        let (since, first) = trouble.first.get_or_insert_with(|| (now, cause.to_owned())).clone();
-        trouble.attempts += usize::from(!is_first || !connection.has_replied);
+        let retry_state = &mut self.retry_states[index];
+        let is_first = retry_state.first.is_none();
+        let (since, first) =
+            retry_state.first.get_or_insert_with(|| (now, cause.to_owned())).clone();
+        retry_state.attempts += usize::from(!is_first || !connection.has_replied);
         let server_count = self.plan.address.alternative_count();
-        if trouble.attempts > 0 && trouble.attempts.is_multiple_of(server_count) {
+        if retry_state.attempts > 0 && retry_state.attempts.is_multiple_of(server_count) {
             if now - since >= self.plan.reconnect_for {
                 let again = if is_first {
                     "the server closes connections without replying".to_owned()
@@ -91,16 +94,16 @@ impl Driver<'_> {
                     cause.to_owned()
                 };
                 let target = self.plan.address.name();
-                return Err(Failure::Died { target, cause: first, again });
+                return Err(Failure::ConnectionLost { target, cause: first, again });
             }
-            trouble.retry_at = Some(now + RETRY_PAUSE);
+            retry_state.retry_at = Some(now + RETRY_PAUSE);
             return Ok(());
         }
         self.reconnect(index)
     }
 
     /// Removes a connection from all queues and from epoll.
-    fn forsake(&mut self, index: usize) {
+    fn deregister(&mut self, index: usize) {
         self.lanes.ready(self.plan.connections[index].endpoint).retain(|&it| it != index);
         self.unflushed.retain(|&it| it != index);
         let connection = &mut self.plan.connections[index];
@@ -110,13 +113,13 @@ impl Driver<'_> {
 
     /// Replaces an idle connection to a server that is no longer ready.
     fn replace(&mut self, index: usize) -> Result<(), Failure> {
-        self.forsake(index);
+        self.deregister(index);
         self.reconnect(index)
     }
 
     /// Connects to the next server that is ready.
     fn reconnect(&mut self, index: usize) -> Result<(), Failure> {
-        self.troubles[index].retry_at = None;
+        self.retry_states[index].retry_at = None;
         let Address { readiness, endpoints, .. } = &*self.plan.address;
         let before = self.plan.connections[index].endpoint;
         let steps =

@@ -114,7 +114,7 @@ fn each_key_is_loaded_once_at_its_primary() {
 }
 
 #[test]
-fn own_command_goes_where_its_whole_key_is() {
+fn custom_command_is_routed_by_its_key() {
     let cluster = Cluster::start(8192);
     let mut options = parse_measure("in-core", "-n 200 -c 2 --warmup 0s --mix own=1");
     options.workload.own_commands.push(CommandTemplate::parse("own=GET other:{key}").unwrap());

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use gridkv_cluster::WallTime;
 use gridkv_cluster::hash::{Edit, Field};
 
-use super::{Result, Room, show};
+use super::{ReplyBudget, Result, reply_with_fields};
 use crate::commands::failure::Failure;
 use crate::commands::keys::parse_only_if;
 use crate::commands::strings::Unit;
@@ -54,7 +54,7 @@ fn change_each(
     mut visit: impl FnMut(&mut Reply<'_>, Option<Field<'_>>) -> Result<Option<Option<WallTime>>>,
 ) -> Result {
     let mut changed: BTreeMap<&[u8], Option<WallTime>> = BTreeMap::new();
-    show(call, |reply, fields, now| {
+    reply_with_fields(call, |reply, fields, now| {
         reply.array(names.len());
         for name in names {
             let field = fields.get(name, now);
@@ -158,8 +158,8 @@ fn get_and_expire(
     names: Words<'_>,
     new: Option<Option<WallTime>>,
 ) -> Result {
-    let mut room = Room::for_names(&call.shard.read_hash(call.key)?, call.arguments.len());
-    change_each(call, names, |reply, field| room.value(reply, field).map(|()| new))
+    let mut budget = ReplyBudget::for_names(&call.shard.read_hash(call.key)?, call.arguments.len());
+    change_each(call, names, |reply, field| budget.value(reply, field).map(|()| new))
 }
 
 /// `HGETDEL key FIELDS count field ...`

@@ -32,7 +32,7 @@ const MATCH_STEPS_BYTE: u64 = 8;
 
 /// Runs `reply` on the fields of the call's key and charges the work.
 #[inline]
-fn show(
+fn reply_with_fields(
     call: &mut KeyCall<'_, '_>,
     reply: impl FnOnce(&mut Reply<'_>, Fields<'_>, WallTime) -> Result,
 ) -> Result {
@@ -43,9 +43,9 @@ fn show(
 }
 
 /// The bytes remaining for a reply that can repeat fields.
-struct Room(usize);
+struct ReplyBudget(usize);
 
-impl Room {
+impl ReplyBudget {
     fn of(call: &KeyCall<'_, '_>) -> Self {
         Self(call.shard.value_bytes_max().saturating_mul(2).max(1 << 20))
     }
@@ -122,10 +122,10 @@ pub(super) fn get(call: &mut KeyCall<'_, '_>) -> Result {
 /// `HMGET key field [field ...]`
 pub(super) fn get_many(call: &mut KeyCall<'_, '_>) -> Result {
     let names = &call.arguments[2..];
-    show(call, |reply, fields, now| {
-        let mut room = Room::for_names(&fields, names.len());
+    reply_with_fields(call, |reply, fields, now| {
+        let mut budget = ReplyBudget::for_names(&fields, names.len());
         reply.array(names.len());
-        names.iter().try_for_each(|name| room.value(reply, fields.get(name, now)))
+        names.iter().try_for_each(|name| budget.value(reply, fields.get(name, now)))
     })
 }
 
@@ -157,7 +157,7 @@ pub(super) fn value_len(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `HGETALL key`
 pub(super) fn all(call: &mut KeyCall<'_, '_>) -> Result {
-    show(call, |reply, fields, now| {
+    reply_with_fields(call, |reply, fields, now| {
         reply.map(fields.live_count(now));
         for field in fields.live(now) {
             reply.bulk(field.name);
@@ -168,7 +168,7 @@ pub(super) fn all(call: &mut KeyCall<'_, '_>) -> Result {
 }
 
 fn list(call: &mut KeyCall<'_, '_>, part: impl Fn(Field<'_>) -> &[u8]) -> Result {
-    show(call, |reply, fields, now| {
+    reply_with_fields(call, |reply, fields, now| {
         reply.array(fields.live_count(now));
         fields.live(now).for_each(|field| reply.bulk(part(field)));
         Ok(())
@@ -235,9 +235,9 @@ fn parse_random(words: &[&[u8]]) -> Result<Option<(i64, bool)>> {
 
 /// `HRANDFIELD key [count [WITHVALUES]]`: a negative count allows repeats.
 pub(super) fn random(call: &mut KeyCall<'_, '_>) -> Result {
-    let (options, mut room, mut rng) =
-        (parse_random(&call.arguments[2..])?, Room::of(call), call.shard.fork_rng());
-    show(call, |reply, fields, now| {
+    let (options, mut budget, mut rng) =
+        (parse_random(&call.arguments[2..])?, ReplyBudget::of(call), call.shard.fork_rng());
+    reply_with_fields(call, |reply, fields, now| {
         let len = fields.live_count(now);
         let live: Option<Vec<_>> =
             (len < fields.stored_count()).then(|| fields.live(now).collect());
@@ -252,7 +252,7 @@ pub(super) fn random(call: &mut KeyCall<'_, '_>) -> Result {
         };
         let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
         let indexes: Vec<usize> = if count < 0 && len > 0 {
-            Room(room.0).take(wanted.saturating_mul(FIELD_WORK))?;
+            ReplyBudget(budget.0).take(wanted.saturating_mul(FIELD_WORK))?;
             std::iter::repeat_with(|| rng.usize(..len)).take(wanted).collect()
         } else if wanted >= len {
             (0..len).collect()
@@ -267,7 +267,7 @@ pub(super) fn random(call: &mut KeyCall<'_, '_>) -> Result {
         reply.array(indexes.len() * if has_values && !are_pairs { 2 } else { 1 });
         for field in indexes.into_iter().map(at) {
             if count < 0 {
-                room.take(field.name.len() + if has_values { field.value.len() } else { 0 })?;
+                budget.take(field.name.len() + if has_values { field.value.len() } else { 0 })?;
             }
             if are_pairs {
                 reply.array(2);
@@ -317,7 +317,7 @@ pub(super) fn scan(call: &mut KeyCall<'_, '_>) -> Result {
         .parse::<u64>()
         .map_err(|_| Failure::text("ERR invalid cursor"))?;
     let (options, effort) = (&call.arguments[3..], call.shard.effort().clone());
-    show(call, |reply, fields, now| {
+    reply_with_fields(call, |reply, fields, now| {
         let scan = parse_scan(if fields.stored_count() == 0 { &[] } else { options })?;
         let part_count = fields.stored_count() / scan.count.max(SCAN_FIELD_COUNT_MIN);
         let end =

@@ -48,7 +48,7 @@ fn every_type_is_read() {
 }
 
 #[test]
-fn scan_tells_errors_nulls_and_pushes_apart() {
+fn scan_distinguishes_errors_nulls_and_pushes() {
     for (input, kind) in [
         ("+OK\r\n", ReplyKind::Value),
         ("-ERR\r\n", ReplyKind::Error),
@@ -104,7 +104,7 @@ fn nesting_is_bounded_only_for_values() {
 }
 
 #[test]
-fn announced_lengths_are_only_waited_for() {
+fn huge_announced_lengths_are_merely_incomplete() {
     for input in ["$9223372036854775000\r\nx", "*9223372036854775807\r\n", "%1000000\r\n:1\r\n"] {
         assert_eq!(scan_reply(input.as_bytes()), Ok(None), "{input:?}");
         assert_eq!(value_of(input), Ok(None), "{input:?}");
@@ -132,7 +132,7 @@ fn scan_resumes_without_rescanning() {
 }
 
 #[test]
-fn fragmented_bulk_is_looked_at_twice() {
+fn fragmented_bulk_is_examined_only_twice() {
     let mut stream = Vec::new();
     Reply::new(&mut stream, Protocol::Resp2).bulk(&vec![b'v'; 1 << 20]);
     let mut scanner = ReplyScanner::new();
@@ -206,7 +206,7 @@ proptest! {
     }
 
     #[test]
-    fn old_version_is_scanned_whole_too(value in values()) {
+    fn resp2_reply_is_scanned_completely(value in values()) {
         let mut out = Vec::new();
         write_value(&mut Reply::new(&mut out, Protocol::Resp2), &value);
         prop_assert_eq!(scan_reply(&out).unwrap().unwrap().len, out.len());

@@ -75,7 +75,7 @@ fn requests_without_arguments_are_empty() {
 }
 
 #[test]
-fn refusals_are_worded_as_in_redis() {
+fn protocol_errors_match_redis() {
     for (stream, text) in [
         ("*x\r\n", "Protocol error: invalid multibulk length"),
         ("*1\rx", "Protocol error: invalid multibulk length"),
@@ -130,7 +130,7 @@ fn hostile_numbers_fail_at_their_line_end() {
 }
 
 #[test]
-fn limits_are_the_last_values_allowed() {
+fn limits_are_inclusive() {
     let limits = Limits { multibulk_count_max: 2, ..Limits::new(4, 31) };
     assert_eq!(parse_all(&encode(&["GET", "keys"]), &limits).1, None);
     assert_eq!(encode(&["0123", "0123", "01"]).len(), 32);
@@ -147,7 +147,7 @@ fn limits_are_the_last_values_allowed() {
 }
 
 #[test]
-fn strangers_may_send_ten_arguments_of_16_kib() {
+fn unauthenticated_requests_have_stricter_limits() {
     let limits = LIMITS.unauthenticated();
     assert_eq!(parse_all(&encode(&vec![[b'x'; 16_384]; 10]), &limits).1, None);
     for (stream, text) in [
@@ -210,7 +210,7 @@ fn parser_resumes_without_rereading() {
 
 /// Each call either advances the cursor or returns without examining the input.
 #[test]
-fn fragmented_bulk_is_looked_at_twice() {
+fn fragmented_bulk_is_examined_only_twice() {
     let stream = encode(&[b"SET", &b"key"[..], &vec![b'v'; 16 << 20]]);
     let (mut parser, mut arguments) = (Parser::new(), Arguments::new());
     let mut input_lens_min = Vec::new();

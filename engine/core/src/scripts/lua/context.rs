@@ -64,7 +64,7 @@ impl Context {
     }
 
     pub(super) fn cpu_time(&self) -> Duration {
-        self.clock.borrow().processor()
+        self.clock.borrow().cpu_time()
     }
 
     pub(super) fn exceeded(&self) -> Option<&'static str> {

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use mlua::{BorrowedBytes, Error, Function, Lua, MultiValue, Result, Table, Value as Lued};
+use mlua::{BorrowedBytes, Error, Function, Lua, MultiValue, Result, Table, Value as LuaValue};
 use scoped_tls_hkt::scoped_thread_local;
 use smallvec::SmallVec;
 
@@ -47,8 +47,8 @@ enum Word {
 }
 
 impl Word {
-    fn of(value: &Lued) -> Option<Self> {
-        if let Lued::String(string) = value {
+    fn of(value: &LuaValue) -> Option<Self> {
+        if let LuaValue::String(string) = value {
             return Some(Self::String(string.as_bytes()));
         }
         let mut digits = Vec::new();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use gridkv_cluster::{ShardRange, TokenKey};
 use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Tombstones};
 
-use crate::account::Effort;
+use crate::account::WorkBudget;
 use crate::clock::ManualClock;
 use crate::commands::scope::{TransactionScope, run_request};
 use crate::commands::table::find;
@@ -36,7 +36,7 @@ fn shard(step: Duration) -> Shard {
         changed: Rc::default(),
     };
     let clock = Rc::new(ManualClock { step, ..ManualClock::default() });
-    Shard::new(0, 1, Box::new(store), options, Effort::new(clock))
+    Shard::new(0, 1, Box::new(store), options, WorkBudget::new(clock))
 }
 
 /// Runs a request, and returns its reply in the notation of `cases.txt`.

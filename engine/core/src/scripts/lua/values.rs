@@ -7,7 +7,7 @@
 //! | integer, bulk string, array | number, string, sequence | | double, big number | `{double = 1.5}`, `{big_number = text}` |
 //! | boolean | boolean | | verbatim | `{verbatim_string = {format = "txt", string = text}}` |
 
-use mlua::{Error, IntoLua, Lua, LuaString, Result, Table, Value as Lued};
+use mlua::{Error, IntoLua, Lua, LuaString, Result, Table, Value as LuaValue};
 
 use super::context::Context;
 use super::native::{number_of, truncate};
@@ -19,19 +19,19 @@ const DEPTH_MAX: usize = 32;
 const FRAMING_BYTES: usize = 16;
 
 /// Creates a table with one field.
-pub(super) fn tagged(lua: &Lua, tag: &str, value: impl IntoLua) -> Result<Lued> {
-    lua.create_table_from([(tag, value)]).map(Lued::Table)
+pub(super) fn tagged(lua: &Lua, tag: &str, value: impl IntoLua) -> Result<LuaValue> {
+    lua.create_table_from([(tag, value)]).map(LuaValue::Table)
 }
 
 /// Converts the reply to a command of a script.
-pub(super) fn to_lua(lua: &Lua, value: Value, context: &Context) -> Result<Lued> {
+pub(super) fn to_lua(lua: &Lua, value: Value, context: &Context) -> Result<LuaValue> {
     let convert = |value| context.check().and_then(|()| to_lua(lua, value, context));
     match value {
-        Value::Null if context.protocol.get() == Protocol::Resp3 => Ok(Lued::Nil),
-        Value::Null => Ok(Lued::Boolean(false)),
-        Value::Boolean(value) => Ok(Lued::Boolean(value)),
-        Value::Integer(number) => Ok(Lued::Number(number as f64)),
-        Value::Bulk(bytes) => lua.create_string(bytes).map(Lued::String),
+        Value::Null if context.protocol.get() == Protocol::Resp3 => Ok(LuaValue::Nil),
+        Value::Null => Ok(LuaValue::Boolean(false)),
+        Value::Boolean(value) => Ok(LuaValue::Boolean(value)),
+        Value::Integer(number) => Ok(LuaValue::Number(number as f64)),
+        Value::Bulk(bytes) => lua.create_string(bytes).map(LuaValue::String),
         Value::Simple(text) => tagged(lua, "ok", lua.create_string(text)?),
         Value::Error(text) => tagged(lua, "err", lua.create_string(text)?),
         Value::Double(number) => tagged(lua, "double", number),
@@ -46,7 +46,7 @@ pub(super) fn to_lua(lua: &Lua, value: Value, context: &Context) -> Result<Lued>
             (1..)
                 .zip(values)
                 .try_for_each(|(index, value)| table.raw_seti(index, convert(value)?))?;
-            Ok(Lued::Table(table))
+            Ok(LuaValue::Table(table))
         }
         Value::Map(pairs) => {
             let table = lua.create_table()?;
@@ -66,25 +66,27 @@ pub(super) fn to_lua(lua: &Lua, value: Value, context: &Context) -> Result<Lued>
 /// Writes the result of a script, within its limits.
 pub(super) fn write(
     reply: &mut Reply<'_>,
-    value: &Lued,
+    value: &LuaValue,
     depth: usize,
     context: &Context,
 ) -> Result<()> {
     context.count_output(FRAMING_BYTES)?;
     match value {
-        Lued::Integer(number) => reply.integer(*number),
-        Lued::Number(number) => reply.integer(truncate(*number)),
-        Lued::String(bytes) => {
+        LuaValue::Integer(number) => reply.integer(*number),
+        LuaValue::Number(number) => reply.integer(truncate(*number)),
+        LuaValue::String(bytes) => {
             context.count_output(bytes.as_bytes().len())?;
             reply.bulk(&bytes.as_bytes());
         }
-        Lued::Boolean(value) if context.protocol.get() == Protocol::Resp3 => reply.boolean(*value),
-        Lued::Boolean(true) => reply.integer(1),
-        Lued::Table(_) if depth >= DEPTH_MAX => {
+        LuaValue::Boolean(value) if context.protocol.get() == Protocol::Resp3 => {
+            reply.boolean(*value)
+        }
+        LuaValue::Boolean(true) => reply.integer(1),
+        LuaValue::Table(_) if depth >= DEPTH_MAX => {
             return Err(Error::runtime("reached lua stack limit"));
         }
-        Lued::Table(table) if write_scalar(reply, table, context)? => {}
-        Lued::Table(table) => write_aggregate(reply, table, depth + 1, context)?,
+        LuaValue::Table(table) if write_scalar(reply, table, context)? => {}
+        LuaValue::Table(table) => write_aggregate(reply, table, depth + 1, context)?,
         _ => reply.null(),
     }
     Ok(())
@@ -114,7 +116,7 @@ fn write_scalar(reply: &mut Reply<'_>, table: &Table, context: &Context) -> Resu
             Protocol::Resp2 => reply.bulk(&digits),
             Protocol::Resp3 => reply.buffer().extend([b"(", &digits[..], b"\r\n"].concat()),
         }
-    } else if let Lued::Table(verbatim) = table.raw_get("verbatim_string")?
+    } else if let LuaValue::Table(verbatim) = table.raw_get("verbatim_string")?
         && let (Some(format), Some(text)) =
             (field(&verbatim, "format")?, field(&verbatim, "string")?)
     {
@@ -133,27 +135,27 @@ fn write_aggregate(
     depth: usize,
     context: &Context,
 ) -> Result<()> {
-    let element = |reply: &mut Reply<'_>, value: &Lued| {
+    let element = |reply: &mut Reply<'_>, value: &LuaValue| {
         context.check().and_then(|()| write(reply, value, depth, context))
     };
     // The header needs the element count, which is known only afterwards. Moving the elements is
     // cheaper than a second pass.
     let (start, mut count) = (reply.buffer().len(), 0);
-    let header = if let Lued::Table(map) = table.raw_get("map")? {
-        for pair in map.pairs::<Lued, Lued>() {
+    let header = if let LuaValue::Table(map) = table.raw_get("map")? {
+        for pair in map.pairs::<LuaValue, LuaValue>() {
             let (key, value) = pair?;
             element(reply, &key).and_then(|()| element(reply, &value))?;
             count += 1;
         }
         Reply::map
-    } else if let Lued::Table(set) = table.raw_get("set")? {
-        for pair in set.pairs::<Lued, Lued>() {
+    } else if let LuaValue::Table(set) = table.raw_get("set")? {
+        for pair in set.pairs::<LuaValue, LuaValue>() {
             element(reply, &pair?.0)?;
             count += 1;
         }
         Reply::set
     } else {
-        for value in table.sequence_values::<Lued>() {
+        for value in table.sequence_values::<LuaValue>() {
             element(reply, &value?)?;
             count += 1;
         }
@@ -170,7 +172,7 @@ fn write_aggregate(
 /// Returns the string in a table field, if any.
 pub(super) fn field(table: &Table, name: &str) -> Result<Option<LuaString>> {
     Ok(match table.raw_get(name)? {
-        Lued::String(text) => Some(text),
+        LuaValue::String(text) => Some(text),
         _ => None,
     })
 }

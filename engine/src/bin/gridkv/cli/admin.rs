@@ -14,11 +14,11 @@ use gridkv_net::tls;
 use super::{flag, required};
 
 /// Maximum size of a response, in bytes.
-const ANSWER_BYTES_MAX: u64 = 16 << 20;
+const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 /// Timeout for a GET.
-const PATIENCE: Duration = Duration::from_secs(10);
+const GET_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a POST, which may start a long operation.
-const DOING_PATIENCE: Duration = Duration::from_secs(3_600);
+const POST_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// A connection to a node, with or without TLS.
 pub(super) trait Wire: Read + Write {}
@@ -34,7 +34,7 @@ impl<T: Read + Write> Wire for T {}
 pub(super) fn connect<'a>(
     address: &'a str,
     scheme: &str,
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
 ) -> Result<(&'a str, Box<dyn Wire>), String> {
     let secure = address.strip_prefix(scheme);
     let bare = secure.unwrap_or(address);
@@ -46,13 +46,13 @@ pub(super) fn connect<'a>(
     };
     if let Some(path) = address.strip_prefix("unix:") {
         let stream = UnixStream::connect(path).map_err(failed)?;
-        stream.set_read_timeout(patience).map_err(failed)?;
-        stream.set_write_timeout(patience).map_err(failed)?;
+        stream.set_read_timeout(timeout).map_err(failed)?;
+        stream.set_write_timeout(timeout).map_err(failed)?;
         return Ok((user, Box::new(stream)));
     }
     let stream = TcpStream::connect(address).map_err(failed)?;
-    stream.set_read_timeout(patience).map_err(failed)?;
-    stream.set_write_timeout(patience).map_err(failed)?;
+    stream.set_read_timeout(timeout).map_err(failed)?;
+    stream.set_write_timeout(timeout).map_err(failed)?;
     if secure.is_none() {
         return Ok((user, Box::new(stream)));
     }
@@ -91,12 +91,12 @@ pub(super) fn admin_address(matches: &ArgMatches) -> Result<String, String> {
     let scheme = if field("admin_tls:") == Some("1") { "https://" } else { "" };
     let bare = node.trim_start_matches("tls://");
     let (user, place) = bare.split_at(bare.rfind('@').map_or(0, |at| at + 1));
-    Ok(format!("{scheme}{user}{}", way_to(bound, place)?))
+    Ok(format!("{scheme}{user}{}", reachable_address(bound, place)?))
 }
 
 /// Returns the address at which this machine can reach a port that is `bound` on the host of
 /// `place`.
-fn way_to(bound: SocketAddr, place: &str) -> Result<String, String> {
+fn reachable_address(bound: SocketAddr, place: &str) -> Result<String, String> {
     let Some((host, _)) = place.rsplit_once(':').filter(|_| !place.starts_with("unix:")) else {
         return Ok(bound.to_string());
     };
@@ -121,8 +121,8 @@ fn way_to(bound: SocketAddr, place: &str) -> Result<String, String> {
 ///
 /// Returns a one-line message.
 pub(super) fn ask(address: &str, method: &str, target: &str) -> Result<String, String> {
-    let patience = if method == "GET" { PATIENCE } else { DOING_PATIENCE };
-    let (user, mut stream) = connect(address, "https://", Some(patience))?;
+    let timeout = if method == "GET" { GET_TIMEOUT } else { POST_TIMEOUT };
+    let (user, mut stream) = connect(address, "https://", Some(timeout))?;
     let broken = |error: std::io::Error| format!("{address} did not respond: {error}");
     let who = std::env::var("GRIDKV_PASSWORD").map_or_else(
         |_| String::new(),
@@ -135,7 +135,7 @@ pub(super) fn ask(address: &str, method: &str, target: &str) -> Result<String, S
         format!("{method} {target} HTTP/1.1\r\nHost: gridkv\r\n{who}Connection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).map_err(broken)?;
     let mut answer = String::new();
-    let mut bounded = (&mut stream).take(ANSWER_BYTES_MAX);
+    let mut bounded = (&mut stream).take(RESPONSE_BYTES_MAX);
     bounded.read_to_string(&mut answer).map_err(broken)?;
     let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((answer.as_str(), ""));
     if head.starts_with("HTTP/1.1 200") {
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn admin_port_is_that_of_the_named_machine() {
+    fn admin_address_resolves_to_the_named_host() {
         for (bound, place, expected) in [
             ("0.0.0.0:2", "192.0.2.77:1", Some("192.0.2.77:2")),
             ("198.51.100.1:2", "192.0.2.77:1", Some("198.51.100.1:2")),
@@ -159,7 +159,7 @@ mod tests {
             ("127.0.0.1:2", "unix:/run/socket", Some("127.0.0.1:2")),
             ("127.0.0.1:2", "192.0.2.77:1", None),
         ] {
-            assert_eq!(way_to(bound.parse().unwrap(), place).ok().as_deref(), expected);
+            assert_eq!(reachable_address(bound.parse().unwrap(), place).ok().as_deref(), expected);
         }
     }
 }

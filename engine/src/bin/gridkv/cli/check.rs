@@ -11,7 +11,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
-use gridkv_cluster::topology::agreement::kept_token_secret;
+use gridkv_cluster::topology::consensus::persisted_token_secret;
 use gridkv_storage::directory::{Directory, TOPOLOGY};
 use gridkv_storage::file::{Damage, OfflineError, ShardReport, check_shard, has_only_logs};
 use serde_json::{Value, json};
@@ -60,7 +60,7 @@ fn open(path: &Path) -> Result<Directory, String> {
         Directory::open(path).map(|directory| {
             // A cluster node derives its tokens from the cluster's secret.
             let kept = std::fs::read(path.join(TOPOLOGY)).ok();
-            match kept.and_then(|kept| kept_token_secret(&kept)) {
+            match kept.and_then(|kept| persisted_token_secret(&kept)) {
                 Some(secret) => directory.with_token_secret(secret),
                 None => directory,
             }

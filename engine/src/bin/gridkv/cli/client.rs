@@ -52,7 +52,7 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
             return connection.run_one(&words);
         }
         if std::io::stdin().is_terminal() {
-            return connection.talk(address);
+            return connection.run_interactive(address);
         }
         connection.run_all()
     });
@@ -123,10 +123,10 @@ impl Connection {
     fn run_one(mut self, words: &[&String]) -> Result<ExitCode, String> {
         let reply = self.ask(words)?;
         say(&text_of(&reply));
-        let mut is_over = !goes_on(words[0].as_bytes());
+        let mut is_over = !is_subscription(words[0].as_bytes());
         while !is_over {
             match self.reply() {
-                Ok(told) => say(&text_of(&told)),
+                Ok(message) => say(&text_of(&message)),
                 Err(_) => is_over = true,
             }
         }
@@ -136,7 +136,7 @@ impl Connection {
 
     /// Runs one line. After a subscribe command, prints messages until the process is terminated.
     fn run_line(&mut self, line: &str) -> Result<Value, String> {
-        let words = match words_of(line) {
+        let words = match split_arguments(line) {
             Ok(words) => words,
             Err(error) => {
                 // Report the syntax error locally, because the node would close the connection.
@@ -147,7 +147,7 @@ impl Connection {
         };
         let reply = self.ask(&words)?;
         say(&text_of(&reply));
-        while words.first().is_some_and(|name| goes_on(name)) {
+        while words.first().is_some_and(|name| is_subscription(name)) {
             say(&text_of(&self.reply()?));
         }
         Ok(reply)
@@ -169,7 +169,7 @@ impl Connection {
     }
 
     /// Runs the interactive prompt.
-    fn talk(mut self, address: &str) -> Result<ExitCode, String> {
+    fn run_interactive(mut self, address: &str) -> Result<ExitCode, String> {
         let mut names: Vec<String> = match self.ask(&["COMMAND", "LIST"]) {
             Ok(Value::Array(names)) => names.iter().filter_map(name_of).collect(),
             // The user may lack permission for `COMMAND LIST`.
@@ -178,9 +178,9 @@ impl Connection {
         names.sort_unstable();
         let config = Config::builder().auto_add_history(false).max_history_size(1_000);
         let config = config.map_err(|error| error.to_string())?.build();
-        let mut editor: Editor<Words, _> =
+        let mut editor: Editor<CommandNames, _> =
             Editor::with_config(config).map_err(|error| error.to_string())?;
-        editor.set_helper(Some(Words(names)));
+        editor.set_helper(Some(CommandNames(names)));
         let history = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(HISTORY_FILE));
         if let Some(history) = &history {
             // The history file does not exist on first use.
@@ -214,20 +214,20 @@ impl Connection {
 }
 
 /// Returns true if the reply to this command is followed by a stream of messages.
-fn goes_on(name: &[u8]) -> bool {
+fn is_subscription(name: &[u8]) -> bool {
     name.eq_ignore_ascii_case(b"subscribe") || name.eq_ignore_ascii_case(b"psubscribe")
 }
 
 /// Returns true if the line may contain a password.
 fn is_secret(line: &str) -> bool {
-    let Ok(words) = words_of(line) else { return true };
+    let Ok(words) = split_arguments(line) else { return true };
     let is_secret =
         |word: &Vec<u8>| SECRET.iter().any(|secret| word.eq_ignore_ascii_case(secret.as_bytes()));
     words.iter().any(is_secret)
 }
 
 /// Splits a line into arguments and removes their quotes.
-fn words_of(line: &str) -> Result<Vec<Vec<u8>>, ProtocolError> {
+fn split_arguments(line: &str) -> Result<Vec<Vec<u8>>, ProtocolError> {
     let input = format!("{line}\r\n").into_bytes();
     let limits = Limits::new(input.len(), input.len());
     let mut arguments = Arguments::default();
@@ -246,9 +246,9 @@ fn name_of(value: &Value) -> Option<String> {
 }
 
 /// Sorted command names for tab completion.
-struct Words(Vec<String>);
+struct CommandNames(Vec<String>);
 
-impl Completer for Words {
+impl Completer for CommandNames {
     type Candidate = String;
 
     fn complete(
@@ -269,15 +269,15 @@ impl Completer for Words {
     }
 }
 
-impl Hinter for Words {
+impl Hinter for CommandNames {
     type Hint = String;
 }
 
-impl Highlighter for Words {}
+impl Highlighter for CommandNames {}
 
-impl Validator for Words {}
+impl Validator for CommandNames {}
 
-impl Helper for Words {}
+impl Helper for CommandNames {}
 
 /// Formats a reply in the style of `redis-cli`.
 fn text_of(value: &Value) -> String {
@@ -339,7 +339,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replies_are_written_as_people_know_them() {
+    fn replies_are_formatted_like_redis_cli() {
         let bulk = |text: &str| Value::Bulk(text.as_bytes().to_vec());
         let inner = Value::Array(vec![Value::Integer(1), Value::Null]);
         let value =
@@ -364,9 +364,10 @@ mod tests {
     }
 
     #[test]
-    fn line_is_taken_apart_as_node_does_it() {
+    fn line_is_split_like_an_inline_command() {
         let words = |line| {
-            words_of(line).map(|it| it.iter().map(|it| it.escape_ascii().to_string()).collect())
+            split_arguments(line)
+                .map(|it| it.iter().map(|it| it.escape_ascii().to_string()).collect())
         };
         assert_eq!(
             words("SET a \"x y\""),
@@ -378,7 +379,7 @@ mod tests {
 
     #[test]
     fn commands_and_levels_are_completed() {
-        let words = Words(vec!["GET".to_owned(), "GETDEL".to_owned(), "SET".to_owned()]);
+        let words = CommandNames(vec!["GET".to_owned(), "GETDEL".to_owned(), "SET".to_owned()]);
         let history = rustyline::history::MemHistory::new();
         let context = Context::new(&history);
         let complete = |line: &str| words.complete(line, line.len(), &context).expect("it can");

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
-use gridkv::storage::disk::{Probed, probe};
+use gridkv::storage::disk::{ProbeResult, probe};
 use gridkv::{Config, Engine, RuntimeKind};
 use rustix::process::{Resource, getrlimit};
 
@@ -17,14 +17,14 @@ const SYNC_MICROS_MAX: u128 = 5_000;
 /// Lowest free disk space that is reported as ok, in bytes.
 const SPACE_BYTES_MIN: u64 = 1 << 30;
 
-/// The result of one check. Only [`Finding::Wrong`] prevents a node from starting.
+/// The result of one check. Only [`Finding::Failure`] prevents a node from starting.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Finding {
-    Fine,
+    Pass,
     /// The node can run, but not optimally.
-    Doubtful,
+    Warning,
     /// The node cannot start.
-    Wrong,
+    Failure,
 }
 
 /// The worst finding so far.
@@ -36,25 +36,25 @@ impl Report {
     /// Prints one finding, followed by `remedy` if that is not empty.
     fn add(&mut self, finding: Finding, what: impl Display, remedy: &str) {
         let mark = match finding {
-            Finding::Fine => "ok   ",
-            Finding::Doubtful => "warn ",
-            Finding::Wrong => "ERROR",
+            Finding::Pass => "ok   ",
+            Finding::Warning => "warn ",
+            Finding::Failure => "ERROR",
         };
         let separator = if remedy.is_empty() { "" } else { ": " };
         say(&format!("{mark}  {what}{separator}{remedy}"));
-        if finding == Finding::Wrong || self.worst == Finding::Fine {
+        if finding == Finding::Failure || self.worst == Finding::Pass {
             self.worst = finding;
         }
     }
 
     fn judge(&mut self, is_fine: bool, otherwise: Finding, what: impl Display, remedy: &str) {
-        let (finding, remedy) = if is_fine { (Finding::Fine, "") } else { (otherwise, remedy) };
+        let (finding, remedy) = if is_fine { (Finding::Pass, "") } else { (otherwise, remedy) };
         self.add(finding, what, remedy);
     }
 }
 
 pub(crate) fn run(config: &Config) -> ExitCode {
-    let mut report = Report { worst: Finding::Fine };
+    let mut report = Report { worst: Finding::Pass };
     check_kernel(&mut report, config);
     check_limits(&mut report, config);
     check_memory(&mut report, config);
@@ -74,17 +74,17 @@ pub(crate) fn run(config: &Config) -> ExitCode {
     check_clock(&mut report, config);
     if let Err(error) = config.check_files() {
         report.add(
-            Finding::Wrong,
+            Finding::Failure,
             "cannot use the ACL file or a certificate file",
             &error.to_string(),
         );
     }
-    if report.worst == Finding::Wrong { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    if report.worst == Finding::Failure { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
 fn check_kernel(report: &mut Report, config: &Config) {
     let name = rustix::system::uname();
-    report.add(Finding::Fine, format!("Linux {}", name.release().to_string_lossy()), "");
+    report.add(Finding::Pass, format!("Linux {}", name.release().to_string_lossy()), "");
     let start = |runtime| -> Result<(), Box<dyn std::error::Error>> {
         Ok(Engine::builder().storage("memory").set("runtime", runtime)?.open()?.shutdown()?)
     };
@@ -93,25 +93,25 @@ fn check_kernel(report: &mut Report, config: &Config) {
     match (start("io_uring"), config.runtime) {
         (Ok(()), Some(RuntimeKind::Portable)) => {
             report.add(
-                Finding::Doubtful,
+                Finding::Warning,
                 "runtime = portable, although io_uring is available",
                 gain,
             );
         }
-        (Ok(()), _) => report.add(Finding::Fine, "io_uring works", ""),
+        (Ok(()), _) => report.add(Finding::Pass, "io_uring works", ""),
         (Err(refusal), runtime)
             if runtime != Some(RuntimeKind::IoUring) && start("portable").is_ok() =>
         {
             report.add(
-                Finding::Doubtful,
+                Finding::Warning,
                 "falling back to epoll and threads",
                 &format!("{gain}. {refusal}"),
             );
         }
-        (Err(error), _) => report.add(Finding::Wrong, "cannot start a core", &error.to_string()),
+        (Err(error), _) => report.add(Finding::Failure, "cannot start a core", &error.to_string()),
     }
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    report.add(Finding::Fine, format!("available CPUs: {cpus}"), "");
+    report.add(Finding::Pass, format!("available CPUs: {cpus}"), "");
 }
 
 fn check_limits(report: &mut Report, config: &Config) {
@@ -123,7 +123,7 @@ fn check_limits(report: &mut Report, config: &Config) {
         config.max_clients
     );
     let what = format!("open file limit: {allowed}");
-    report.judge(allowed >= needed, Finding::Doubtful, what, &remedy);
+    report.judge(allowed >= needed, Finding::Warning, what, &remedy);
 }
 
 /// Returns the memory available to this process in bytes: the machine's total or the cgroup limit,
@@ -142,16 +142,16 @@ fn check_memory(report: &mut Report, config: &Config) {
     let what = format!("available memory: {}", human(allowed));
     match config.max_memory {
         None if config.storage == "memory" => {
-            report.add(Finding::Doubtful, what, "without max_memory, the node can use all of it");
+            report.add(Finding::Warning, what, "without max_memory, the node can use all of it");
         }
         Some(limit) if limit > allowed / 10 * 9 => {
             let remedy = format!(
                 "max_memory = {} leaves too little memory for client connections",
                 human(limit)
             );
-            report.add(Finding::Doubtful, what, &remedy);
+            report.add(Finding::Warning, what, &remedy);
         }
-        _ => report.add(Finding::Fine, what, ""),
+        _ => report.add(Finding::Pass, what, ""),
     }
 }
 
@@ -161,21 +161,21 @@ fn check_disk(report: &mut Report, data: &Path) {
     let Some(there) = full.ancestors().find(|it| it.is_dir()).map(PathBuf::from) else { return };
     let name = there.display();
     match probe(&there) {
-        Ok(Probed { took: None, .. }) => {
+        Ok(ProbeResult { took: None, .. }) => {
             let remedy = "the node will serve reads and deletions, and reject other writes until space is freed";
-            report.add(Finding::Doubtful, format!("{name} is full"), remedy);
+            report.add(Finding::Warning, format!("{name} is full"), remedy);
         }
-        Ok(Probed { took: Some(took), method }) => {
+        Ok(ProbeResult { took: Some(took), method }) => {
             let micros = took.as_micros();
             let what = format!("a durable write in {name} takes {micros} us ({method:?})");
             let remedy =
                 "every write waits this long; use a faster disk or durability = interval:1s";
-            report.judge(micros <= SYNC_MICROS_MAX, Finding::Doubtful, what, remedy);
+            report.judge(micros <= SYNC_MICROS_MAX, Finding::Warning, what, remedy);
         }
         Err(error) => {
             let remedy =
                 format!("{error}; the user that runs the node needs write permission there");
-            report.add(Finding::Wrong, format!("cannot create a file in {name}"), &remedy);
+            report.add(Finding::Failure, format!("cannot create a file in {name}"), &remedy);
         }
     }
     if let Ok(space) = rustix::fs::statvfs(&there) {
@@ -183,7 +183,7 @@ fn check_disk(report: &mut Report, data: &Path) {
         let what = format!("free space in {name}: {}", human(free));
         report.judge(
             free >= SPACE_BYTES_MIN,
-            Finding::Doubtful,
+            Finding::Warning,
             what,
             "writes are rejected when the disk is full",
         );
@@ -192,10 +192,10 @@ fn check_disk(report: &mut Report, data: &Path) {
 
 fn check_address(report: &mut Report, option: &str, address: SocketAddr) {
     match TcpListener::bind(address) {
-        Ok(_) => report.add(Finding::Fine, format!("{option} = {address} is free"), ""),
+        Ok(_) => report.add(Finding::Pass, format!("{option} = {address} is free"), ""),
         Err(error) => {
             let remedy = format!("{error}; is a node already running?");
-            report.add(Finding::Wrong, format!("cannot listen on {option} = {address}"), &remedy);
+            report.add(Finding::Failure, format!("cannot listen on {option} = {address}"), &remedy);
         }
     }
 }
@@ -211,13 +211,13 @@ fn check_clock(report: &mut Report, config: &Config) {
     let remedy = "cluster nodes need synchronised clocks; run chrony or systemd-timesyncd";
     match answer.map(|it| it.stdout) {
         Ok(text) if text.starts_with(b"yes") => {
-            report.add(Finding::Fine, "the clock is synchronised", "");
+            report.add(Finding::Pass, "the clock is synchronised", "");
         }
         Ok(text) if text.starts_with(b"no") => {
-            report.add(Finding::Doubtful, "the clock is not synchronised", remedy);
+            report.add(Finding::Warning, "the clock is not synchronised", remedy);
         }
         _ => {
-            report.add(Finding::Doubtful, "cannot determine if the clock is synchronised", remedy);
+            report.add(Finding::Warning, "cannot determine if the clock is synchronised", remedy);
         }
     }
 }

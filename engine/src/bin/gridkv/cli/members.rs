@@ -13,7 +13,7 @@ use super::admin::{admin_address, admin_flags, ask};
 use super::{flag, required, say};
 
 /// Interval at which progress is polled.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Default time to wait for clients to disconnect from a draining node.
 const DRAIN_WAIT: Duration = Duration::from_secs(30);
 
@@ -26,7 +26,7 @@ fn accept_loss(help: &'static str) -> Arg {
 }
 
 /// Help text of `--accept-loss` for the subcommands that remove a member.
-const LOSS: &str = "proceeds even if some keys lose a majority of their replicas; writes held only by those replicas are lost";
+const ACCEPT_LOSS_HELP: &str = "proceeds even if some keys lose a majority of their replicas; writes held only by those replicas are lost";
 
 fn no_wait() -> Arg {
     Arg::new("no-wait")
@@ -65,12 +65,12 @@ pub(super) fn commands() -> [Command; 8] {
             .about("removes a permanently lost member and re-replicates its data from the other replicas")
             .arg(member("the member's name or ID"))
             .arg(force("removes the member even if it is alive"))
-            .arg(accept_loss(LOSS))
+            .arg(accept_loss(ACCEPT_LOSS_HELP))
             .args(admin_flags()),
         Command::new("revoke")
             .about("permanently bans a node's key on all members")
             .arg(member("the public key, or the name of the member that holds it; that member is removed"))
-            .arg(accept_loss(LOSS))
+            .arg(accept_loss(ACCEPT_LOSS_HELP))
             .args(admin_flags()),
         Command::new("cancel")
             .about("cancels a leave or a removal that has not finished")
@@ -145,7 +145,7 @@ fn name_of(matches: &ArgMatches) -> String {
 
 /// Prints the number of connected clients until it reaches zero or `limit` elapses.
 fn wait_until_drained(address: &str, limit: Duration) {
-    let (started, mut told) = (Instant::now(), None);
+    let (started, mut last_printed) = (Instant::now(), None);
     while let Ok(text) = ask(address, "GET", "/status") {
         let status: Value = serde_json::from_str(&text).unwrap_or_default();
         let left = status["clients"].as_u64().unwrap_or_default();
@@ -157,11 +157,11 @@ fn wait_until_drained(address: &str, limit: Duration) {
                 "{left} clients remain and will be disconnected when the node stops"
             ));
         }
-        if told != Some(left) {
+        if last_printed != Some(left) {
             say(&format!("{left} clients are connected"));
         }
-        told = Some(left);
-        std::thread::sleep(LOOK);
+        last_printed = Some(left);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -189,21 +189,21 @@ fn repair(address: &str, waits: bool) -> ExitCode {
         if printed.replace(pending) != Some(pending) {
             say(&format!("{pending} anti-entropy sessions are pending"));
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Prints the migration progress of a leaving node until it stops responding.
 fn wait_until_gone(address: &str) {
-    let mut told = None;
+    let mut last_printed = None;
     while let Ok(text) = ask(address, "GET", "/status") {
         let status: Value = serde_json::from_str(&text).unwrap_or_default();
         let moving = status["moving"].as_u64();
-        if moving != told && moving.is_some_and(|moving| moving > 0) {
+        if moving != last_printed && moving.is_some_and(|moving| moving > 0) {
             say(&format!("{} slots are migrating", moving.unwrap_or_default()));
         }
-        told = moving;
-        std::thread::sleep(LOOK);
+        last_printed = moving;
+        std::thread::sleep(POLL_INTERVAL);
     }
     say("the node has left the cluster");
 }

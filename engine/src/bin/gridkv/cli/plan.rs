@@ -84,7 +84,7 @@ fn make(matches: &ArgMatches, out: &Path) -> Result<Plan, String> {
         }
     }
     let sources = Sources::open(matches, out)?;
-    let has_all = sources.look_for_gaps(matches)?;
+    let has_all = sources.check_coverage(matches)?;
     // By default, members get the shard count of the snapshots.
     config.shards = Some(sources.all[0].directory.shard_count());
     let file = required(matches, "members");
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn planned_slots_have_all_their_copies() {
+    fn planned_slots_are_fully_replicated() {
         let text: String = (1..=20).map(line).collect();
         let planned = topology(members(&text, "f", &defaults()).unwrap(), &defaults()).unwrap();
         let placement = Placement::new(&planned);
@@ -301,7 +301,7 @@ mod tests {
 
     /// Slot 5 has migrated from the first member to the third, which has not learned of it yet.
     #[test]
-    fn slot_without_its_copies_is_sought_everywhere() {
+    fn underclaimed_slot_is_restored_from_all_snapshots() {
         let claims: [&[(u16, u16)]; 3] = [&[(0, 4), (6, 9)], &[(0, LAST)], &[(10, LAST)]];
         let claims = claims.map(Some);
         let expected = [vec![(0, 9)], vec![(0, LAST)], vec![(5, 5), (10, LAST)]];

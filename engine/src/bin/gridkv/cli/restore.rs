@@ -23,8 +23,8 @@ use gridkv::identity_files::{certificate_path, key_path, load_key};
 use gridkv::remote::{list_parts, owner};
 use gridkv_cluster::Slot;
 use gridkv_cluster::topology::Member;
-use gridkv_cluster::topology::agreement::kept_of;
-use gridkv_storage::directory::{Directory, DirectoryError, New, TOPOLOGY};
+use gridkv_cluster::topology::consensus::durable_state_of;
+use gridkv_storage::directory::{Directory, DirectoryError, DirectorySettings, TOPOLOGY};
 use gridkv_storage::disk::probe;
 use gridkv_storage::file::portions::{Portion, restore_portions};
 use gridkv_storage::file::{Restored, Window};
@@ -91,8 +91,8 @@ fn refuse_used(to: &Path) -> Result<(), String> {
 
 fn restore_all(matches: &ArgMatches, to: &Path) -> Result<(), String> {
     let sources = Sources::open(matches, to)?;
-    sources.look_for_gaps(matches)?;
-    let work = Work {
+    sources.check_coverage(matches)?;
+    let work = Restore {
         sources: &sources,
         portions: sources.all.iter().map(|source| (source, Slot::all().collect())).collect(),
         window: sources.window(),
@@ -119,7 +119,7 @@ fn restore_member(matches: &ArgMatches, plan: &Plan, to: &Path) -> Result<(), St
         None => Sources::open(matches, to)?,
     };
     let portions = portions(plan, needs, &sources)?;
-    let mut files = vec![(TOPOLOGY.into(), kept_of(&plan.topology))];
+    let mut files = vec![(TOPOLOGY.into(), durable_state_of(&plan.topology))];
     let moved =
         [key_path(identity), certificate_path(identity)].into_iter().filter(|it| it.exists());
     let moved: Vec<_> = moved.collect();
@@ -128,9 +128,10 @@ fn restore_member(matches: &ArgMatches, plan: &Plan, to: &Path) -> Result<(), St
         files.push((path.file_name().expect("the path was joined").into(), bytes));
     }
     let (shard_count, token_secret) = (member.shard_count, plan.topology.token_secret);
-    let new = New { shard_count, token_secret, ..shape(matches, &sources)? };
+    let new = DirectorySettings { shard_count, token_secret, ..shape(matches, &sources)? };
     let id = directory_id(plan.topology.cluster, member);
-    Work { sources: &sources, portions, window: plan.window, new, id, files }.make(matches, to)?;
+    Restore { sources: &sources, portions, window: plan.window, new, id, files }
+        .make(matches, to)?;
     moved.iter().try_for_each(|path| std::fs::remove_file(path).map_err(unwritable(path)))?;
     let Member { name, address, zone, weight, .. } = member;
     let zone = if zone.is_empty() { String::new() } else { format!(" --zone {zone}") };
@@ -195,7 +196,7 @@ fn portions<'a>(
 }
 
 /// Returns the parameters of the new directory.
-fn shape(matches: &ArgMatches, sources: &Sources) -> Result<New, String> {
+fn shape(matches: &ArgMatches, sources: &Sources) -> Result<DirectorySettings, String> {
     let mut config = Config::default();
     // A member without slots may have no snapshot to read.
     if let Some(Source { directory, .. }) = sources.all.first() {
@@ -210,29 +211,29 @@ fn shape(matches: &ArgMatches, sources: &Sources) -> Result<New, String> {
         }
     }
     let shard_count = config.shards.unwrap_or(known);
-    Ok(New { shard_count, segment_bytes: config.segment, token_secret: random()? })
+    Ok(DirectorySettings { shard_count, segment_bytes: config.segment, token_secret: random()? })
 }
 
 /// A restore job: the contents of the new directory.
-struct Work<'a> {
+struct Restore<'a> {
     sources: &'a Sources,
     /// The slots to restore from each snapshot.
     portions: Vec<(&'a Source, BTreeSet<Slot>)>,
     window: Window,
-    new: New,
+    new: DirectorySettings,
     id: u128,
     /// Additional files to write, by name.
     files: Vec<(std::ffi::OsString, Vec<u8>)>,
 }
 
-impl Work<'_> {
+impl Restore<'_> {
     /// Creates the directory and prints a summary. If a snapshot is damaged, the directory is kept
     /// although an error is returned.
     fn make(&self, matches: &ArgMatches, to: &Path) -> Result<(), String> {
         if let Some(text) = matches.get_one::<String>("scratch") {
             let size = text.parse::<bytesize::ByteSize>();
             let size = size.map_err(|_| "--scratch: expected a size such as 100GiB")?;
-            self.sources.set_room(size.as_u64());
+            self.sources.set_scratch_limit(size.as_u64());
         }
         let partial = temporary(to, "restoring")?;
         let restored = self.fill(&partial).and_then(|restored| {
@@ -245,7 +246,7 @@ impl Work<'_> {
             // Report the original error, not a cleanup failure.
             let _ = std::fs::remove_dir_all(&partial);
         }
-        self.tell(&restored?, &to.display().to_string())
+        self.report(&restored?, &to.display().to_string())
     }
 
     fn fill(&self, partial: &Path) -> Result<Restored, String> {
@@ -266,7 +267,7 @@ impl Work<'_> {
         Ok(restored)
     }
 
-    fn tell(&self, restored: &Restored, to: &str) -> Result<(), String> {
+    fn report(&self, restored: &Restored, to: &str) -> Result<(), String> {
         let Restored { key_count, damaged_count, missing_count, .. } = *restored;
         let fetched_bytes = self.sources.fetched_bytes();
         let check = match self.sources.all.first().filter(|_| fetched_bytes.is_none()) {

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{ArgMatches, Command};
-use gridkv::remote::{SentPart, Store, list_parts};
+use gridkv::remote::{Store, UploadedPart, list_parts};
 
 use super::{flag, say, sources};
 
@@ -33,7 +33,7 @@ fn list(matches: &ArgMatches) -> Result<(), String> {
 }
 
 /// Describes a snapshot as complete, damaged or missing parts.
-fn state(store: &dyn Store, parts: &[SentPart]) -> String {
+fn state(store: &dyn Store, parts: &[UploadedPart]) -> String {
     if let Some(damaged) = parts.iter().find(|it| it.is_damaged) {
         return format!("has damaged records in {}", damaged.owner);
     }

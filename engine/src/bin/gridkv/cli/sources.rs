@@ -13,10 +13,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::{Arg, ArgAction, ArgMatches};
-use gridkv::remote::{Receipt, SentFile, SentPart, SnapshotId, Store, list_parts};
+use gridkv::remote::{Receipt, SnapshotId, Store, UploadedFile, UploadedPart, list_parts};
 use gridkv::{Config, SnapshotTarget};
 use gridkv_cluster::token::SLOT_COUNT;
-use gridkv_storage::directory::{Directory, Part, SnapshotFiles, SnapshotNote};
+use gridkv_storage::directory::{Directory, Part, SnapshotFiles, SnapshotInfo};
 use gridkv_storage::file::Window;
 
 use super::{describe, flag, say};
@@ -52,9 +52,9 @@ pub(super) struct Source {
     /// The name used in messages.
     pub(super) label: String,
     pub(super) directory: Directory,
-    pub(super) note: SnapshotNote,
+    pub(super) note: SnapshotInfo,
     /// Set if the snapshot is in a remote store.
-    sent: Option<(SentPart, Receipt)>,
+    sent: Option<(UploadedPart, Receipt)>,
 }
 
 /// Snapshots that were taken together.
@@ -71,7 +71,7 @@ impl Sources {
         let sources = match (store(matches)?, &from[..]) {
             (_, []) => return Err("specify --from, or --at with --plan".to_owned()),
             (None, paths) => {
-                let all = paths.iter().map(|path| open_here(path)).collect::<Result<_, _>>()?;
+                let all = paths.iter().map(|path| open_local(path)).collect::<Result<_, _>>()?;
                 Self { all, scratch: None }
             }
             (Some(store), [name]) => {
@@ -98,7 +98,7 @@ impl Sources {
     /// Fetches the metadata of remote snapshots.
     pub(super) fn of_store(
         store: Box<dyn Store>,
-        parts: Vec<SentPart>,
+        parts: Vec<UploadedPart>,
         beside: &Path,
     ) -> Result<Self, String> {
         let scratch = Scratch::make(store, beside)?;
@@ -108,7 +108,7 @@ impl Sources {
 
     /// Fails if the snapshots do not cover all slots, unless `--partial` is given. Returns true if
     /// every member's snapshot is present, and otherwise prints the missing members.
-    pub(super) fn look_for_gaps(&self, matches: &ArgMatches) -> Result<bool, String> {
+    pub(super) fn check_coverage(&self, matches: &ArgMatches) -> Result<bool, String> {
         let parts: Vec<Option<&Part>> = self.all.iter().map(|it| it.note.part.as_ref()).collect();
         let gaps = Gaps::of(&parts);
         if gaps.slot_count > 0 && !matches.get_flag("partial") {
@@ -125,8 +125,8 @@ impl Sources {
     }
 
     /// Sets how many bytes of fetched shards may stay on disk.
-    pub(super) fn set_room(&self, bytes: u64) {
-        self.scratch.iter().for_each(|scratch| scratch.room_bytes.set(bytes));
+    pub(super) fn set_scratch_limit(&self, bytes: u64) {
+        self.scratch.iter().for_each(|scratch| scratch.budget_bytes.set(bytes));
     }
 
     /// Returns the number of bytes fetched, or `None` for local snapshots.
@@ -144,8 +144,8 @@ impl Sources {
         if path.exists() {
             return Ok(());
         }
-        if let Some(passing) = scratch.passing.take() {
-            std::fs::remove_dir_all(&passing).map_err(unwritable(&passing))?;
+        if let Some(transient_shard) = scratch.transient_shard.take() {
+            std::fs::remove_dir_all(&transient_shard).map_err(unwritable(&transient_shard))?;
         }
         std::fs::create_dir(&path).map_err(unwritable(&path))?;
         let (folder, mut bytes) = (SnapshotFiles::folder_of(shard), 0);
@@ -153,15 +153,15 @@ impl Sources {
             scratch.fetch(part, file)?;
             bytes += file.bytes;
         }
-        match scratch.room_bytes.get().checked_sub(bytes) {
-            Some(left) => scratch.room_bytes.set(left),
-            None => *scratch.passing.borrow_mut() = Some(path),
+        match scratch.budget_bytes.get().checked_sub(bytes) {
+            Some(left) => scratch.budget_bytes.set(left),
+            None => *scratch.transient_shard.borrow_mut() = Some(path),
         }
         Ok(())
     }
 }
 
-fn open_here(path: &str) -> Result<Source, String> {
+fn open_local(path: &str) -> Result<Source, String> {
     let opened = Directory::open_snapshot(Path::new(path));
     let (directory, note) = opened.map_err(|error| describe(&error))?;
     Ok(Source { label: path.to_owned(), directory, note, sent: None })
@@ -169,10 +169,10 @@ fn open_here(path: &str) -> Result<Source, String> {
 
 /// Returns the parts of the snapshot selected by `wanted`: an ID, the newest snapshot with that
 /// name, or the newest complete one for `latest`.
-fn choose(store: &dyn Store, wanted: &str) -> Result<Vec<SentPart>, String> {
+fn choose(store: &dyn Store, wanted: &str) -> Result<Vec<UploadedPart>, String> {
     let all = list_parts(store)?;
     let of = |id: &SnapshotId| all.iter().filter(|it| it.id == *id).cloned().collect::<Vec<_>>();
-    let is_meant = |it: &&SentPart| it.id.name == wanted || it.id.to_string() == wanted;
+    let is_meant = |it: &&UploadedPart| it.id.name == wanted || it.id.to_string() == wanted;
     if let Some(named) = all.iter().rfind(is_meant) {
         return Ok(of(&named.id));
     }
@@ -182,7 +182,7 @@ fn choose(store: &dyn Store, wanted: &str) -> Result<Vec<SentPart>, String> {
         ));
     }
     for parts in all.chunk_by(|one, next| one.id == next.id).rev() {
-        let SentPart { id, is_damaged, .. } = &parts[0];
+        let UploadedPart { id, is_damaged, .. } = &parts[0];
         if !is_damaged && parts[0].receipt(store)?.missing_members(id, parts).is_empty() {
             return Ok(parts.to_vec());
         }
@@ -197,9 +197,9 @@ struct Scratch {
     store: Box<dyn Store>,
     path: PathBuf,
     /// Remaining bytes available for keeping fetched shards.
-    room_bytes: Cell<u64>,
+    budget_bytes: Cell<u64>,
     /// The shard that exceeded the budget. It is deleted before the next one is fetched.
-    passing: RefCell<Option<PathBuf>>,
+    transient_shard: RefCell<Option<PathBuf>>,
     fetched_bytes: Cell<u64>,
 }
 
@@ -210,20 +210,21 @@ impl Scratch {
         made.map_err(unwritable(&path))?;
         // Leave most of the disk for the restored directory.
         let free_bytes = rustix::fs::statvfs(&path).map_or(0, |it| it.f_bavail * it.f_frsize);
-        let room_bytes = Cell::new(free_bytes / 4);
+        let budget_bytes = Cell::new(free_bytes / 4);
         Ok(Self {
             store,
             path,
-            room_bytes,
-            passing: RefCell::new(None),
+            budget_bytes,
+            transient_shard: RefCell::new(None),
             fetched_bytes: Cell::new(0),
         })
     }
 
-    fn open(&self, part: SentPart) -> Result<Source, String> {
+    fn open(&self, part: UploadedPart) -> Result<Source, String> {
         let (receipt, path) = (part.receipt(&*self.store)?, self.path.join(&part.owner));
         std::fs::create_dir(&path).map_err(unwritable(&path))?;
-        let is_description = |file: &&SentFile| SnapshotFiles::DESCRIPTION.contains(&&*file.path);
+        let is_description =
+            |file: &&UploadedFile| SnapshotFiles::DESCRIPTION.contains(&&*file.path);
         receipt.files.iter().filter(is_description).try_for_each(|it| self.fetch(&part, it))?;
         let label = format!("{} of {}", part.id, part.owner);
         // A shard with a missing file would otherwise appear intact.
@@ -236,7 +237,7 @@ impl Scratch {
         Ok(Source { label, directory, note, sent: Some((part, receipt)) })
     }
 
-    fn fetch(&self, part: &SentPart, file: &SentFile) -> Result<(), String> {
+    fn fetch(&self, part: &UploadedPart, file: &UploadedFile) -> Result<(), String> {
         let bytes = part.fetch(&*self.store, file)?;
         self.fetched_bytes.set(self.fetched_bytes.get() + file.bytes);
         let path = self.path.join(&part.owner).join(&file.path);

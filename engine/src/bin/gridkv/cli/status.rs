@@ -14,7 +14,7 @@ use super::admin::{admin_address, admin_flags, ask};
 use super::{human, say};
 
 /// Refresh interval of `--watch`.
-const WATCH_STEP: Duration = Duration::from_secs(2);
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Exit status of a degraded node.
 const DEGRADED: u8 = 1;
@@ -50,12 +50,12 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
         };
     }
     while matches.get_flag("watch") {
-        let (Ok((shown, _)) | Err(shown)) = look(address);
+        let (Ok((shown, _)) | Err(shown)) = fetch_status(address);
         // Clears the screen first.
         say(&format!("\x1b[H\x1b[2J{}", shown.trim_end()));
-        std::thread::sleep(WATCH_STEP);
+        std::thread::sleep(WATCH_INTERVAL);
     }
-    match look(address) {
+    match fetch_status(address) {
         Ok((shown, status)) => {
             say(shown.trim_end());
             ExitCode::from(status)
@@ -68,7 +68,7 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
 }
 
 /// Returns the formatted status of a node and the exit status.
-fn look(address: &str) -> Result<(String, u8), String> {
+fn fetch_status(address: &str) -> Result<(String, u8), String> {
     let text = ask(address, "GET", "/status")?;
     let status = serde_json::from_str::<Value>(&text)
         .map_err(|error| format!("{address} sent an invalid status: {error}"))?;
@@ -81,7 +81,7 @@ fn look(address: &str) -> Result<(String, u8), String> {
 }
 
 /// Writes the verdict and the node's main metrics.
-fn write_figures(out: &mut String, status: &Value) {
+fn write_summary(out: &mut String, status: &Value) {
     let reasons = status["reasons"].as_array().cloned().unwrap_or_default();
     let reasons: Vec<String> = reasons.iter().map(text).collect();
     let verdict = text(&status["verdict"]).to_uppercase();
@@ -117,7 +117,7 @@ fn write_figures(out: &mut String, status: &Value) {
 fn table(status: &Value) -> String {
     let mut out = String::new();
     let rows = |name: &str| status[name].as_array().cloned().unwrap_or_default();
-    write_figures(&mut out, status);
+    write_summary(&mut out, status);
     if status["members"].as_array().is_none_or(Vec::is_empty) && status["cluster"].is_null() {
         return out;
     }

@@ -11,15 +11,15 @@ use super::admin::{Wire, connect};
 const BATCH_COUNT: usize = 512;
 const BATCH_BYTES: usize = 1 << 20;
 /// Timeout of a batch, including retries after transient errors, and the interval between retries.
-const PATIENCE: Duration = Duration::from_secs(60);
-const RETRY: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Requests of at least this size are not pipelined, because a node closes the connection if a
 /// value exceeds its limit.
-const ALONE_BYTES: usize = 64 << 10;
+const LARGE_REQUEST_BYTES: usize = 64 << 10;
 
 /// Errors that mean the request was not applied and may succeed if retried.
-const PASSING: [&str; 3] = ["NOQUORUM ", "LOADING ", "TRYAGAIN "];
+const TRANSIENT_ERRORS: [&str; 3] = ["NOQUORUM ", "LOADING ", "TRYAGAIN "];
 
 pub(super) struct Target {
     address: String,
@@ -28,7 +28,7 @@ pub(super) struct Target {
     pub(super) value_bytes_max: usize,
     /// The encoded outstanding requests. `due` records where each ends.
     requests: Vec<u8>,
-    due: Vec<Due>,
+    due: Vec<Outstanding>,
     replies: Vec<u8>,
     refused: Vec<Refused>,
     /// Number of keys that the node has written.
@@ -36,7 +36,7 @@ pub(super) struct Target {
 }
 
 /// An outstanding request.
-struct Due {
+struct Outstanding {
     end: usize,
     key: Vec<u8>,
 }
@@ -101,12 +101,12 @@ impl Target {
     }
 
     fn send(&mut self, words: &[&[u8]], key: &[u8]) -> Result<(), String> {
-        let is_long = words.iter().map(|word| word.len()).sum::<usize>() >= ALONE_BYTES;
+        let is_long = words.iter().map(|word| word.len()).sum::<usize>() >= LARGE_REQUEST_BYTES;
         if is_long {
             self.settle()?;
         }
         encode_command(&mut self.requests, words);
-        self.due.push(Due { end: self.requests.len(), key: key.to_vec() });
+        self.due.push(Outstanding { end: self.requests.len(), key: key.to_vec() });
         if is_long {
             return self.settle_long();
         }
@@ -151,8 +151,8 @@ impl Target {
                     continue;
                 };
                 let text = String::from_utf8_lossy(&text).into_owned();
-                let is_passing = PASSING.iter().any(|code| text.starts_with(code));
-                if is_passing && begun_at.elapsed() < PATIENCE {
+                let is_transient = TRANSIENT_ERRORS.iter().any(|code| text.starts_with(code));
+                if is_transient && begun_at.elapsed() < TIMEOUT {
                     requests.extend_from_slice(&self.requests[range]);
                     it.end = requests.len();
                     due.push(it);
@@ -165,7 +165,7 @@ impl Target {
             }
             (self.requests, self.due) = (requests, due);
             if !self.due.is_empty() {
-                std::thread::sleep(RETRY);
+                std::thread::sleep(RETRY_INTERVAL);
             }
         }
         self.requests.clear();
@@ -193,7 +193,7 @@ impl Target {
 
 /// Connects to a node's client port and authenticates.
 pub(super) fn open(address: &str) -> Result<Box<dyn Wire>, String> {
-    let (user, mut stream) = connect(address, "tls://", Some(PATIENCE))?;
+    let (user, mut stream) = connect(address, "tls://", Some(TIMEOUT))?;
     if let Ok(password) = std::env::var("GRIDKV_PASSWORD") {
         let mut request = Vec::new();
         encode_command(&mut request, &[b"AUTH", user.as_bytes(), password.as_bytes()]);

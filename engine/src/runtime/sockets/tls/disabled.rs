@@ -42,7 +42,7 @@ impl Identity {
 }
 
 impl Secure {
-    pub(crate) fn is_beginning(&self) -> bool {
+    pub(crate) fn is_handshaking(&self) -> bool {
         match *self {}
     }
 

@@ -24,7 +24,7 @@ pub(crate) fn identify(config: &TlsConfig) -> Result<Identity, String> {
         certificate: config.certificate.clone(),
         key: config.key.clone(),
         clients: config.clients.clone().filter(|_| asks_clients),
-        must_show: config.client_certificates == ClientCertificates::Required,
+        requires_client_certificate: config.client_certificates == ClientCertificates::Required,
     })
 }
 

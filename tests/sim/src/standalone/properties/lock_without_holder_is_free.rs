@@ -7,7 +7,7 @@ const TURN_COUNT_MAX: u64 = 100_000;
 
 pub(in crate::standalone) fn lock_without_holder_is_free(node: &mut Node) {
     for _ in 0..TURN_COUNT_MAX {
-        let is_delivered = node.letters.iter().flatten().all(|letters| letters.is_empty());
+        let is_delivered = node.mailboxes.iter().flatten().all(|mailboxes| mailboxes.is_empty());
         if is_delivered
             && node
                 .cores

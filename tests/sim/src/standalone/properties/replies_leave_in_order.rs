@@ -10,7 +10,7 @@ pub(super) fn check(history: &History, read: &Entry) -> bool {
         assert!(writes().all(|write| write.has(key)), "a read has the reply of another: {read:?}");
         let own = writes().filter(is_own).chain([read]);
         assert!(own.is_sorted_by_key(|it| it.number), "a write overtakes a request: {read:?}");
-        let mut earlier = history.lasting_writes(key, read).filter(is_own);
+        let mut earlier = history.surviving_writes(key, read).filter(is_own);
         assert!(earlier.all(|it| list.contains(&it.number)), "a read overtakes a write: {read:?}");
     }
     read.values().next().is_some()

@@ -1,6 +1,6 @@
 //! SWIM scenarios for whole clusters on a simulated network.
 
-mod chance;
+mod random_faults;
 
 use gridkv_cluster::swim::*;
 
@@ -12,22 +12,22 @@ fn all_see(simulation: &Simulation, other: usize, state: State) -> bool {
     simulation.running().all(|node| simulation.sees(node, other) == Some(state))
 }
 
-fn deaths(happenings: &[Happening]) -> usize {
+fn deaths(observations: &[Observation]) -> usize {
     let dead =
-        |it: &&Happening| matches!(it.output, SwimOutput::Changed(it) if it.state == State::Dead);
-    happenings.iter().filter(dead).count()
+        |it: &&Observation| matches!(it.output, SwimOutput::Changed(it) if it.state == State::Dead);
+    observations.iter().filter(dead).count()
 }
 
-fn conflicts(happenings: &[Happening]) -> Vec<(usize, SocketAddr)> {
-    let conflicts = happenings.iter().filter_map(|it| match it.output {
+fn conflicts(observations: &[Observation]) -> Vec<(usize, SocketAddr)> {
+    let conflicts = observations.iter().filter_map(|it| match it.output {
         SwimOutput::Conflict { address } => Some((it.node, address)),
         _ => None,
     });
     conflicts.collect()
 }
 
-fn agrees(simulation: &mut Simulation, time_max: Duration) -> Duration {
-    simulation.run_until(time_max, Simulation::is_agreed).expect("they agree in time")
+fn await_convergence(simulation: &mut Simulation, time_max: Duration) -> Duration {
+    simulation.run_until(time_max, Simulation::has_converged).expect("they agree in time")
 }
 
 #[test]
@@ -45,14 +45,14 @@ fn killed_node_is_dead_within_three_seconds() {
 
 /// A flood of forged datagrams, or a firewall, may block all datagrams without affecting TCP links.
 #[test]
-fn members_without_datagrams_live_by_their_links() {
+fn links_keep_members_alive_without_datagrams() {
     for (seed, count) in [(0, 3), (1, 3), (2, 5), (3, 12)] {
         let mut simulation = Simulation::cluster(Options::lan(seed), count);
         simulation.run_for(SECOND * 5);
-        simulation.take_happenings();
+        simulation.take_observations();
         simulation.set_loss(100);
         simulation.run_for(SECOND * 120);
-        assert_eq!(deaths(&simulation.take_happenings()), 0, "seed {seed}");
+        assert_eq!(deaths(&simulation.take_observations()), 0, "seed {seed}");
         // A paused process keeps its connections open, but must still be detected.
         simulation.pause(count - 1);
         let others = |it: &Simulation| {
@@ -80,18 +80,18 @@ fn idle_cluster_sends_only_probes_and_exchanges() {
 }
 
 #[test]
-fn one_joins_through_any_member() {
+fn node_joins_through_any_member() {
     let mut simulation = Simulation::cluster(Options::lan(2), 5);
     for seed in 0..5 {
         let node = simulation.add();
         simulation.input(node, Input::Join(&[Simulation::address(seed)]));
-        assert!(agrees(&mut simulation, SECOND * 2) < SECOND);
+        assert!(await_convergence(&mut simulation, SECOND * 2) < SECOND);
     }
-    assert_eq!(deaths(&simulation.take_happenings()), 0);
+    assert_eq!(deaths(&simulation.take_observations()), 0);
 }
 
 #[test]
-fn order_in_which_nodes_start_does_not_matter() {
+fn start_order_does_not_matter() {
     let mut simulation = Simulation::new(Options::lan(3));
     // The seed of both nodes starts an hour after they do.
     for _ in 0..2 {
@@ -101,11 +101,11 @@ fn order_in_which_nodes_start_does_not_matter() {
     simulation.run_for(SECOND * 3_600);
     assert!(simulation.stats().exchange_out_count < 2 * 3_600);
     simulation.add();
-    agrees(&mut simulation, Config::lan().seed_retry_max * 2);
+    await_convergence(&mut simulation, Config::lan().seed_retry_max * 2);
 }
 
 #[test]
-fn halves_that_were_started_apart_find_together() {
+fn separately_started_halves_merge() {
     let mut simulation = Simulation::new(Options::lan(4));
     let seeds: Vec<SocketAddr> = (0..4).map(Simulation::address).collect();
     for node in 0..4 {
@@ -117,11 +117,11 @@ fn halves_that_were_started_apart_find_together() {
     assert_eq!(simulation.sees(0, 1), Some(State::Alive));
     assert_eq!(simulation.sees(0, 2), None);
     simulation.heal();
-    agrees(&mut simulation, Config::lan().seed_recheck_interval * 2);
+    await_convergence(&mut simulation, Config::lan().seed_recheck_interval * 2);
 }
 
 #[test]
-fn partition_heals_by_itself_and_kills_nobody_again() {
+fn partition_heals_without_new_deaths() {
     for count in [3, 10, 40] {
         let mut simulation = Simulation::cluster(Options::lan(5), count);
         for node in 0..count {
@@ -131,28 +131,28 @@ fn partition_heals_by_itself_and_kills_nobody_again() {
         assert_eq!(simulation.sees(0, count - 1), Some(State::Dead));
         assert_eq!(simulation.sees(count - 1, 0), Some(State::Dead));
         simulation.heal();
-        simulation.take_happenings();
+        simulation.take_observations();
         // Each dead member is probed once every few intervals. The first one to reply reveals the
         // rest.
-        agrees(&mut simulation, Config::lan().exchange_interval * 2);
-        assert_eq!(deaths(&simulation.take_happenings()), 0, "of {count}");
+        await_convergence(&mut simulation, Config::lan().exchange_interval * 2);
+        assert_eq!(deaths(&simulation.take_observations()), 0, "of {count}");
     }
 }
 
 #[test]
-fn halves_of_small_cluster_find_together_in_seconds() {
+fn small_partitioned_cluster_merges_within_seconds() {
     for seed in 0..20 {
         let mut simulation = Simulation::cluster(Options::lan(seed), 5);
         (2..5).for_each(|node| simulation.set_side(node, 1));
         simulation.run_for(SECOND * 20);
         assert_eq!(simulation.sees(0, 4), Some(State::Dead));
         simulation.heal();
-        agrees(&mut simulation, SECOND * 4);
+        await_convergence(&mut simulation, SECOND * 4);
     }
 }
 
 #[test]
-fn partition_that_outlasts_memory_heals_through_the_seeds() {
+fn long_partition_heals_through_the_seeds() {
     let config = Config { forget_after: SECOND * 30, ..Config::lan() };
     let mut simulation = Simulation::cluster(Options { config, ..Options::lan(6) }, 5);
     simulation.set_side(4, 1);
@@ -160,7 +160,7 @@ fn partition_that_outlasts_memory_heals_through_the_seeds() {
     assert_eq!(simulation.sees(0, 4), None);
     assert_eq!(simulation.sees(4, 0), None);
     simulation.heal();
-    agrees(&mut simulation, SECOND * 10);
+    await_convergence(&mut simulation, SECOND * 10);
 }
 
 /// A node that has forgotten all members, and has been forgotten by them, rejoins without seeds.
@@ -176,7 +176,7 @@ fn forgotten_node_returns_without_seeds() {
     simulation.run_for(SECOND * 300);
     assert_eq!(simulation.sees(0, 4), None);
     simulation.heal();
-    agrees(&mut simulation, Config::lan().exchange_interval * 3);
+    await_convergence(&mut simulation, Config::lan().exchange_interval * 3);
 }
 
 /// A node restarts immediately, at the same or a different address.
@@ -189,12 +189,12 @@ fn node_restarts_at_any_address() {
         simulation.run_for(Duration::from_millis(300));
         simulation.start(2, Simulation::address(address));
         simulation.input(2, Input::Join(&[Simulation::address(4)]));
-        assert!(agrees(&mut simulation, SECOND * 5) < SECOND * 2);
+        assert!(await_convergence(&mut simulation, SECOND * 5) < SECOND * 2);
         simulation.run_for(SECOND * 30);
-        let happenings = simulation.take_happenings();
-        assert_eq!(deaths(&happenings), 0);
-        assert_eq!(conflicts(&happenings), []);
-        assert!(simulation.is_agreed());
+        let observations = simulation.take_observations();
+        assert_eq!(deaths(&observations), 0);
+        assert_eq!(conflicts(&observations), []);
+        assert!(simulation.has_converged());
     }
 }
 
@@ -215,30 +215,30 @@ fn node_returns_with_an_earlier_clock() {
             })
         };
         assert!(simulation.run_until(SECOND * 5, is_back).is_some());
-        assert_eq!(conflicts(&simulation.take_happenings()), []);
+        assert_eq!(conflicts(&simulation.take_observations()), []);
     }
 }
 
 /// A resumed node declares no other node dead, and is readmitted.
 #[test]
-fn paused_node_blames_nobody_and_returns() {
+fn paused_node_rejoins_without_declaring_deaths() {
     for seed in 10..20 {
         let mut simulation = Simulation::cluster(Options::lan(seed), 5);
         simulation.run_for(SECOND * 5);
         simulation.pause(1);
         simulation.run_for(SECOND * 30);
-        let happenings = simulation.take_happenings();
-        assert_eq!(deaths(&happenings), 4, "the others declare it dead");
+        let observations = simulation.take_observations();
+        assert_eq!(deaths(&observations), 4, "the others declare it dead");
         simulation.resume(1);
-        assert!(agrees(&mut simulation, SECOND * 10) < SECOND * 2);
+        assert!(await_convergence(&mut simulation, SECOND * 10) < SECOND * 2);
         simulation.run_for(SECOND * 30);
-        assert_eq!(deaths(&simulation.take_happenings()), 0);
-        assert!(simulation.is_agreed());
+        assert_eq!(deaths(&simulation.take_observations()), 0);
+        assert!(simulation.has_converged());
     }
 }
 
 #[test]
-fn short_sleep_is_no_death() {
+fn short_pause_is_not_a_failure() {
     let mut simulation = Simulation::cluster(Options::lan(21), 5);
     for _ in 0..20 {
         simulation.run_for(SECOND * 5);
@@ -246,27 +246,27 @@ fn short_sleep_is_no_death() {
         simulation.run_for(Duration::from_millis(900));
         simulation.resume(1);
     }
-    assert_eq!(deaths(&simulation.take_happenings()), 0);
+    assert_eq!(deaths(&simulation.take_observations()), 0);
 }
 
 #[test]
-fn newcomers_never_hear_of_the_dead() {
+fn joining_nodes_never_learn_of_dead_members() {
     let mut simulation = Simulation::cluster(Options::lan(22), 6);
     simulation.kill(5);
     simulation.input(4, Input::Leave);
     simulation.run_for(SECOND);
     simulation.kill(4);
     simulation.run_for(SECOND * 10);
-    let newcomer = simulation.add();
-    simulation.input(newcomer, Input::Join(&[Simulation::address(0)]));
+    let joiner = simulation.add();
+    simulation.input(joiner, Input::Join(&[Simulation::address(0)]));
     simulation.run_for(SECOND * 60);
-    assert!(simulation.is_agreed());
-    assert_eq!(simulation.sees(newcomer, 5), None);
-    assert_eq!(simulation.sees(newcomer, 4), None);
+    assert!(simulation.has_converged());
+    assert_eq!(simulation.sees(joiner, 5), None);
+    assert_eq!(simulation.sees(joiner, 4), None);
 }
 
 #[test]
-fn one_who_slept_through_death_brings_no_ghost() {
+fn resumed_node_does_not_resurrect_forgotten_member() {
     let config = Config { forget_after: SECOND * 20, ..Config::lan() };
     let mut simulation = Simulation::cluster(Options { config, ..Options::lan(23) }, 6);
     simulation.run_for(SECOND * 5);
@@ -274,31 +274,31 @@ fn one_who_slept_through_death_brings_no_ghost() {
     simulation.kill(5);
     simulation.run_for(SECOND * 60);
     assert_eq!(simulation.sees(0, 5), None, "it is forgotten");
-    simulation.take_happenings();
+    simulation.take_observations();
     simulation.resume(1);
     simulation.run_for(SECOND * 60);
-    assert!(simulation.is_agreed());
-    let is_ghost = |it: &&Happening| matches!(it.output, SwimOutput::Changed(member) if member.id == MemberId(6) && it.node != 1);
-    assert_eq!(simulation.take_happenings().iter().find(is_ghost), None);
+    assert!(simulation.has_converged());
+    let is_ghost = |it: &&Observation| matches!(it.output, SwimOutput::Changed(member) if member.id == MemberId(6) && it.node != 1);
+    assert_eq!(simulation.take_observations().iter().find(is_ghost), None);
 }
 
 #[test]
-fn leave_is_known_quickly_and_is_no_death() {
+fn leave_spreads_quickly_and_is_not_a_death() {
     let mut simulation = Simulation::cluster(Options::lan(24), 20);
     simulation.run_for(SECOND * 5);
-    simulation.take_happenings();
+    simulation.take_observations();
     simulation.input(7, Input::Leave);
     simulation.run_for(Duration::from_millis(50));
     simulation.kill(7);
     let known = simulation.run_until(SECOND * 5, |it| all_see(it, 7, State::Left));
     assert!(known.expect("all know") < SECOND);
     simulation.run_for(SECOND * 30);
-    assert_eq!(deaths(&simulation.take_happenings()), 0);
+    assert_eq!(deaths(&simulation.take_observations()), 0);
 }
 
 /// If two processes share an identity, the later one is notified of the conflict.
 #[test]
-fn later_duplicate_identity_is_told() {
+fn later_duplicate_identity_gets_the_conflict() {
     for loss_percent in [0, 20] {
         let options = Options { loss_percent, ..Options::lan(25) };
         let mut simulation = Simulation::cluster(options, 4);
@@ -306,36 +306,39 @@ fn later_duplicate_identity_is_told() {
         let duplicate = simulation.add_as(MemberId(3));
         simulation.input(duplicate, Input::Join(&[Simulation::address(0)]));
         simulation.run_for(SECOND * 15);
-        let told = conflicts(&simulation.take_happenings());
-        assert!(!told.is_empty());
-        assert!(told.iter().all(|it| *it == (duplicate, Simulation::address(2))), "{told:?}");
+        let reported = conflicts(&simulation.take_observations());
+        assert!(!reported.is_empty());
+        assert!(
+            reported.iter().all(|it| *it == (duplicate, Simulation::address(2))),
+            "{reported:?}"
+        );
         // The driver stops the later process, after which the first one is a member again.
         simulation.kill(duplicate);
-        agrees(&mut simulation, SECOND * 30);
+        await_convergence(&mut simulation, SECOND * 30);
     }
 }
 
 #[test]
-fn two_hundred_nodes_agree_soon() {
+fn two_hundred_nodes_converge_quickly() {
     let joined = join(Options::lan(26), 200);
     assert!(joined.agreed_after < SECOND * 20, "{joined:?}");
 }
 
 /// With 10% datagram loss, no node is declared dead.
 #[test]
-fn ten_percent_loss_kills_nobody() {
+fn ten_percent_loss_causes_no_deaths() {
     for seed in 27..32 {
         let mut simulation = Simulation::cluster(Options::lan(seed), 3);
         simulation.set_loss(10);
-        simulation.take_happenings();
+        simulation.take_observations();
         simulation.run_for(SECOND * 1_200);
-        assert_eq!(deaths(&simulation.take_happenings()), 0, "seed {seed}");
+        assert_eq!(deaths(&simulation.take_observations()), 0, "seed {seed}");
         assert!(simulation.stats().suspicion_count > 0);
     }
 }
 
 #[test]
-fn one_seed_is_one_story() {
+fn same_seed_produces_the_same_events() {
     let run = |seed| {
         let options = Options { loss_percent: 20, ..Options::lan(seed) };
         let mut simulation = Simulation::cluster(options, 10);
@@ -353,5 +356,5 @@ fn one_seed_is_one_story() {
 fn mass_start_converges_in_seconds() {
     let joined = join(Options::lan(25), 150);
     assert!(joined.agreed_after < SECOND * 4, "{joined:?}");
-    assert!(joined.newcomer_after < SECOND * 2, "{joined:?}");
+    assert!(joined.late_join_after < SECOND * 2, "{joined:?}");
 }

@@ -1,0 +1,58 @@
+//! Polls each node's `/readyz`, as a load balancer does, to find the nodes that accept clients.
+
+use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use crate::target::Readiness;
+
+/// Polling interval.
+const INTERVAL: Duration = Duration::from_millis(50);
+/// A node that takes longer than this to respond counts as not ready.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A polling thread that stops when this value is dropped.
+pub(super) struct HealthChecker {
+    is_over: Arc<AtomicBool>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl HealthChecker {
+    /// Starts polling the admin addresses in `nodes` and publishes the results in `readiness`, by
+    /// node index.
+    pub(super) fn start(nodes: Vec<SocketAddr>, readiness: Readiness) -> Self {
+        let is_over = Arc::new(AtomicBool::new(false));
+        let should_stop = Arc::clone(&is_over);
+        let thread = thread::spawn(move || {
+            while !should_stop.load(Ordering::Relaxed) {
+                for (number, node) in nodes.iter().enumerate() {
+                    readiness.set(number, is_ready(node).unwrap_or(false));
+                }
+                thread::sleep(INTERVAL);
+            }
+        });
+        Self { is_over, thread: Some(thread) }
+    }
+}
+
+impl Drop for HealthChecker {
+    fn drop(&mut self) {
+        self.is_over.store(true, Ordering::Relaxed);
+        if let Some(thread) = self.thread.take() {
+            // A panic in the thread has already been printed.
+            let _ = thread.join();
+        }
+    }
+}
+
+fn is_ready(node: &SocketAddr) -> io::Result<bool> {
+    let mut stream = TcpStream::connect_timeout(node, PROBE_TIMEOUT)?;
+    stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
+    stream.write_all(b"GET /readyz HTTP/1.1\r\nHost: gridkv\r\nConnection: close\r\n\r\n")?;
+    let mut status = [0; 12];
+    stream.read_exact(&mut status)?;
+    Ok(status == *b"HTTP/1.1 200")
+}

@@ -1,0 +1,162 @@
+//! Tracks the current addresses of members, which do not require consensus.
+//!
+//! A member is identified by its key. Only the member itself announces its address: it is included
+//! in everything the member sends, and other nodes gossip it. Nodes therefore find each other even
+//! if all of them restart at new addresses at the same time. The agreed topology holds the
+//! addresses from the time it was chosen and is updated once a majority is reachable. Until then it
+//! only provides the first address to try.
+//!
+//! # Invariants
+//!
+//! - Of two addresses for a member, the one from the later process wins.
+//! - An address is only a hint; the handshake proves which node is there. Two members may therefore
+//!   appear at the same address until the previous occupant is seen elsewhere. A wrong address
+//!   never prevents another node from being found.
+//! - No other member is listed at this node's own address.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use super::Member;
+use crate::model::MemberId;
+use crate::swim;
+use crate::time::Now;
+use crate::topology::endpoint::Endpoint;
+use crate::topology::{self, Topology, consensus, is_nowhere, nowhere};
+
+/// Address information that is newer than the agreed topology.
+#[derive(Debug, Default)]
+pub(super) struct AddressBook {
+    /// The latest known process of each member.
+    processes: BTreeMap<MemberId, Process>,
+    /// Client addresses that processes have announced but that the topology does not contain yet.
+    clients: BTreeMap<MemberId, (Process, Option<Endpoint>)>,
+}
+
+/// The start time and address of a member's process.
+type Process = (u64, SocketAddr);
+
+impl AddressBook {
+    /// Discards addresses that a newly chosen topology supersedes. For a live member, the failure
+    /// detector's address takes precedence.
+    fn install(
+        &mut self,
+        before: &Topology,
+        agreed: &Topology,
+        is_live: impl Fn(MemberId) -> bool,
+    ) {
+        let place = |it: &topology::Member| (it.address, it.clients.clone());
+        let is_as_before = |id| before.member(id).map(place) == agreed.member(id).map(place);
+        let is_lost = |id| agreed.member(id).is_some_and(|it| is_nowhere(it.address));
+        self.clients.retain(|id, _| is_as_before(*id));
+        self.processes.retain(|id, _| is_live(*id) || is_as_before(*id) || is_lost(*id));
+    }
+
+    /// Returns the topology with the members' current addresses, as far as this node knows them.
+    fn apply(&self, agreed: &Topology, own: &topology::Member) -> Topology {
+        let mut present = agreed.clone();
+        for member in &mut present.members {
+            if let Some((_, address)) = self.processes.get(&member.id()) {
+                member.address = *address;
+            }
+            if member.address == own.address {
+                member.address = nowhere(member.node);
+            }
+            if member.id == own.id {
+                (member.address, member.clients) = (own.address, own.clients.clone());
+            } else if let Some((process, clients)) = self.clients.get(&member.id())
+                && self.processes.get(&member.id()) == Some(process)
+            {
+                member.clients.clone_from(clients);
+            }
+        }
+        present
+    }
+}
+
+impl Member {
+    /// Records the failure detector's view of another node. Returns true if the node's address is
+    /// new or has changed.
+    pub(super) fn record_node(&mut self, node: &swim::Member) -> bool {
+        let before = self.addresses.processes.insert(node.id, (node.run, node.address));
+        let present = self.state.as_ref().and_then(|state| state.topology.member(node.id));
+        let before = present.map(|it| it.address).or_else(|| before.map(|(_, address)| address));
+        before != Some(node.address)
+    }
+
+    /// Forgets the address of a node unless it is a member.
+    pub(super) fn forget_address(&mut self, id: MemberId) {
+        if self.agreed.as_ref().is_none_or(|agreed| agreed.member(id).is_none()) {
+            self.addresses.processes.remove(&id);
+        }
+    }
+
+    /// Records the client address from a member's request to update its description.
+    pub(super) fn record_description(&mut self, now: Now, member: &topology::Member) {
+        let (Some(state), id) = (&self.state, member.id()) else { return };
+        let is_news = state.topology.member(id).is_some_and(|it| it.clients != member.clients);
+        let process = self.addresses.processes.get(&id).copied();
+        if let Some(process) = process.filter(|(_, address)| is_news && *address == member.address)
+        {
+            self.addresses.clients.insert(id, (process, member.clients.clone()));
+            self.publish_addresses(now);
+        }
+    }
+
+    /// Installs a chosen topology and returns it with the current addresses applied.
+    pub(super) fn place_members(&mut self, agreed: Topology) -> Arc<Topology> {
+        if let Some(before) = &self.agreed {
+            let is_live = |id| self.swim.member(id).is_some_and(|it| it.state.is_live());
+            self.addresses.install(before, &agreed, is_live);
+        }
+        self.agreed = Some(Arc::new(agreed));
+        self.present_topology().expect("the topology is set")
+    }
+
+    /// Publishes the cluster state with the current addresses.
+    pub(super) fn publish_addresses(&mut self, now: Now) {
+        let placement = self.state.as_ref().map(|state| Arc::clone(&state.placement));
+        if let (Some(topology), Some(placement)) = (self.present_topology(), placement) {
+            self.publish_state(now, topology, placement);
+        }
+    }
+
+    pub(super) fn on_seeds(&mut self, now: Now, seeds: Vec<SocketAddr>) {
+        self.send_to_consensus(now, consensus::Input::Seeds(seeds));
+        self.new_members = Some(self.others());
+    }
+
+    /// Returns all addresses where other nodes may be: the members' agreed and current addresses,
+    /// and the seeds.
+    pub(super) fn others(&self) -> Vec<SocketAddr> {
+        let own = self.consensus.own();
+        let present = self.state.as_ref().map(|state| &state.topology);
+        let members = present.into_iter().chain(&self.agreed).flat_map(|it| &it.members);
+        let members = members.map(|member| member.address);
+        let mut others: Vec<SocketAddr> = members.chain(own.seeds.iter().copied()).collect();
+        others.sort_unstable();
+        others.dedup();
+        others.retain(|address| *address != own.member.address && !is_nowhere(*address));
+        others
+    }
+
+    fn present_topology(&mut self) -> Option<Arc<Topology>> {
+        let others = self.addresses.processes.iter().map(|(id, (_, address))| (*id, *address));
+        let Some(agreed) = &self.agreed else {
+            // Any of these nodes may be able to provide the first topology.
+            self.consensus.set_moved(others.collect());
+            return None;
+        };
+        let present = self.addresses.apply(agreed, &self.consensus.own().member);
+        let pairs = agreed.members.iter().zip(&present.members);
+        let moved = pairs.filter(|(agreed, present)| agreed.address != present.address);
+        let moved = moved.map(|(_, present)| (present.id(), present.address));
+        // A joining node votes on its own admission and may change its address meanwhile.
+        let newcomers = others.filter(|(id, _)| agreed.member(*id).is_none());
+        let moved = moved.chain(newcomers).collect();
+        let topology = if present == **agreed { Arc::clone(agreed) } else { Arc::new(present) };
+        self.consensus.set_moved(moved);
+        Some(topology)
+    }
+}

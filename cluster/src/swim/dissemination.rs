@@ -1,0 +1,126 @@
+//! The dissemination buffer: membership updates waiting to be piggybacked on packets. It holds at
+//! most one update per member and prefers those sent least often.
+//!
+//! # Invariants
+//!
+//! - An update is removed after it has been sent `sent_max` times, or when a newer update for its
+//!   member arrives.
+//! - Among updates sent equally often, the newest goes first, so a flood does not delay fresh
+//!   updates.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::member::Claim;
+use crate::model::MemberId;
+
+type Place = (u32, Reverse<u64>);
+
+#[derive(Debug, Default)]
+pub(super) struct GossipQueue {
+    claims: BTreeMap<MemberId, (Place, Claim)>,
+    order: BTreeSet<(Place, MemberId)>,
+    added_count: u64,
+}
+
+impl GossipQueue {
+    pub(super) fn len(&self) -> usize {
+        assert_eq!(self.claims.len(), self.order.len());
+        self.claims.len()
+    }
+
+    /// Adds a claim, replacing any earlier one about the same member.
+    pub(super) fn add(&mut self, claim: Claim) {
+        let id = claim.member.id;
+        self.remove(id);
+        self.added_count += 1;
+        let place = (0, Reverse(self.added_count));
+        self.claims.insert(id, (place, claim));
+        let is_new = self.order.insert((place, id));
+        assert!(is_new, "the queue position is unused");
+    }
+
+    pub(super) fn remove(&mut self, id: MemberId) {
+        if let Some((place, _)) = self.claims.remove(&id) {
+            let was_there = self.order.remove(&(place, id));
+            assert!(was_there, "both indexes of updates agree");
+        }
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.claims.clear();
+        self.order.clear();
+    }
+
+    /// Passes updates to `take` until it returns false, and counts the accepted ones as sent.
+    pub(super) fn take(&mut self, sent_max: u32, mut take: impl FnMut(&Claim) -> bool) {
+        assert!(sent_max > 0);
+        let mut taken = Vec::new();
+        for &(place, id) in &self.order {
+            let (_, claim) = self.claims.get(&id).expect("a queued update has a claim");
+            if !take(claim) {
+                break;
+            }
+            taken.push((place, id));
+        }
+        for (place, id) in taken {
+            self.order.remove(&(place, id));
+            let sent_count = place.0 + 1;
+            if sent_count >= sent_max {
+                self.claims.remove(&id);
+                continue;
+            }
+            let place = (sent_count, place.1);
+            self.claims.get_mut(&id).expect("a queued update has a claim").0 = place;
+            self.order.insert((place, id));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::member::{Member, State};
+    use super::*;
+
+    fn claim(id: u64, incarnation: u32) -> Claim {
+        let address = "10.0.0.1:7000".parse().unwrap();
+        let member = Member { id: MemberId(id), address, state: State::Alive, incarnation, run: 1 };
+        Claim::plain(member)
+    }
+
+    fn taken(dissemination: &mut GossipQueue, count: usize) -> Vec<u64> {
+        let mut ids = Vec::new();
+        dissemination.take(2, |it| {
+            let fits = ids.len() < count;
+            if fits {
+                ids.push(it.member.id.0);
+            }
+            fits
+        });
+        ids
+    }
+
+    #[test]
+    fn least_sent_update_goes_first() {
+        let mut dissemination = GossipQueue::default();
+        for id in 1..=3 {
+            dissemination.add(claim(id, 0));
+        }
+        assert_eq!(taken(&mut dissemination, 2), [3, 2]);
+        assert_eq!(taken(&mut dissemination, 2), [1, 3]);
+        assert_eq!(taken(&mut dissemination, 9), [2, 1]);
+        assert_eq!(dissemination.len(), 0);
+    }
+
+    #[test]
+    fn newer_update_resets_transmit_count() {
+        let mut dissemination = GossipQueue::default();
+        dissemination.add(claim(1, 0));
+        assert_eq!(taken(&mut dissemination, 9), [1]);
+        dissemination.add(claim(1, 1));
+        assert_eq!(dissemination.len(), 1);
+        assert_eq!(taken(&mut dissemination, 9), [1]);
+        assert_eq!(taken(&mut dissemination, 9), [1]);
+        assert_eq!(dissemination.len(), 0);
+    }
+}

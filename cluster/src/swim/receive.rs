@@ -1,0 +1,355 @@
+//! Handles received packets and the claims they carry.
+//!
+//! How far a claim is trusted depends on how it arrived. A gossiped claim is accepted as is. A
+//! claim of death in a correction or an exchange only makes a live member suspect, because a node
+//! returning from a partition believes that half of the cluster is dead.
+
+use std::net::SocketAddr;
+
+use super::member::{Claim, Member, State};
+use super::packet::{Body, Header, Packet, RUN_MAX};
+use super::suspicion::Suspicion;
+use super::{MEMBERS_MAX, Swim, SwimOutput, Writer};
+use crate::model::MemberId;
+
+/// How a claim arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Origin {
+    /// From the member itself.
+    Itself,
+    /// Piggybacked on a probe or gossip packet.
+    Gossip,
+    /// In a list from a member whose whole view may be stale. If `is_spread` is set, this node
+    /// disseminates the new claims.
+    List { is_spread: bool },
+}
+
+/// The response that a packet's claims require, in addition to the reply for its kind.
+#[derive(Debug, Default)]
+struct Reaction {
+    /// Claims that are newer than the sender's.
+    corrections: Vec<Claim>,
+    /// True if the sender holds a wrong belief about this node.
+    is_accused: bool,
+}
+
+impl Reaction {
+    const fn is_due(&self) -> bool {
+        self.is_accused || !self.corrections.is_empty()
+    }
+}
+
+impl Swim {
+    pub(super) fn on_datagram(&mut self, from: SocketAddr, packet: &Packet) {
+        let header = &packet.header;
+        if header.sender.id == self.own.id {
+            self.on_duplicate(from, packet);
+            return;
+        }
+        let origin = match packet.body {
+            Body::Correction => Origin::List { is_spread: true },
+            _ => Origin::Gossip,
+        };
+        let answer = self.receive(packet, origin);
+        match packet.body {
+            Body::Ping { target, nonce } if target == self.own.id => {
+                // The header of the ack refutes the sender's belief about this node.
+                self.send(from, Body::Ack { nonce }, &answer.corrections);
+                return;
+            }
+            Body::PingReq { target, nonce, address } => {
+                self.relay(from, nonce, target, address);
+            }
+            Body::Ack { nonce } => self.on_ack(header.sender.id, nonce),
+            Body::RelayedAck { nonce } => self.on_relayed_ack(nonce),
+            Body::Nack { nonce } => self.on_nack(nonce),
+            // A ping addressed to an earlier process at this address is ignored.
+            Body::Ping { .. } | Body::Gossip | Body::Correction => {}
+            Body::ExchangeRequest | Body::ExchangeReply => unreachable!("not a datagram"),
+        }
+        if answer.is_due() {
+            self.correct(from, &answer.corrections);
+        }
+    }
+
+    pub(super) fn on_exchange(&mut self, packet: &Packet) {
+        let sender = &packet.header.sender;
+        if sender.id == self.own.id {
+            self.on_duplicate(sender.address, packet);
+            return;
+        }
+        // A joining node receives a list that every member already has, so it disseminates none of
+        // it.
+        let is_spread = self.roster.live_count() > 0;
+        let answer = self.receive(packet, Origin::List { is_spread });
+        // Exchanges arrive over links.
+        self.on_heard_by_link(sender.id);
+        if packet.body == Body::ExchangeRequest {
+            self.send_exchange(sender.address, Body::ExchangeReply, &answer.corrections);
+        } else if answer.is_due() {
+            self.correct(sender.address, &answer.corrections);
+        }
+    }
+
+    /// Sends corrections in as many datagrams as needed, and always at least one.
+    fn correct(&mut self, to: SocketAddr, claims: &[Claim]) {
+        assert!(claims.len() <= super::packet::CLAIMS_MAX + 1);
+        if claims.is_empty() {
+            // The header alone refutes the belief.
+            self.send(to, Body::Correction, &[]);
+        }
+        for chunk in claims.chunks(self.claims_fitting()) {
+            self.send(to, Body::Correction, chunk);
+        }
+    }
+
+    /// Returns the number of maximum-size claims that fit into a datagram.
+    fn claims_fitting(&self) -> usize {
+        let head = Writer::new(&self.header(), Body::Correction, self.config.datagram_bytes_max);
+        (self.config.datagram_bytes_max - head.finish().len()) / super::packet::CLAIM_BYTES_MAX
+    }
+
+    /// Sends all live members and `corrections` over TCP.
+    pub(super) fn send_exchange(&mut self, to: SocketAddr, body: Body, corrections: &[Claim]) {
+        assert!(body.is_exchange());
+        let mut writer = Writer::new(&self.header(), body, usize::MAX);
+        for member in self.roster.live() {
+            let has_room = writer.push(&self.claim_of(*member));
+            assert!(has_room, "an exchange is not bounded by bytes");
+        }
+        for claim in corrections.iter().filter(|it| !it.member.state.is_live()).take(MEMBERS_MAX) {
+            writer.push(claim);
+        }
+        self.stats.exchange_out_count += 1;
+        self.outputs.push_back(SwimOutput::Exchange { to, bytes: writer.finish() });
+    }
+
+    /// Handles the claims and the header of a packet.
+    fn receive(&mut self, packet: &Packet, origin: Origin) -> Reaction {
+        let mut answer = Reaction::default();
+        self.receive_epoch(&packet.header);
+        let sender = Claim::plain(packet.header.sender);
+        self.receive_claim(&sender, Origin::Itself, &mut answer);
+        for claim in &packet.claims {
+            if claim.member.id == self.own.id {
+                answer.is_accused |= self.receive_own_claim(&claim.member);
+            } else if claim.member.id != sender.member.id {
+                self.receive_claim(claim, origin, &mut answer);
+            }
+        }
+        self.compare_live_digest(packet.header.live_digest);
+        answer
+    }
+
+    fn receive_epoch(&mut self, header: &Header) {
+        if header.epoch > self.epoch.max(self.epoch_heard) {
+            self.epoch_heard = header.epoch;
+            let (from, epoch) = (header.sender.address, header.epoch);
+            self.outputs.push_back(SwimOutput::Epoch { from, epoch });
+        }
+    }
+
+    fn receive_claim(&mut self, claim: &Claim, origin: Origin, answer: &mut Reaction) {
+        let id = claim.member.id;
+        assert_ne!(id, self.own.id);
+        let Some(known) = self.roster.rank(id) else {
+            if claim.member.state.is_live() {
+                self.set(claim, origin);
+            }
+            return;
+        };
+        let rank = claim.member.rank();
+        if rank < known {
+            // Always correct a stale claim about the sender itself. Correct claims about others
+            // only if they are dead or have left.
+            let is_gone = !known.state.is_live() && claim.member.state.is_live();
+            if is_gone || origin == Origin::Itself {
+                answer.corrections.push(self.claim_of(known.of(id)));
+            }
+            return;
+        }
+        if rank == known {
+            self.confirm(claim);
+            return;
+        }
+        if self.roster.is_forgotten(id) && !claim.member.state.is_live() {
+            self.roster.update_forgotten(&claim.member);
+            return;
+        }
+        let is_death = claim.member.state == State::Dead;
+        let is_unconfirmed =
+            matches!(origin, Origin::List { .. }) || self.was_just_heard_by_link(id);
+        if is_death && known.state.is_live() && is_unconfirmed {
+            self.suspect_reported_dead(claim, origin);
+        } else {
+            self.set(claim, origin);
+        }
+    }
+
+    /// Suspects a member that is live locally but reported dead, and notifies it.
+    fn suspect_reported_dead(&mut self, claim: &Claim, origin: Origin) {
+        let id = claim.member.id;
+        let member = Member { state: State::Suspect, ..claim.member };
+        let known = self.roster.rank(id).expect("the member is in the roster");
+        if member.rank() > known {
+            self.set(&self.claim_of(member), origin);
+        }
+        if let Some(suspicion) = self.suspicions.get_mut(&id)
+            && !suspicion.is_own
+        {
+            suspicion.is_own = true;
+            self.send_claim_to(id);
+        }
+    }
+
+    /// Adds a confirmation to a suspicion.
+    fn confirm(&mut self, claim: &Claim) {
+        let Some(suspicion) = self.suspicions.get_mut(&claim.member.id) else { return };
+        if suspicion.confirm(claim.by) {
+            self.dissemination.add(*claim);
+        }
+    }
+
+    /// Suspects a live member that failed this node's probe.
+    pub(super) fn suspect(&mut self, id: MemberId) {
+        let Some(member) = self.roster.get(id).filter(|it| it.state.is_live()) else { return };
+        let claim = Claim { member: Member { state: State::Suspect, ..*member }, by: self.own.id };
+        if member.state == State::Suspect {
+            self.confirm(&claim);
+        } else {
+            self.set(&claim, Origin::Gossip);
+        }
+        let suspicion = self.suspicions.get_mut(&id).expect("the member is suspected");
+        let is_told = self.config.is_lifeguard && !suspicion.is_own;
+        suspicion.is_own |= is_told;
+        if is_told {
+            self.send_claim_to(id);
+        }
+        self.send_suspicion_by_link(id);
+    }
+
+    /// Sends the suspicion to the suspected member over its link. A reply on the link refutes it.
+    fn send_suspicion_by_link(&mut self, id: MemberId) {
+        self.suspicions.get_mut(&id).expect("the member is suspected").is_asked = true;
+        let address = self.roster.get(id).expect("a suspected member is in the roster").address;
+        self.send_exchange(address, Body::ExchangeRequest, &[]);
+    }
+
+    /// Handles evidence that a member's process is running, even if its datagrams do not arrive.
+    pub(super) fn on_heard_by_link(&mut self, id: MemberId) {
+        if !self.roster.get(id).is_some_and(|it| it.state.is_live()) {
+            return;
+        }
+        self.links_heard.insert(id, self.now);
+        self.on_target_heard(id);
+        if let Some(suspicion) = self.suspicions.get_mut(&id) {
+            suspicion.restart_timer(self.now);
+        }
+    }
+
+    fn was_just_heard_by_link(&self, id: MemberId) -> bool {
+        let heard_at = self.links_heard.get(&id);
+        heard_at.is_some_and(|at| *at + self.config.probe_interval > self.now)
+    }
+
+    /// Sends a member this node's claim about it.
+    pub(super) fn send_claim_to(&mut self, id: MemberId) {
+        let member = *self.roster.get(id).expect("the member is in the roster");
+        let claim = self.claim_of(member);
+        self.send(member.address, Body::Correction, &[claim]);
+    }
+
+    pub(super) fn end_suspicions(&mut self) {
+        let over = |it: &Suspicion| it.deadline(&self.config) <= self.now;
+        let ended = self.suspicions.iter().filter(|(_, it)| over(it)).map(|(id, _)| *id);
+        for id in ended.collect::<Vec<_>>() {
+            let suspicion = self.suspicions.get_mut(&id).expect("the member is suspected");
+            if !suspicion.is_asked {
+                // The members that suspect it may just be missing its datagrams.
+                suspicion.postpone(self.config.probe_interval);
+                self.send_suspicion_by_link(id);
+                continue;
+            }
+            let member = self.roster.get(id).expect("a suspected member is in the roster");
+            assert_eq!(member.state, State::Suspect);
+            let dead = Member { state: State::Dead, ..*member };
+            self.set(&self.claim_of(dead), Origin::Gossip);
+        }
+    }
+
+    /// Stores a claim that is newer than the known one and queues it for dissemination.
+    fn set(&mut self, claim: &Claim, origin: Origin) {
+        let Claim { member, by } = *claim;
+        let is_new = self.roster.get(member.id).is_none();
+        if is_new {
+            match self.roster.make_room() {
+                Ok(None) => {}
+                Ok(Some(id)) => self.on_forgotten(id),
+                Err(_) => {
+                    self.stats.refused_member_count += 1;
+                    return;
+                }
+            }
+        }
+        self.suspicions.remove(&member.id);
+        let forget_at = self.now + self.config.forget_after;
+        self.roster.set(member, forget_at, &mut self.rng);
+        if !member.state.is_live() {
+            self.links_heard.remove(&member.id);
+        }
+        if member.state == State::Suspect {
+            self.stats.suspicion_count += 1;
+            // The count includes this node.
+            let live_count = self.roster.live_count() + 1;
+            let suspicion = Suspicion::new(&self.config, self.now, live_count, by);
+            self.suspicions.insert(member.id, suspicion);
+        }
+        if !is_new || origin != (Origin::List { is_spread: false }) {
+            self.dissemination.add(*claim);
+        }
+        self.outputs.push_back(SwimOutput::Changed(member));
+    }
+
+    /// Handles a claim about this node. Returns true if the claim is wrong and the sender must be
+    /// corrected.
+    fn receive_own_claim(&mut self, claim: &Member) -> bool {
+        let (theirs, mine) = (claim.rank(), self.me.rank());
+        if theirs.process > mine.process && claim.address != self.own.address {
+            self.check_duplicate(claim);
+            return false;
+        }
+        if theirs.process < mine.process {
+            if claim.state.is_live() && claim.address != self.own.address {
+                self.check_duplicate(claim);
+            }
+            return true;
+        }
+        if theirs > mine {
+            self.refute(claim);
+        }
+        claim.state != State::Alive
+    }
+
+    /// Refutes a claim about this node by raising its own rank above the claim's.
+    pub(super) fn refute(&mut self, claim: &Member) {
+        let is_other = claim.rank().process != self.me.rank().process;
+        match claim.incarnation.checked_add(1) {
+            Some(incarnation) if !is_other => self.me.incarnation = incarnation,
+            // An earlier run had a fast clock, or the incarnation numbers are exhausted.
+            _ if claim.run < RUN_MAX => {
+                self.me.run = claim.run + 1;
+                self.me.incarnation = 0;
+            }
+            // A forged claim with the maximum run. Only a higher incarnation can supersede it.
+            _ => {
+                self.me.run = RUN_MAX;
+                self.me.incarnation = claim.incarnation.saturating_add(1);
+            }
+        }
+        self.stats.refutation_count += 1;
+        if claim.state == State::Suspect {
+            self.raise_health_multiplier(1);
+        }
+        self.dissemination.add(Claim::plain(self.me));
+    }
+}

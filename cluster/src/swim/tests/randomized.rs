@@ -1,0 +1,55 @@
+//! Property tests that feed corrupted packets to a single state machine.
+
+use proptest::prelude::*;
+
+use super::*;
+
+/// Returns the observable state of a state machine.
+fn known(swim: &Swim) -> (Vec<Member>, u32, Option<Instant>) {
+    (swim.members().copied().collect(), swim.local_health(), swim.poll_timeout())
+}
+
+proptest! {
+    #[test]
+    fn invalid_packet_changes_nothing(bytes: Vec<u8>) {
+        let mut swim = alone(Config::lan());
+        datagram(&mut swim, AT, &packet(member(2, State::Alive, 0), Body::Gossip, &[]));
+        let before = known(&swim);
+        prop_assert_eq!(datagram(&mut swim, AT, &bytes), []);
+        swim.handle(AT, Input::Exchange { sender: Sender::Unproven, bytes: &bytes });
+        prop_assert_eq!(swim.poll_output(), None);
+        prop_assert_eq!(known(&swim), before);
+        prop_assert_eq!(swim.stats().bad_packet_count, 2);
+    }
+
+    #[test]
+    fn arbitrary_packet_never_panics(
+        kind in 0_u8..9,
+        claims in prop::collection::vec((1_u64..6, 0_u8..4, 0_u32..3, 999_u64..1_002), 0..20),
+        damage: prop::sample::Index,
+        byte: u8,
+    ) {
+        let mut swim = alone(Config::lan());
+        let states = [State::Alive, State::Suspect, State::Dead, State::Left];
+        let mut now = AT;
+        for chunk in claims.chunks(4) {
+            let claims: Vec<Member> = chunk
+                .iter()
+                .map(|&(id, state, incarnation, run)| {
+                    Member { run, ..member(id, states[usize::from(state)], incarnation) }
+                })
+                .collect();
+            let mut bytes = packet(member(2, State::Alive, 0), Body::Gossip, &claims);
+            bytes[1] = kind;
+            datagram(&mut swim, now, &bytes);
+            swim.handle(now, Input::Exchange { sender: Sender::Unproven, bytes: &bytes });
+            outputs(&mut swim);
+            let at = damage.index(bytes.len());
+            bytes[at] = byte;
+            datagram(&mut swim, now, &bytes);
+            now = swim.poll_timeout().map_or(now, |it| it.max(now));
+            swim.handle(now, Input::Timeout);
+            outputs(&mut swim);
+        }
+    }
+}

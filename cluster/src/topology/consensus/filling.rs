@@ -1,0 +1,108 @@
+//! Batches backfill reports. Every change is a new epoch for all nodes, so one member proposes the
+//! reports of all members together.
+//!
+//! A member that has backfilled slots reports them to one voter, which all members choose in the
+//! same way. It also queues the report as its own change request, and proposes it itself if that
+//! voter is unavailable.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::proposing::ChangeOptions;
+use super::{Consensus, ConsensusOutput, Request};
+use crate::model::NodeId;
+use crate::time::Instant;
+use crate::topology::Change;
+use crate::topology::slots::{FILLED_COUNT_MAX, Filled};
+
+/// Time for which backfill reports are batched before they are proposed.
+pub(super) const BATCH_DELAY: Duration = Duration::from_millis(100);
+
+/// A member that has forwarded its report waits [`BATCH_DELAY`] times the number of backfilling members,
+/// up to this factor, before proposing it itself.
+const BATCH_DELAY_FACTOR_MAX: usize = 16;
+
+impl Consensus {
+    /// Reports slots that this node has backfilled, so that the members can agree to complete their
+    /// migration.
+    pub(super) fn on_filled(&mut self, now: Instant, filled: Vec<Filled>) {
+        let own = self.own.member.id;
+        let update = self.batch_reports(now, filled.into_iter().map(|it| (own, it)).collect());
+        if let Some(to) = self.batching_voter().filter(|_| !update.is_empty()) {
+            self.outputs.push_back(ConsensusOutput::PeerRequest(to, Request::Filled(update)));
+        }
+    }
+
+    /// Adds backfill reports to the batch. Returns the new ones, up to the size limit of a change;
+    /// the rest will be reported again.
+    pub(super) fn batch_reports(
+        &mut self,
+        now: Instant,
+        filled: Vec<(u64, Filled)>,
+    ) -> Vec<(u64, Filled)> {
+        let mut known = BTreeSet::new();
+        for change_request in &self.requested {
+            if let Change::Fill(filled) = &change_request.change {
+                known.extend(filled.iter().copied());
+            }
+        }
+        let mut update = filled;
+        update.retain(|it| known.insert(*it));
+        update.truncate(FILLED_COUNT_MAX);
+        if update.is_empty() {
+            return update;
+        }
+        let is_idle = self.proposal.is_none();
+        let mut left = &update[..];
+        for change_request in self
+            .requested
+            .iter_mut()
+            .filter(|change_request| is_idle && !change_request.has_sent_accept)
+        {
+            if let Change::Fill(filled) = &mut change_request.change {
+                let (more, rest) = left.split_at(left.len().min(FILLED_COUNT_MAX - filled.len()));
+                filled.extend(more);
+                left = rest;
+            }
+        }
+        let has_time = is_idle && self.retry_at.is_none();
+        if !left.is_empty() {
+            self.request_change(now, ChangeOptions::default(), Change::Fill(left.to_vec()));
+        }
+        if has_time || self.retry_at.is_some_and(|at| at > now + self.pause()) {
+            self.retry_at = Some(now + self.pause());
+        }
+        update
+    }
+
+    /// Returns the delay before the first queued change is proposed while no proposal is in flight.
+    /// The delay leaves time for more backfill reports, or for the batching voter to propose.
+    pub(super) fn pause(&self) -> Duration {
+        let Some(Change::Fill(filled)) =
+            self.requested.front().map(|change_request| &change_request.change)
+        else {
+            return Duration::ZERO;
+        };
+        let Some(current) = &self.durable.current else { return BATCH_DELAY };
+        let own = self.own.member.id;
+        let is_batching_voter = self.batching_voter().is_none();
+        if is_batching_voter || filled.iter().any(|(id, _)| *id != own) {
+            return BATCH_DELAY;
+        }
+        BATCH_DELAY
+            * u32::try_from(current.filler_count().clamp(1, BATCH_DELAY_FACTOR_MAX))
+                .expect("the count is clamped")
+    }
+
+    /// Returns the address of the voter that batches backfill reports, unless that is this node or
+    /// only one member is backfilling. The role rotates with each epoch.
+    fn batching_voter(&self) -> Option<SocketAddr> {
+        let current = self.durable.current.as_ref()?;
+        let voters: Vec<NodeId> = current.voters().collect();
+        let at = current.epoch % voters.len() as u64;
+        let member = current.by_node(voters[at as usize])?;
+        let is_another = member.id != self.own.member.id;
+        (is_another && current.filler_count() > 1).then(|| self.address_of(member))
+    }
+}

@@ -1,0 +1,91 @@
+//! Delays the result of a chosen flush (`FLUSHALL`) until all clocks have passed its cutoff.
+//!
+//! A member that was unreachable during the decision keeps accepting writes until it learns of the
+//! flush. To cover those writes, the cutoff is set ahead of the clocks
+//! ([`Proposal::on_promise_timeout`](super::proposal::Proposal::on_promise_timeout)), which means that a write accepted
+//! shortly afterwards would also be removed. The change request therefore completes only when no
+//! clock can issue a version below the cutoff. Any write that starts after the result, on any node,
+//! survives.
+
+use std::time::Duration;
+
+use super::proposal::Proposal;
+use super::{CHANGE_TIMEOUT, ChangeRequest, Consensus, FREEZE_TIME, PROPOSAL_TIMEOUT};
+use crate::model::Timestamp;
+use crate::time::Instant;
+use crate::topology::{Epoch, Refusal};
+
+/// A chosen flush whose change request is waiting for the clocks to pass the cutoff.
+pub(super) struct PendingFlush {
+    change_request: ChangeRequest,
+    epoch: Epoch,
+    cut: Timestamp,
+    /// Earliest time at which every clock may have passed the cutoff.
+    check_at: Instant,
+}
+
+impl Consensus {
+    /// Completes the change requests that a chosen proposal satisfies: immediately, or for a flush,
+    /// once all clocks have passed `cut`.
+    pub(super) fn fulfil(
+        &mut self,
+        now: Instant,
+        requested: Vec<ChangeRequest>,
+        cut: Option<Timestamp>,
+    ) {
+        let epoch = Epoch(self.stamp.epoch);
+        for change_request in requested {
+            match cut.filter(|_| change_request.tag.is_some()) {
+                Some(cut) => {
+                    self.flushes.push(PendingFlush { change_request, epoch, cut, check_at: now });
+                }
+                None => self.end_change_request(&change_request, Ok(epoch)),
+            }
+        }
+        self.complete_flushes(now);
+    }
+
+    /// Returns the earliest time at which a pending flush may complete.
+    pub(super) fn flush_deadline(&self) -> Option<Instant> {
+        self.flushes.iter().map(|flush| flush.check_at).min()
+    }
+
+    /// Completes the pending flushes whose cutoff all clocks have passed.
+    pub(super) fn complete_flushes(&mut self, now: Instant) {
+        let drift_max = self.own.drift_max;
+        for flush in std::mem::take(&mut self.flushes) {
+            if flush.check_at > now {
+                self.flushes.push(flush);
+                continue;
+            }
+            // Until then, a slow clock may issue versions that the flush removes.
+            let clear_at = flush.cut.wall() + drift_max;
+            let left = clear_at.saturating_since(self.wall);
+            if self.wall > clear_at {
+                self.end_change_request(&flush.change_request, Ok(flush.epoch));
+            } else if left > CHANGE_TIMEOUT + drift_max * 3 {
+                // A clock is off by more than the drift limit. Fail instead of waiting, possibly
+                // for hours.
+                let change_request =
+                    ChangeRequest { has_sent_accept: true, ..flush.change_request };
+                self.end_change_request(&change_request, Err(Refusal::ClocksApart));
+            } else {
+                let check_at = now + left + Duration::from_millis(1);
+                self.flushes.push(PendingFlush { check_at, ..flush });
+            }
+        }
+    }
+}
+
+impl Proposal {
+    /// Returns the flush cutoff if members' clocks may not have passed it when the proposal is
+    /// chosen.
+    pub(super) fn open_cut(&self) -> Option<Timestamp> {
+        // A member that has promised accepts no writes until its clock has passed the other
+        // members' clocks at the time of the promise.
+        let are_all_still =
+            !self.has_promise_timed_out && self.drift_max + PROPOSAL_TIMEOUT <= FREEZE_TIME;
+        let is_open = self.change.is_flush() && !are_all_still;
+        is_open.then_some(Timestamp(self.value.cleared_timestamp))
+    }
+}

@@ -1,0 +1,381 @@
+//! Fuzzes the consensus state machine and its messages: see [`crate::fuzz`].
+
+use std::collections::BTreeSet;
+
+use super::*;
+use crate::fuzz::{self, Source};
+use crate::topology::slots::Filled;
+use crate::topology::tests::member as plain;
+
+/// Values taken from the state machine's own messages. They reach deeper states than random values.
+#[derive(Default)]
+pub(crate) struct Known {
+    ballots: Vec<Ballot>,
+    topologies: Vec<Topology>,
+    changes: Vec<Change>,
+}
+
+impl Known {
+    /// Collects the values of a request.
+    pub(crate) fn note(&mut self, request: &Request) {
+        match request {
+            Request::Prepare { ballot, .. } => self.ballots.push(*ballot),
+            Request::Accept { ballot, change, .. } => {
+                self.ballots.push(*ballot);
+                self.changes.push(change.clone());
+            }
+            _ => {}
+        }
+        self.ballots.drain(..self.ballots.len().saturating_sub(8));
+        self.changes.drain(..self.changes.len().saturating_sub(8));
+    }
+
+    /// Collects the values of an installed topology.
+    pub(crate) fn note_topology(&mut self, topology: &Topology) {
+        self.topologies.push(topology.clone());
+        self.topologies.drain(..self.topologies.len().saturating_sub(8));
+    }
+
+    fn change(&self, source: &mut Source<'_>) -> Change {
+        let is_known = !source.is_rare(3) && !self.changes.is_empty();
+        if is_known { source.pick(&self.changes) } else { change(source) }
+    }
+
+    fn stamp(&self, source: &mut Source<'_>) -> Stamp {
+        match source.below(8) {
+            0 => Stamp { epoch: source.number(), hash: source.number() },
+            1 => Stamp::NONE,
+            _ => Stamp::of(&self.topology(source)),
+        }
+    }
+
+    fn update(&self, source: &mut Source<'_>) -> TopologyUpdate {
+        match source.below(4) {
+            0 => TopologyUpdate::Snapshot(Box::new(self.topology(source))),
+            1 => {
+                let topology = self.topology(source);
+                let changes = vec![self.change(source)];
+                let base = Stamp::of(&topology);
+                let is_valid = topology.is_valid();
+                let next = is_valid.then(|| topology.after(&changes[0]).ok().flatten()).flatten();
+                let latest = next.map_or_else(|| self.stamp(source), |next| Stamp::of(&next));
+                TopologyUpdate::Changes { base, changes, latest }
+            }
+            _ => TopologyUpdate::Nothing,
+        }
+    }
+
+    fn ballot(&self, source: &mut Source<'_>) -> Ballot {
+        if source.is_rare(3) || self.ballots.is_empty() {
+            return Ballot { timestamp: source.number(), proposer: source.number() };
+        }
+        source.pick(&self.ballots)
+    }
+
+    fn topology(&self, source: &mut Source<'_>) -> Topology {
+        let known = !source.is_rare(3) && !self.topologies.is_empty();
+        let mut topology = if known {
+            source.pick(&self.topologies)
+        } else {
+            let count = 1 + u16::from(source.byte() % 4);
+            crate::topology::tests::topology(count, 1 + source.byte() % 4)
+        };
+        if source.is_rare(3) {
+            tamper(source, &mut topology);
+        }
+        topology
+    }
+
+    pub(crate) fn request(&self, source: &mut Source<'_>) -> Request {
+        match source.below(8) {
+            0 => Request::Fetch(self.stamp(source)),
+            7 => match self.change(source) {
+                Change::Fill(filled) => Request::Filled(filled),
+                _ => Request::Filled(Vec::new()),
+            },
+            1 => Request::Prepare {
+                update: self.update(source),
+                base: self.stamp(source),
+                ballot: self.ballot(source),
+                is_barrier: source.flag(),
+            },
+            2 => Request::Accept {
+                update: self.update(source),
+                base: self.stamp(source),
+                ballot: self.ballot(source),
+                change: self.change(source),
+            },
+            3 => Request::Learn(self.update(source)),
+            _ => Request::Join {
+                member: member(source),
+                cluster: source.pick(&[0, 7, 8]),
+                is_empty: source.flag(),
+                replaces: source.pick(&["", "", "n1", "n9"]).to_owned(),
+            },
+        }
+    }
+
+    pub(crate) fn response(&self, source: &mut Source<'_>) -> Response {
+        match source.below(8) {
+            0 => Response::Update(self.update(source)),
+            7 => Response::Lagging(self.stamp(source)),
+            1 | 2 => Response::Promised {
+                voter: member(source).id,
+                ballot: self.ballot(source),
+                accepted: source.flag().then(|| (self.ballot(source), self.change(source))),
+                latest: source.number(),
+            },
+            3 => Response::Accepted { voter: member(source).id, ballot: self.ballot(source) },
+            4 => Response::Nack(self.ballot(source)),
+            5 => Response::Pending,
+            _ => Response::Rejected(source.pick(&[
+                Refusal::HoldsOwnData,
+                Refusal::Full,
+                Refusal::Busy,
+            ])),
+        }
+    }
+}
+
+fn tamper(source: &mut Source<'_>, topology: &mut Topology) {
+    let at = source.below(topology.members.len());
+    match source.below(11) {
+        0 => topology.epoch = source.number(),
+        1 => topology.cluster = source.number(),
+        2 => topology.next_node = source.number().to_le_bytes()[0].into(),
+        3 => topology.next_node = u16::MAX,
+        4 => topology.members[at].address = address(source),
+        5 => topology.members[at].id = source.number(),
+        6 => {
+            let node = topology.members[at].node;
+            topology.members[at] = Member { node, ..member(source) };
+        }
+        7 => topology.cleared_timestamp = source.number(),
+        _ => topology.replica_count = source.byte(),
+    }
+}
+
+pub(crate) fn address(source: &mut Source<'_>) -> SocketAddr {
+    plain(1 + u16::from(source.byte() % 6)).address
+}
+
+fn member(source: &mut Source<'_>) -> Member {
+    let mut member = plain(1 + u16::from(source.byte() % 6));
+    match source.below(8) {
+        0 => member.store = source.number(),
+        1 => member.weight = source.number().to_le_bytes()[0].into(),
+        2 => member.address = address(source),
+        3 => member.id = source.number(),
+        4 => member.node = u16::from(source.byte()),
+        _ => {}
+    }
+    member
+}
+
+pub(crate) fn own(source: &mut Source<'_>) -> Own {
+    let number = 1 + u16::from(source.byte() % 4);
+    let seeds = (1..=u16::from(source.byte() % 4)).map(|it| plain(it).address).collect();
+    let forming = source.pick(&[Forming::Immediately, Forming::AfterListening, Forming::Never]);
+    Own {
+        member: plain(number),
+        seeds,
+        forming,
+        replica_count: 3,
+        copies_min: 0,
+        token_secret: [7; 16],
+        replaces: String::new(),
+        drift_max: Duration::from_millis(500),
+    }
+}
+
+pub(crate) fn change(source: &mut Source<'_>) -> Change {
+    let id = plain(1 + u16::from(source.byte() % 6)).id;
+    match source.below(12) {
+        11 => Change::Evict(id),
+        0 | 1 => Change::Clear(source.number(), u16::from(source.byte())),
+        2 => Change::Leave(id, source.flag()),
+        3 => Change::Stay(id),
+        4 => Change::Replicas(source.byte() % 18, source.byte() % 18),
+        5 => Change::Replace(member(source), id),
+        6 => Change::Remove(id),
+        9 => Change::Settled(id, source.number() % 8, source.number() >> 1),
+        8 => Change::Recovered(id, source.number()),
+        7 => {
+            let number = |source: &mut Source<'_>| source.number().to_le_bytes();
+            let slot = |bytes: [u8; 8]| u16::from_le_bytes([bytes[0], bytes[1]]);
+            let (first, last) = (slot(number(source)), slot(number(source)));
+            Change::Fill(vec![(id, Filled { first, last, since: source.number() % 8 })])
+        }
+        _ => Change::Join(member(source)),
+    }
+}
+
+/// Encodes a request, possibly corrupts it, and decodes it. Returns `None` if decoding fails.
+pub(crate) fn request_on_the_wire(source: &mut Source<'_>, known: &Known) -> Option<Request> {
+    let mut bytes = known.request(source).encode();
+    source.damage(&mut bytes);
+    Request::decode(&bytes).ok()
+}
+
+pub(crate) fn answer_on_the_wire(source: &mut Source<'_>, known: &Known) -> Option<Response> {
+    let mut bytes = known.response(source).encode();
+    source.damage(&mut bytes);
+    Response::decode(&bytes).ok()
+}
+
+struct Rig {
+    own: Own,
+    consensus: Consensus,
+    now: Instant,
+    wall: WallTime,
+    durable: Option<Vec<u8>>,
+    known: Known,
+    /// Requests that have no reply yet.
+    open: BTreeSet<ReplyTo>,
+    surveys: Vec<ReplyTo>,
+    via_count: u64,
+}
+
+impl Rig {
+    fn new(source: &mut Source<'_>) -> Self {
+        let own = own(source);
+        let consensus = Consensus::new(own.clone(), None, 7, 1, Instant::ZERO).unwrap();
+        let mut rig = Self {
+            own,
+            consensus,
+            now: Instant::ZERO,
+            wall: WallTime::from_millis(1_000_000),
+            durable: None,
+            known: Known::default(),
+            open: BTreeSet::new(),
+            surveys: Vec::new(),
+            via_count: 0,
+        };
+        rig.drain();
+        rig
+    }
+
+    fn step(&mut self, source: &mut Source<'_>) {
+        self.now = self.now + source.pause();
+        if source.is_rare(8) {
+            self.wall = WallTime::from_millis(source.number());
+        }
+        let input = match source.below(9) {
+            0 => {
+                let due = self.consensus.poll_timeout();
+                self.now = due.map_or(self.now, |due| due.max(self.now));
+                Input::Timeout
+            }
+            1..=3 => {
+                let Some(request) = request_on_the_wire(source, &self.known) else { return };
+                self.via_count += 1;
+                self.open.insert(ReplyTo(self.via_count));
+                Input::Request(ReplyTo(self.via_count), request)
+            }
+            4 | 5 => {
+                let Some(response) = answer_on_the_wire(source, &self.known) else { return };
+                Input::Response(address(source), response)
+            }
+            6 => {
+                let reply_to = match self.surveys.len() {
+                    0 => ReplyTo(source.number()),
+                    len => self.surveys.remove(source.below(len.min(256))),
+                };
+                Input::Surveyed(reply_to, Survey { is_empty: source.flag(), latest: 0 })
+            }
+            7 if source.is_rare(4) => return self.restart(),
+            7 => Input::ChangeRequest(Tag(source.number()), change(source)),
+            _ if source.is_rare(3) => Input::CaughtUp,
+            _ => Input::Heard(address(source), Epoch(source.number())),
+        };
+        self.consensus.handle(self.now, self.wall, input);
+        self.drain();
+    }
+
+    /// Restarts the state machine from its persisted state.
+    fn restart(&mut self) {
+        let durable = self.durable.as_deref();
+        let started = Consensus::new(self.own.clone(), durable, 7, 1, self.now);
+        self.consensus = started.expect("what is kept can be read");
+        self.open.clear();
+        self.surveys.clear();
+        self.drain();
+    }
+
+    fn drain(&mut self) {
+        let mut count = 0;
+        while let Some(output) = self.consensus.poll_output() {
+            count += 1;
+            assert!(count <= 1_000, "one event leads to so much");
+            match output {
+                ConsensusOutput::Persist(bytes) => self.durable = Some(bytes),
+                ConsensusOutput::PeerRequest(_, request) => {
+                    assert_eq!(Request::decode(&request.encode()).as_ref(), Ok(&request));
+                    self.known.note(&request);
+                }
+                ConsensusOutput::Response(reply_to, response) => {
+                    assert!(self.open.remove(&reply_to), "a request has one answer");
+                    assert_eq!(Response::decode(&response.encode()).as_ref(), Ok(&response));
+                }
+                ConsensusOutput::Survey(reply_to) => self.surveys.push(reply_to),
+                ConsensusOutput::Install(topology) => self.known.note_topology(&topology),
+                ConsensusOutput::Thaw
+                | ConsensusOutput::Done(..)
+                | ConsensusOutput::Rejected(..)
+                | ConsensusOutput::Left => {}
+            }
+        }
+        // Only requests that wait for a survey stay open, and their number is bounded.
+        assert!(self.open.len() <= PREPARE_COUNT_MAX);
+    }
+}
+
+fn whatever_comes(source: &mut Source<'_>) {
+    let mut rig = Rig::new(source);
+    while !source.is_empty() {
+        rig.step(source);
+    }
+}
+
+#[test]
+fn fuzz_whatever_comes_the_agreement_goes_on() {
+    fuzz::run!(2_000, 1_500, whatever_comes);
+}
+
+#[test]
+fn fuzz_agreement_decoders_reject_arbitrary_bytes() {
+    fuzz::run!(4_000, 600, |source| {
+        let bytes = source.bytes(600);
+        let read = [
+            Request::decode(&bytes).is_ok(),
+            Response::decode(&bytes).is_ok(),
+            Topology::decode(&bytes).is_ok(),
+            DurableState::decode(&bytes).is_ok(),
+        ];
+        // No input may cause a panic.
+        std::hint::black_box(read);
+    });
+}
+
+#[test]
+fn fuzz_damaged_topology_file_never_panics() {
+    fuzz::run!(2_000, 400, |source| {
+        let known = Known::default();
+        let vote = Vote {
+            promised: known.ballot(source),
+            accepted: source.flag().then(|| (known.ballot(source), known.change(source))),
+        };
+        let current = source.flag().then(|| known.topology(source));
+        let mut bytes = DurableState { current, vote }.encode();
+        source.damage(&mut bytes);
+        let own = own(source);
+        let Ok(mut consensus) = Consensus::new(own, Some(&bytes), 7, 1, Instant::ZERO) else {
+            return;
+        };
+        for step in 0..4_u32 {
+            while consensus.poll_output().is_some() {}
+            let now = Instant::ZERO + Duration::from_secs(1) * step;
+            consensus.handle(now, WallTime::EPOCH, Input::Timeout);
+        }
+    });
+}

@@ -1,0 +1,262 @@
+//! Joining a cluster: the joining node's requests and the members' replies.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use super::proposing::ChangeOptions;
+use super::request::{Request, Response};
+use super::update::{Stamp, TopologyUpdate};
+use super::{
+    ChangeRequest, Consensus, ConsensusOutput, LISTEN_INTERVAL_COUNT, LISTEN_TIME, Own,
+    REQUEST_INTERVAL, ReplyTo,
+};
+use crate::model::{MemberId, Timestamp};
+use crate::state::Survey;
+use crate::time::Instant;
+use crate::topology::{Change, Epoch, Member, Refusal, Topology, nowhere};
+use crate::wire::VERSION_LOSS;
+
+/// The statements that a node makes about itself in a join request.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct JoinClaim<'a> {
+    pub(super) cluster: u64,
+    pub(super) is_empty: bool,
+    pub(super) replaces: &'a str,
+}
+
+impl Consensus {
+    /// Returns true if the topology does not contain this node's current description.
+    #[must_use]
+    pub fn must_join(&self) -> bool {
+        let Some(current) = &self.durable.current else { return true };
+        let own = &self.own.member;
+        let Some(known) = current.member(own.id()) else { return !self.has_left };
+        *known != Member { node: known.node, place: known.place, ..own.clone() }
+    }
+
+    /// Sets the current addresses of members whose address differs from the topology, and of
+    /// non-member nodes.
+    pub fn set_moved(&mut self, moved: BTreeMap<MemberId, SocketAddr>) {
+        self.moved = moved;
+    }
+
+    /// Returns the current address of a member or joining node.
+    pub(super) fn address_of(&self, member: &Member) -> SocketAddr {
+        self.moved.get(&member.id()).copied().unwrap_or(member.address)
+    }
+
+    /// Returns the change needed to free an address that the topology still assigns to another
+    /// member that has moved. That member later announces its new address itself.
+    fn free_address(&self, current: &Topology, joiner: &Member) -> Option<Change> {
+        current.member(joiner.id())?;
+        let is_there = |it: &&Member| it.id != joiner.id && it.address == joiner.address;
+        let before = current.members.iter().find(is_there)?;
+        let has_moved = self.address_of(before) != before.address;
+        has_moved.then(|| Change::Join(Member { address: nowhere(before.node), ..before.clone() }))
+    }
+
+    /// Returns true if this node is not a member of `topology`, so no other node has its data.
+    pub(super) fn is_new_to(&self, topology: &Topology) -> bool {
+        topology.member(self.own.member.id()).is_none()
+    }
+
+    /// Assigns this node's store a new identity and schedules its announcement to the members.
+    pub fn on_data_loss_suspected(&mut self, now: Instant, store: u64) {
+        self.own.member.store = store;
+        self.join_at = Some(now);
+    }
+
+    /// Proposes that this node's recovery is complete.
+    pub(super) fn on_caught_up(&mut self, now: Instant) {
+        let change = Change::Recovered(self.own.member.id, self.own.member.store);
+        if !self.requested.iter().any(|it| it.change == change) {
+            self.request_change(now, ChangeOptions::default(), change);
+        }
+    }
+
+    /// Proposes that this node has completed its comparisons in a garbage collection round.
+    pub(super) fn on_settled(&mut self, now: Instant, round: u64, floor: Timestamp) {
+        let own = self.own.member.id;
+        let change = Change::Settled(own, round, floor.0);
+        let is_known = self.durable.current.as_ref().is_none_or(|it| it.after(&change) == Ok(None));
+        let is_requested =
+            |it: &ChangeRequest| matches!(it.change, Change::Settled(_, its, _) if its == round);
+        if !is_known && !self.requested.iter().any(is_requested) {
+            self.request_change(now, ChangeOptions::default(), change);
+        }
+    }
+
+    /// Returns true if this node is known to hold no data.
+    pub(super) fn is_empty_joiner(&self) -> bool {
+        self.holds.is_some_and(|survey| survey.is_empty)
+    }
+
+    /// Returns true if this node belongs to no cluster and holds keys that are not in this one.
+    pub(super) fn is_joiner_with_foreign_data(&self, topology: &Topology) -> bool {
+        let is_full = self.holds.is_some_and(|survey| !survey.is_empty);
+        is_full && self.durable.current.is_none() && self.is_new_to(topology)
+    }
+
+    /// Handles the result of the node's survey of its own data.
+    pub(super) fn on_own_survey(&mut self, now: Instant, survey: Survey) {
+        self.holds = Some(survey);
+        self.join_at = self.must_join().then_some(now);
+    }
+
+    /// Requests the newer topology from the node that reported it.
+    pub(super) fn on_heard(&mut self, now: Instant, from: SocketAddr, epoch: Epoch) {
+        if epoch.0 < self.durable.slot() {
+            return;
+        }
+        self.note_live(from);
+        self.heard = Some((from, epoch, now + REQUEST_INTERVAL));
+        self.outputs.push_back(ConsensusOutput::PeerRequest(from, Request::Fetch(self.stamp)));
+    }
+
+    /// Records that a cluster with this name exists, which prevents this node from bootstrapping
+    /// one.
+    pub(super) fn note_live(&mut self, from: SocketAddr) {
+        if self.listening.take().is_some() {
+            self.outputs.push_back(ConsensusOutput::Rejected(from, Refusal::ClusterLives));
+        }
+    }
+
+    /// Counts one listening interval in which no cluster was detected. After the last one,
+    /// bootstraps a new cluster.
+    pub(super) fn on_listen_interval(&mut self, now: Instant) {
+        let Some((intervals_left, _)) = self.listening else { return };
+        if intervals_left > 0 {
+            self.listening = Some((intervals_left - 1, now + LISTEN_TIME / LISTEN_INTERVAL_COUNT));
+            return;
+        }
+        self.listening = None;
+        let first = first_topology(&self.own, self.new_cluster);
+        self.learn(now, &first, Stamp::of(&first), None);
+        assert_eq!(self.durable.current, Some(first));
+    }
+
+    /// Sends a join request to the next candidate node.
+    pub(super) fn request_join(&mut self, now: Instant) {
+        if !self.must_join() {
+            self.join_at = None;
+            return;
+        }
+        let is_new = self.durable.current.as_ref().is_none_or(|current| self.is_new_to(current));
+        if is_new && self.holds.is_none() {
+            // The survey is repeated, in case it was lost.
+            self.outputs.push_back(ConsensusOutput::Survey(ReplyTo::OWN_SURVEY));
+            self.join_at = Some(now + REQUEST_INTERVAL);
+            return;
+        }
+        let own = &self.own.member;
+        let members = self.durable.current.iter().flat_map(|current| &current.members);
+        let known = members.filter(|member| member.id != own.id).map(|it| self.address_of(it));
+        let known: Vec<SocketAddr> = known.collect();
+        let seeds = self.own.seeds.iter().copied();
+        let mut others: Vec<SocketAddr> = seeds.chain(known.iter().copied()).collect();
+        others.retain(|address| *address != own.address);
+        // The sole member of a cluster admits itself, unless one of the seeds has a newer topology.
+        if known.is_empty() && self.durable.current.is_some() {
+            others.push(own.address);
+        }
+        if let Some(address) = others.get(self.join_count % others.len().max(1)) {
+            let current = self.durable.current.as_ref();
+            let cluster = current.map_or(0, |current| current.cluster);
+            // A former member sends its old number, since it may have been removed.
+            let node = current.and_then(|it| it.member(own.id())).map_or(0, |known| known.node);
+            let member = Member { node, ..own.clone() };
+            let is_empty = self.is_empty_joiner();
+            let replaces = self.own.replaces.clone();
+            let request = Request::Join { member, cluster, is_empty, replaces };
+            self.outputs.push_back(ConsensusOutput::PeerRequest(*address, request));
+        }
+        self.join_count += 1;
+        self.join_at = Some(now + REQUEST_INTERVAL);
+    }
+
+    /// Retries the request for a newer topology until it arrives. It goes round-robin to the node
+    /// that reported it, all members, and all other known nodes, which may have joined since. The
+    /// retries are needed because an epoch is reported only once.
+    pub(super) fn fetch_newer(&mut self, now: Instant) {
+        let Some((from, epoch, _)) = self.heard.take() else { return };
+        if epoch.0 < self.durable.slot() {
+            return;
+        }
+        let members = self.durable.current.iter().flat_map(|current| &current.members);
+        let known =
+            members.map(|member| self.address_of(member)).chain(self.moved.values().copied());
+        let mut others: Vec<SocketAddr> = std::iter::once(from).chain(known).collect();
+        others.retain(|address| *address != self.own.member.address);
+        if let Some(address) = others.get(self.fetch_count % others.len().max(1)) {
+            self.outputs
+                .push_back(ConsensusOutput::PeerRequest(*address, Request::Fetch(self.stamp)));
+        }
+        self.fetch_count += 1;
+        self.heard = Some((from, epoch, now + REQUEST_INTERVAL));
+    }
+
+    /// Handles a join request from a node that belongs to this cluster or to none.
+    pub(super) fn on_join(
+        &mut self,
+        now: Instant,
+        reply_to: ReplyTo,
+        member: Member,
+        JoinClaim { cluster, is_empty, replaces }: JoinClaim<'_>,
+    ) {
+        let Some(current) = &self.durable.current else {
+            return self.respond(reply_to, Response::Update(TopologyUpdate::Nothing));
+        };
+        if cluster != 0 && cluster != current.cluster {
+            return self.respond(reply_to, Response::Rejected(Refusal::OtherCluster));
+        }
+        if !self.is_member(current) {
+            // This node is not a member, so it redirects the joining node by sending the topology.
+            let snapshot = TopologyUpdate::Snapshot(Box::new(current.clone()));
+            return self.respond(reply_to, Response::Update(snapshot));
+        }
+        let (id, version) = (member.id(), member.version);
+        let is_new = current.member(id).is_none();
+        let change = if is_new && !replaces.is_empty() {
+            let Some(old) = current.find_member(replaces) else {
+                return self.respond(reply_to, Response::Rejected(Refusal::Unknown));
+            };
+            Change::Replace(member, old.id)
+        } else {
+            self.free_address(current, &member).unwrap_or(Change::Join(member))
+        };
+        let would_lose = current.lost_by(&change) > 0;
+        // Older nodes cannot decode this refusal.
+        let is_told = version >= VERSION_LOSS;
+        match current.after(&change) {
+            Ok(Some(_)) if would_lose => {
+                let refusal = if is_told { Refusal::WouldLose } else { Refusal::TooFewLeft };
+                self.respond(reply_to, Response::Rejected(refusal));
+            }
+            Ok(None) => {
+                let snapshot = TopologyUpdate::Snapshot(Box::new(current.clone()));
+                self.respond(reply_to, Response::Update(snapshot));
+            }
+            Err(refusal) => self.respond(reply_to, Response::Rejected(refusal)),
+            Ok(Some(_)) if is_new && !is_empty => {
+                let was_member = cluster == current.cluster;
+                let refusal = if was_member { Refusal::WasRemoved } else { Refusal::HoldsOwnData };
+                self.respond(reply_to, Response::Rejected(refusal));
+            }
+            Ok(Some(_)) => {
+                let response =
+                    self.rejected.remove(&id).map_or(Response::Pending, Response::Rejected);
+                self.respond(reply_to, response);
+                if !self.requested.iter().any(|it| it.change == change) {
+                    self.request_change(now, ChangeOptions::default(), change);
+                }
+            }
+        }
+    }
+}
+
+/// Returns the initial topology of a cluster that this node bootstraps.
+pub(super) fn first_topology(own: &Own, cluster: u64) -> Topology {
+    let member = own.member.clone();
+    let first = Topology::first(cluster, own.token_secret, own.replica_count, member);
+    Topology { copies_min: own.copies_min, ..first }
+}

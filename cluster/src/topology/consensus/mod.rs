@@ -1,0 +1,738 @@
+//! Topology consensus: the members agree on each new topology with Paxos.
+//!
+//! Each epoch is one instance of single-decree Paxos (Lamport, "The Part-Time Parliament", 1998). A
+//! value is chosen when a majority of the previous topology's voters and a majority of the new
+//! topology's voters have accepted it. The topologies therefore form a single chain regardless of
+//! which member proposes, and no node uses a topology before it is chosen.
+//!
+//! ```text
+//!   joining node --Join------> proposer
+//!   proposer     --Prepare---> voters                 phase 1a
+//!   voters       --Promised--> proposer               phase 1b
+//!   proposer     --Accept----> voters, joining node   phase 2a
+//!   voters       --Accepted--> proposer               phase 2b
+//!   proposer     --Learn-----> all nodes
+//! ```
+//!
+//! Every request has exactly one reply, which is sent immediately, and lost requests are retried.
+//! The proposed value is a change to the current topology, and members also catch up by exchanging
+//! changes: see [`update`].
+//!
+//! # Flushes
+//!
+//! To flush all data, the proposer asks every member to stop accepting writes and to report its
+//! latest clock timestamp ([`ConsensusOutput::Survey`]), and sets the cutoff above all of them. A
+//! member accepts a flush only at the ballot for which it froze, and only if it has accepted no
+//! writes since. It then stays frozen until the epoch is decided, so no older record survives the
+//! flush. A proposer that finds an accepted flush and must complete it freezes the members again.
+//! The member that requested the flush retries until one of its own proposals is chosen.
+//!
+//! # Joining
+//!
+//! A joining node must not bring data. It first surveys its own store and includes the result in
+//! its join request. It installs the topology of a cluster that it is not a member of only while it
+//! is empty, so the result is still valid when the accept request arrives.
+//!
+//! # A cluster is bootstrapped once
+//!
+//! A data directory records the cluster it belongs to, and its node never bootstraps another. A
+//! node with a new directory cannot tell whether it is the first node or replaces a lost one, so it
+//! listens for a while ([`LISTEN_TIME`]): if its address belonged to a member, the other members probe
+//! and dial it. If it detects a live cluster with its name, it reports that and asks to join
+//! instead of bootstrapping.
+//!
+//! # Invariants
+//!
+//! - [`ConsensusOutput::Persist`] precedes every reply that depends on it.
+//! - Only a chosen topology becomes current.
+//! - A change request is refused only if it can never take effect. Once accept requests have been
+//!   sent for it, its result is unknown until a topology is chosen for that epoch.
+
+#![allow(missing_docs, reason = "rkyv generates undocumented items")]
+
+mod acceptor;
+mod events;
+mod filling;
+mod flush;
+#[cfg(test)]
+pub(crate) mod fuzz;
+mod joining;
+mod leaving;
+mod proposal;
+mod proposing;
+mod request;
+pub mod update;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use fastrand::Rng;
+
+use self::acceptor::{DurableState, Vote};
+use self::flush::PendingFlush;
+use self::joining::{JoinClaim, first_topology};
+use self::proposal::{Promise, Proposal};
+use self::proposing::ChangeOptions;
+use self::update::{History, Stamp, Step, TopologyUpdate};
+use super::{Change, DecodeError, Epoch, Member, Refusal, Topology};
+use crate::model::MemberId;
+use crate::time::{Instant, WallTime};
+
+pub use self::acceptor::{Ballot, durable_state_of, persisted_token_secret, persisted_version};
+pub use self::events::{ConsensusOutput, Failure, Forming, Input, ReplyTo, Tag};
+pub use self::request::{Request, Response};
+use crate::state::Survey;
+
+/// Time for which a node listens for an existing cluster with its name before bootstrapping one. If
+/// its address belonged to a member, the other members probe it and dial it at least once per
+/// second.
+pub const LISTEN_TIME: Duration = Duration::from_millis(1_500);
+/// Number of intervals into which the listening time is divided, so that a process pause counts as
+/// only one.
+const LISTEN_INTERVAL_COUNT: u32 = 10;
+/// Time for which a member accepts no writes after promising a flush.
+pub const FREEZE_TIME: Duration = Duration::from_secs(2);
+/// Timeout for one proposal, covering both phases.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_millis(800);
+/// Time for which a flush waits for promises from all members before settling for a majority.
+const PROMISE_TIMEOUT: Duration = Duration::from_millis(250);
+/// Minimum backoff after seeing another member's ballot; random jitter adds up to as much again.
+/// Each of that proposer's two phases may wait for an unreachable member. Without the backoff,
+/// dueling proposers that all try to complete an accepted change would preempt each other forever.
+const PROPOSER_BACKOFF: Duration = PROMISE_TIMEOUT.saturating_mul(2);
+/// Time for which a change request is retried.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Interval between join requests, and between requests for a newer topology.
+const REQUEST_INTERVAL: Duration = Duration::from_millis(300);
+/// Maximum number of queued change requests.
+const REQUESTED_COUNT_MAX: usize = 64;
+/// Maximum number of prepare requests waiting for a survey.
+const PREPARE_COUNT_MAX: usize = 64;
+
+/// The local node's description and consensus settings.
+#[derive(Clone, Debug)]
+pub struct Own {
+    /// The node's member record, without its number.
+    pub member: Member,
+    /// Addresses of the nodes to send join requests to.
+    pub seeds: Vec<SocketAddr>,
+    /// When the node bootstraps a new cluster.
+    pub forming: Forming,
+    /// Replication factor of a cluster that this node bootstraps.
+    pub replica_count: u8,
+    /// Minimum number of replicas that must acknowledge a write in such a cluster; 0 means a
+    /// majority.
+    pub copies_min: u8,
+    /// Token secret of such a cluster.
+    pub token_secret: [u8; 16],
+    /// Name or identity of the member that this node replaces; empty for none.
+    pub replaces: String,
+    /// Maximum clock offset between two members.
+    pub drift_max: Duration,
+}
+
+/// Time after which an acceptor proposes to complete a change that it has accepted, unless another
+/// member has done so. Random jitter adds up to as much again.
+const TAKEOVER_DELAY: Duration = Duration::from_secs(2);
+
+struct ChangeRequest {
+    tag: Option<Tag>,
+    change: Change,
+    /// True if the change may lose acknowledged writes: see [`Topology::lost_by`].
+    accepts_loss: bool,
+    until: Instant,
+    /// True if accept requests have been sent for the change in the next epoch.
+    has_sent_accept: bool,
+}
+
+/// A period during which this node accepts no writes.
+#[derive(Clone, Copy, Debug)]
+struct Freeze {
+    /// End of the freeze. It is extended while an accepted flush is undecided.
+    until: Instant,
+    /// The ballot promised since the freeze began. A flush is accepted only at this ballot.
+    promised: Option<Ballot>,
+}
+
+/// The Paxos state machine of one node: proposer, acceptor and learner.
+pub struct Consensus {
+    own: Own,
+    durable: DurableState,
+    /// Stamp of the latest topology.
+    stamp: Stamp,
+    /// The most recent changes that led to the latest topology.
+    history: History,
+    /// See [`Consensus::set_moved`].
+    moved: BTreeMap<MemberId, SocketAddr>,
+    /// Nodes that have been sent their missing updates since the last proposal or topology change.
+    updated: BTreeSet<SocketAddr>,
+    rng: Rng,
+    /// This node's next ballot must have a higher timestamp than this.
+    ballot_min: u64,
+    wall: WallTime,
+    proposal: Option<(Proposal, Instant)>,
+    /// Time at which to stop waiting for promises beyond a majority.
+    promise_deadline: Option<Instant>,
+    requested: VecDeque<ChangeRequest>,
+    flushes: Vec<PendingFlush>,
+    /// Time of the next proposal for the first queued change request.
+    retry_at: Option<Instant>,
+    /// End of the backoff for another member's proposal. Cleared early if a value is learned.
+    backoff_until: Option<Instant>,
+    /// True if the next proposal must freeze writes because it completes an accepted flush.
+    must_freeze: bool,
+    /// Set while this node accepts no writes.
+    freeze: Option<Freeze>,
+    has_restarted: bool,
+    /// True if this node has left the cluster as requested.
+    has_left: bool,
+    /// Time at which to notify the voters again of this node's departure: see [`leaving`].
+    announce_departure_at: Option<Instant>,
+    join_at: Option<Instant>,
+    /// Listening intervals left before this node bootstraps a cluster, and the end of the current
+    /// one.
+    listening: Option<(u32, Instant)>,
+    /// ID for a cluster that this node bootstraps.
+    new_cluster: u64,
+    /// Survey of this node's data while it is joining. It stays valid because a joining node
+    /// accepts no writes.
+    holds: Option<Survey>,
+    /// The node that reported a newer topology, that epoch, and the time of the next request for
+    /// it.
+    heard: Option<(SocketAddr, Epoch, Instant)>,
+    /// Separate round-robin counters for join requests and for requests for a newer topology.
+    join_count: usize,
+    fetch_count: usize,
+    rejected: BTreeMap<MemberId, Refusal>,
+    prepares: BTreeMap<ReplyTo, (Stamp, Ballot)>,
+    outputs: VecDeque<ConsensusOutput>,
+}
+
+impl Consensus {
+    /// Creates the state machine at startup. `durable` is the most recently persisted state.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`DecodeError`] if `durable` is corrupt.
+    pub fn new(
+        own: Own,
+        durable: Option<&[u8]>,
+        cluster: u64,
+        seed: u64,
+        now: Instant,
+    ) -> Result<Self, DecodeError> {
+        let mut durable = durable.map(DurableState::decode).transpose()?.unwrap_or_default();
+        let has_restarted = durable.current.is_some();
+        let mut outputs = VecDeque::new();
+        if durable.current.is_none() && own.forming == Forming::Immediately {
+            durable.install(&first_topology(&own, cluster));
+            outputs.push_back(ConsensusOutput::Persist(durable.encode()));
+        }
+        let is_listening = durable.current.is_none() && own.forming == Forming::AfterListening;
+        if let Some(current) = &durable.current {
+            outputs.push_back(ConsensusOutput::Install(current.clone()));
+        }
+        let mut machine = Self {
+            own,
+            stamp: durable.current.as_ref().map_or(Stamp::NONE, Stamp::of),
+            history: History::default(),
+            moved: BTreeMap::new(),
+            updated: BTreeSet::new(),
+            durable,
+            rng: Rng::with_seed(seed),
+            ballot_min: 0,
+            wall: WallTime::EPOCH,
+            proposal: None,
+            promise_deadline: None,
+            requested: VecDeque::new(),
+            flushes: Vec::new(),
+            retry_at: None,
+            backoff_until: None,
+            must_freeze: false,
+            freeze: None,
+            has_restarted,
+            has_left: false,
+            announce_departure_at: None,
+            join_at: None,
+            listening: is_listening.then_some((LISTEN_INTERVAL_COUNT, now)),
+            new_cluster: cluster,
+            holds: None,
+            heard: None,
+            join_count: 0,
+            fetch_count: 0,
+            rejected: BTreeMap::new(),
+            prepares: BTreeMap::new(),
+            outputs,
+        };
+        machine.join_at = machine.must_join().then_some(now);
+        machine.retry_at = machine.has_accepted().then_some(now);
+        if machine.has_accepted_flush() {
+            // A flush was in progress when the node stopped. Accept no writes until it is decided.
+            machine.freeze = Some(Freeze { until: now, promised: None });
+        }
+        Ok(machine)
+    }
+
+    /// Returns the local node's description.
+    #[must_use]
+    pub const fn own(&self) -> &Own {
+        &self.own
+    }
+
+    /// Returns the latest chosen topology.
+    #[must_use]
+    pub fn current(&self) -> Option<&Topology> {
+        self.durable.current.as_ref()
+    }
+
+    /// Returns true if the node had a persisted topology at startup.
+    pub(crate) const fn has_restarted(&self) -> bool {
+        self.has_restarted
+    }
+
+    /// Returns true while the node must not accept writes.
+    #[must_use]
+    pub fn is_frozen(&self) -> bool {
+        self.freeze.is_some()
+    }
+
+    /// Returns true while this node listens for an existing cluster before bootstrapping one.
+    #[must_use]
+    pub fn is_listening(&self) -> bool {
+        self.listening.is_some()
+    }
+
+    /// Handles one event. Drain [`Self::poll_output`] before the next call.
+    pub fn handle(&mut self, now: Instant, wall: WallTime, input: Input) {
+        self.wall = wall;
+        match input {
+            Input::Timeout => {}
+            Input::Request(reply_to, request) => self.on_request(now, reply_to, request),
+            Input::Response(from, response) => self.on_response(now, from, response),
+            Input::Surveyed(reply_to, survey) => self.on_surveyed(now, reply_to, survey),
+            Input::ChangeRequest(tag, change) => {
+                let options = ChangeOptions { tag: Some(tag), accepts_loss: false };
+                self.request_change(now, options, change);
+            }
+            Input::ChangeRequestWithLoss(tag, change) => {
+                let options = ChangeOptions { tag: Some(tag), accepts_loss: true };
+                self.request_change(now, options, change);
+            }
+            Input::Propose(change) => {
+                if !self.requested.iter().any(|it| it.change == change) {
+                    self.request_change(now, ChangeOptions::default(), change);
+                }
+            }
+            Input::Heard(from, epoch) => self.on_heard(now, from, epoch),
+            Input::Seeds(seeds) => self.own.seeds = seeds,
+            Input::CaughtUp => self.on_caught_up(now),
+            Input::Filled(filled) => self.on_filled(now, filled),
+            Input::Settled(round, floor) => self.on_settled(now, round, floor),
+        }
+        self.run_timers(now);
+        self.assert_invariants();
+    }
+
+    /// Returns the next output, oldest first.
+    #[must_use]
+    pub fn poll_output(&mut self) -> Option<ConsensusOutput> {
+        self.outputs.pop_front()
+    }
+
+    /// Returns the time at which to call `handle(now, Input::Timeout)` if no other event occurs
+    /// first.
+    #[must_use]
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        let attempt = self.proposal.as_ref().map(|(_, until)| *until);
+        let heard = self.heard.map(|(.., at)| at);
+        let thaw = self.freeze.map(|freeze| freeze.until);
+        let listen = self.listening.map(|(_, at)| at);
+        // The next proposal waits for the current one to complete.
+        let retry = self.retry_at.filter(|_| self.proposal.is_none());
+        let times = [
+            attempt,
+            self.promise_deadline,
+            retry,
+            thaw,
+            self.join_at,
+            heard,
+            listen,
+            self.flush_deadline(),
+        ];
+        times.into_iter().flatten().chain(self.announce_departure_at).min()
+    }
+
+    fn on_request(&mut self, now: Instant, reply_to: ReplyTo, request: Request) {
+        match request {
+            Request::Fetch(known) => {
+                let update = self.update_since(known);
+                self.respond(reply_to, Response::Update(update));
+            }
+            Request::Learn(update) => {
+                let lagging = self.apply_update(now, &update).err();
+                self.respond(
+                    reply_to,
+                    lagging.map_or(Response::Update(TopologyUpdate::Nothing), Response::Lagging),
+                );
+            }
+            Request::Join { member, cluster, is_empty, replaces } => {
+                self.on_join(
+                    now,
+                    reply_to,
+                    member,
+                    JoinClaim { cluster, is_empty, replaces: &replaces },
+                );
+            }
+            Request::Prepare { update, base, ballot, is_barrier } => {
+                if let Some(response) = self.sync_to_base(now, &update, base) {
+                    return self.respond(reply_to, response);
+                }
+                if ballot <= self.durable.vote.promised {
+                    return self.respond(reply_to, Response::Nack(self.durable.vote.promised));
+                }
+                self.back_off(now, ballot);
+                if !is_barrier {
+                    return self.promise(reply_to, ballot, 0);
+                }
+                self.freeze_on(now);
+                self.prepares.insert(reply_to, (base, ballot));
+                self.outputs.push_back(ConsensusOutput::Survey(reply_to));
+                if self.prepares.len() > PREPARE_COUNT_MAX {
+                    // Its survey may have been lost. A proposer that still needs the promise
+                    // retries.
+                    let (oldest, _) = self.prepares.pop_first().expect("a prepare is waiting");
+                    self.respond(oldest, Response::Nack(self.durable.vote.promised));
+                }
+            }
+            Request::Accept { update, base, ballot, change } => {
+                if let Some(response) = self.sync_to_base(now, &update, base) {
+                    return self.respond(reply_to, response);
+                }
+                self.on_accept(now, reply_to, ballot, &change);
+            }
+            Request::Filled(filled) => {
+                self.batch_reports(now, filled);
+                self.respond(reply_to, Response::Update(TopologyUpdate::Nothing));
+            }
+        }
+    }
+
+    /// Applies the update attached to a request. Returns the reply to send if the request's base is
+    /// not this node's latest topology.
+    fn sync_to_base(
+        &mut self,
+        now: Instant,
+        update: &TopologyUpdate,
+        base: Stamp,
+    ) -> Option<Response> {
+        if let Err(lagging) = self.apply_update(now, update) {
+            return Some(Response::Lagging(lagging));
+        }
+        if base == self.stamp {
+            None
+        } else if base.epoch > self.stamp.epoch {
+            Some(Response::Lagging(self.stamp))
+        } else {
+            Some(Response::Update(self.update_since(base)))
+        }
+    }
+
+    fn on_accept(&mut self, now: Instant, reply_to: ReplyTo, ballot: Ballot, change: &Change) {
+        let base = self.durable.current.as_ref().expect("the base is the current topology");
+        let can_be = matches!(base.after(change), Ok(Some(_)));
+        let may = if self.is_member(base) {
+            let is_for_it = |freeze: Freeze| freeze.promised == Some(ballot);
+            !change.is_flush() || self.freeze.is_some_and(is_for_it)
+        } else {
+            self.is_empty_joiner()
+        };
+        if !can_be || !may || !self.durable.vote.accept(ballot, change) {
+            return self.respond(reply_to, Response::Nack(self.durable.vote.promised));
+        }
+        if change.is_flush() {
+            self.freeze_on(now);
+        }
+        self.persist();
+        self.respond(reply_to, Response::Accepted { voter: self.own.member.id, ballot });
+        // The proposer may crash before it has notified any learner.
+        let finish_at = now + TAKEOVER_DELAY + TAKEOVER_DELAY.mul_f64(self.rng.f64());
+        self.retry_at = Some(self.retry_at.map_or(finish_at, |at| at.min(finish_at)));
+    }
+
+    fn is_member(&self, topology: &Topology) -> bool {
+        topology.member(self.own.member.id()).is_some()
+    }
+
+    fn on_surveyed(&mut self, now: Instant, reply_to: ReplyTo, survey: Survey) {
+        if reply_to == ReplyTo::OWN_SURVEY {
+            return self.on_own_survey(now, survey);
+        }
+        let Some((base, ballot)) = self.prepares.remove(&reply_to) else { return };
+        if base != self.stamp {
+            let update = self.update_since(base);
+            return self.respond(reply_to, Response::Update(update));
+        }
+        if ballot <= self.durable.vote.promised {
+            return self.respond(reply_to, Response::Nack(self.durable.vote.promised));
+        }
+        self.freeze.as_mut().expect("a surveyed node is frozen").promised = Some(ballot);
+        self.promise(reply_to, ballot, survey.latest);
+    }
+
+    /// Starts or extends the write freeze.
+    fn freeze_on(&mut self, now: Instant) {
+        let promised = self.freeze.and_then(|freeze| freeze.promised);
+        self.freeze = Some(Freeze { until: now + FREEZE_TIME, promised });
+    }
+
+    /// Resumes accepting writes, which invalidates earlier surveys.
+    fn thaw(&mut self) {
+        self.freeze = None;
+        self.outputs.push_back(ConsensusOutput::Thaw);
+        for reply_to in std::mem::take(&mut self.prepares).into_keys() {
+            self.respond(reply_to, Response::Nack(self.durable.vote.promised));
+        }
+    }
+
+    fn promise(&mut self, reply_to: ReplyTo, ballot: Ballot, latest: u64) {
+        let Vote { accepted, .. } = self.durable.vote.clone();
+        assert!(self.durable.vote.promise(ballot), "the ballot is above the promise");
+        self.persist();
+        let voter = self.own.member.id;
+        self.respond(reply_to, Response::Promised { voter, ballot, accepted, latest });
+    }
+
+    fn on_response(&mut self, now: Instant, from: SocketAddr, response: Response) {
+        if !matches!(
+            response,
+            Response::Update(TopologyUpdate::Nothing) | Response::Lagging(Stamp::NONE)
+        ) {
+            self.note_live(from);
+        }
+        match response {
+            Response::Update(TopologyUpdate::Snapshot(topology))
+                if self.is_of_other_cluster(&topology) =>
+            {
+                self.outputs.push_back(ConsensusOutput::Rejected(from, Refusal::OtherCluster));
+            }
+            Response::Update(TopologyUpdate::Snapshot(topology))
+                if self.is_joiner_with_foreign_data(&topology) =>
+            {
+                self.heard = None;
+                self.outputs.push_back(ConsensusOutput::Rejected(from, Refusal::HoldsOwnData));
+            }
+            Response::Update(update) => {
+                if self.apply_update(now, &update).is_err() && self.updated.insert(from) {
+                    self.outputs
+                        .push_back(ConsensusOutput::PeerRequest(from, Request::Fetch(Stamp::NONE)));
+                }
+                if let TopologyUpdate::Snapshot(topology) = &update {
+                    self.on_stored(from, topology);
+                }
+            }
+            Response::Lagging(known) => self.on_lagging(from, known),
+            Response::Pending => {}
+            Response::Rejected(refusal) => {
+                self.outputs.push_back(ConsensusOutput::Rejected(from, refusal));
+            }
+            Response::Nack(ballot) => {
+                self.ballot_min = self.ballot_min.max(ballot.timestamp);
+                let is_mine = self.proposal.as_ref().is_some_and(|(mine, _)| mine.ballot < ballot);
+                if is_mine {
+                    self.abort_proposal(now, Refusal::Busy);
+                    self.back_off(now, ballot);
+                }
+            }
+            Response::Promised { voter, ballot, accepted, latest } => {
+                let Some((proposal, node)) = self.proposal_of(voter, ballot) else { return };
+                let progress = proposal.on_promise(node, Promise { accepted, latest });
+                self.on_progress(now, progress);
+            }
+            Response::Accepted { voter, ballot } => {
+                let Some((proposal, node)) = self.proposal_of(voter, ballot) else { return };
+                let progress = proposal.on_accepted(node);
+                self.on_progress(now, progress);
+            }
+        }
+    }
+
+    fn is_of_other_cluster(&self, topology: &Topology) -> bool {
+        self.durable.current.as_ref().is_some_and(|current| current.cluster != topology.cluster)
+    }
+
+    /// Returns the update that brings a node from topology `known` to the latest one.
+    fn update_since(&self, known: Stamp) -> TopologyUpdate {
+        if known == self.stamp {
+            return TopologyUpdate::Nothing;
+        }
+        let snapshot = || match &self.durable.current {
+            Some(current) => TopologyUpdate::Snapshot(Box::new(current.clone())),
+            None => TopologyUpdate::Nothing,
+        };
+        self.history.since(known, self.stamp).unwrap_or_else(snapshot)
+    }
+
+    /// Applies an update of chosen changes.
+    ///
+    /// # Errors
+    ///
+    /// Returns the stamp from which an update must start for this node to apply it.
+    fn apply_update(&mut self, now: Instant, update: &TopologyUpdate) -> Result<(), Stamp> {
+        let (base, changes, latest) = match update {
+            TopologyUpdate::Nothing => return Ok(()),
+            TopologyUpdate::Snapshot(topology) => {
+                if self.learn(now, topology, Stamp::of(topology), None) {
+                    self.history.clear();
+                }
+                return Ok(());
+            }
+            TopologyUpdate::Changes { base, changes, latest } => (*base, changes, *latest),
+        };
+        if latest.epoch <= self.stamp.epoch {
+            return Ok(());
+        }
+        let current = self.durable.current.as_ref().ok_or(Stamp::NONE)?;
+        let known = self.stamp.epoch.checked_sub(base.epoch).ok_or(self.stamp)?;
+        let changes = usize::try_from(known).ok().and_then(|known| changes.get(known..));
+        let changes = changes.expect("each change makes an epoch");
+        let (topology, stamp, steps) =
+            update::follow(current, self.stamp, changes).ok_or(Stamp::NONE)?;
+        if stamp != latest {
+            return Err(Stamp::NONE);
+        }
+        if self.learn(now, &topology, stamp, Some(&steps)) {
+            self.history.extend(steps);
+        }
+        Ok(())
+    }
+
+    /// Learns a chosen topology. `steps` are the changes since the previous one, if known. Returns
+    /// false if the topology was not installed.
+    fn learn(
+        &mut self,
+        now: Instant,
+        topology: &Topology,
+        stamp: Stamp,
+        steps: Option<&[Step]>,
+    ) -> bool {
+        self.note_live(topology.members[0].address);
+        if self.durable.current.is_none() && self.is_new_to(topology) && !self.is_empty_joiner() {
+            return false;
+        }
+        let before = self.durable.current.clone();
+        if self.is_of_other_cluster(topology) || !self.durable.install(topology) {
+            return false;
+        }
+        self.stamp = stamp;
+        self.updated.clear();
+        // The node may have been removed without knowing it.
+        if let Some(before) = before.as_ref().filter(|it| self.is_member(it))
+            && !self.is_member(topology)
+        {
+            self.leave(now, before, topology);
+        }
+        self.proposal = None;
+        self.backoff_until = None;
+        self.must_freeze = false;
+        self.freeze = None;
+        self.listening = None;
+        self.persist();
+        self.outputs.push_back(ConsensusOutput::Install(topology.clone()));
+        for (reply_to, (base, _)) in std::mem::take(&mut self.prepares) {
+            let update = self.update_since(base);
+            self.respond(reply_to, Response::Update(update));
+        }
+        self.join_at = self.must_join().then_some(now + REQUEST_INTERVAL);
+        let requested = std::mem::take(&mut self.requested);
+        let has_removed = before.is_some_and(|it| it.cleared() < topology.cleared());
+        // A stale change request must not readmit a node that has joined and left in the meantime.
+        // A node that still wants to join repeats its request.
+        let may_be_over = |change_request: &ChangeRequest| {
+            let id = change_request.change.joiner().filter(|_| change_request.tag.is_none());
+            let was_let_in = |steps: &[Step]| steps.iter().any(|(_, change)| change.joiner() == id);
+            id.is_some() && steps.is_none_or(was_let_in)
+        };
+        for change_request in
+            requested.into_iter().filter(|change_request| !may_be_over(change_request))
+        {
+            // Votes for the change request expired with their epoch. Votes for a flush may have
+            // produced this topology, however, in which case data was flushed, but not with the
+            // cutoff that this request needs.
+            let is_removal = matches!(change_request.change, Change::Clear(..));
+            let has_sent_accept = change_request.has_sent_accept && is_removal && has_removed;
+            let change_request = ChangeRequest { has_sent_accept, ..change_request };
+            match change_request.after(topology) {
+                Ok(Some(_)) => self.requested.push_back(change_request),
+                Ok(None) => self.end_change_request(&change_request, Ok(topology.epoch())),
+                Err(refusal) => self.end_change_request(&change_request, Err(refusal)),
+            }
+        }
+        self.retry_at = (!self.requested.is_empty()).then(|| now + self.pause());
+        true
+    }
+
+    fn run_timers(&mut self, now: Instant) {
+        if self.promise_deadline.is_some_and(|at| at <= now) {
+            self.on_promise_timeout(now);
+        }
+        if self.proposal.as_ref().is_some_and(|(_, until)| *until <= now) {
+            self.abort_proposal(now, Refusal::NoMajority);
+        }
+        if self.freeze.is_some_and(|freeze| freeze.until <= now) {
+            if self.has_accepted_flush() {
+                // The proposer did not complete the flush, so this node takes over.
+                self.freeze_on(now);
+                self.must_freeze = true;
+                self.retry_at.get_or_insert(now);
+            } else {
+                self.thaw();
+            }
+        }
+        if self.retry_at.is_some_and(|at| at <= now) && self.proposal.is_none() {
+            self.retry_at = None;
+            self.propose(now);
+        }
+        self.complete_flushes(now);
+        if self.announce_departure_at.is_some_and(|at| at <= now) {
+            self.announce_departure(now);
+        }
+        if self.listening.is_some_and(|(_, at)| at <= now) {
+            self.on_listen_interval(now);
+        }
+        if self.join_at.is_some_and(|at| at <= now) {
+            self.request_join(now);
+        }
+        if self.heard.is_some_and(|(.., at)| at <= now) {
+            self.fetch_newer(now);
+        }
+    }
+
+    fn persist(&mut self) {
+        self.outputs.push_back(ConsensusOutput::Persist(self.durable.encode()));
+    }
+
+    fn respond(&mut self, reply_to: ReplyTo, response: Response) {
+        self.outputs.push_back(ConsensusOutput::Response(reply_to, response));
+    }
+
+    fn assert_invariants(&self) {
+        assert!(
+            self.listening.is_none() || self.durable.current.is_none(),
+            "a cluster is bootstrapped once"
+        );
+        if let Some((proposal, _)) = &self.proposal {
+            assert_eq!(
+                proposal.base.epoch + 1,
+                self.durable.slot(),
+                "a proposal is for the next epoch"
+            );
+        }
+        assert!(self.requested.len() <= REQUESTED_COUNT_MAX);
+        assert!(self.prepares.len() <= PREPARE_COUNT_MAX);
+        assert!(self.prepares.is_empty() || self.freeze.is_some(), "a surveyed node is frozen");
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,471 @@
+//! One Paxos proposal: the prepare and accept phases at a single ballot.
+//!
+//! A proposal sends nothing itself. Each call returns its progress.
+//!
+//! # Invariants
+//!
+//! - If the promises show that a change may have been chosen at a lower ballot, that change is
+//!   proposed in preference to any other.
+//! - A flush is chosen only after a majority of the voters have frozen writes and reported their
+//!   clocks.
+//! - A change is chosen when majorities of both the old and the new voters have accepted it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::PROMISE_TIMEOUT;
+use super::acceptor::Ballot;
+use super::request::Request;
+use super::update::{Stamp, TopologyUpdate};
+use crate::model::{NodeId, Timestamp};
+use crate::topology::{CLEARED_TIMESTAMP_MAX, Change, Member, Topology};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum ProposalProgress {
+    Pending,
+    /// Phase 1 is complete, and phase 2 can start.
+    Promised,
+    /// The change is chosen.
+    Chosen,
+    /// Acceptors have accepted a flush that may have been chosen. Only a proposal that freezes
+    /// writes can complete it.
+    MustFreeze,
+}
+
+/// An acceptor's phase 1 reply.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Promise {
+    pub(super) accepted: Option<(Ballot, Change)>,
+    /// The acceptor's latest clock timestamp if it has frozen writes; otherwise 0.
+    pub(super) latest: u64,
+}
+
+pub(super) struct Proposal {
+    pub(super) base: Topology,
+    /// Stamp of `base`.
+    stamp: Stamp,
+    pub(super) ballot: Ballot,
+    pub(super) change: Change,
+    /// The topology after the change.
+    pub(super) value: Topology,
+    /// True if members must freeze writes and report their clocks, as a flush requires.
+    pub(super) is_barrier: bool,
+    /// True while the value is this proposer's own change, not one adopted from a promise.
+    pub(super) is_own: bool,
+    /// Wall clock at the start of the proposal, as a timestamp.
+    pub(super) begun_at: u64,
+    /// Maximum clock offset between two members.
+    pub(super) drift_max: Duration,
+    /// True if phase 1 ended without all promises, so the flush must cover the clocks of
+    /// unreachable members.
+    pub(super) has_promise_timed_out: bool,
+    /// Number of change requests queued when the proposal started, including the proposed one.
+    pub(super) requested_count: usize,
+    promises: BTreeMap<NodeId, Promise>,
+    accepted: Vec<NodeId>,
+    is_accepting: bool,
+}
+
+impl Proposal {
+    /// Creates a proposal for the change from `base` to `value`.
+    pub(super) fn new(
+        base: Topology,
+        stamp: Stamp,
+        change: Change,
+        value: Topology,
+        ballot: Ballot,
+    ) -> Self {
+        assert_eq!(value.epoch, base.epoch + 1);
+        Self {
+            base,
+            stamp,
+            ballot,
+            is_barrier: change.is_flush(),
+            change,
+            value,
+            is_own: true,
+            begun_at: 0,
+            drift_max: Duration::ZERO,
+            has_promise_timed_out: false,
+            requested_count: 1,
+            promises: BTreeMap::new(),
+            accepted: Vec::new(),
+            is_accepting: false,
+        }
+    }
+
+    /// Returns the request for the current phase, with `update` attached for a lagging receiver.
+    pub(super) fn request(&self, update: TopologyUpdate) -> Request {
+        let (base, ballot) = (self.stamp, self.ballot);
+        if self.is_accepting {
+            Request::Accept { update, base, ballot, change: self.change.clone() }
+        } else {
+            Request::Prepare { update, base, ballot, is_barrier: self.is_barrier }
+        }
+    }
+
+    /// Returns the receivers of the current phase's request. The flag is true for nodes that are
+    /// not members yet.
+    pub(super) fn receivers(&self) -> impl Iterator<Item = (&Member, bool)> {
+        self.targets().into_iter().map(|node| {
+            let known = self.base.by_node(node);
+            let member = self.value.by_node(node).or(known).expect("targets are members");
+            (member, known.is_none())
+        })
+    }
+
+    /// Replaces the proposed change. Returns false if it does not apply to the base.
+    fn set_change(&mut self, change: Change) -> bool {
+        let Ok(Some(value)) = self.base.after(&change) else { return false };
+        (self.change, self.value) = (change, value);
+        true
+    }
+
+    /// Returns the nodes that the current phase is sent to.
+    fn targets(&self) -> Vec<NodeId> {
+        let mut targets: Vec<NodeId> = if self.is_barrier && !self.is_accepting {
+            self.base.members.iter().map(Member::node).collect()
+        } else {
+            self.base.voters().collect()
+        };
+        if self.is_accepting {
+            targets.extend(self.value.voters());
+            targets.sort_unstable();
+            targets.dedup();
+        }
+        targets
+    }
+
+    /// Handles an acceptor's promise.
+    pub(super) fn on_promise(&mut self, from: NodeId, promise: Promise) -> ProposalProgress {
+        if self.is_accepting {
+            return ProposalProgress::Pending;
+        }
+        // A change that does not apply to the base cannot have been accepted.
+        let can_be = |change: &Change| matches!(self.base.after(change), Ok(Some(_)));
+        let accepted = promise.accepted.filter(|(_, change)| can_be(change));
+        self.promises.insert(from, Promise { accepted, ..promise });
+        let has_promised = |node: &NodeId| self.promises.contains_key(node);
+        let all_promised = self.base.members.iter().all(|it| has_promised(&it.node()));
+        if !is_majority(self.base.voters(), has_promised) || (self.is_barrier && !all_promised) {
+            return ProposalProgress::Pending;
+        }
+        self.choose_value()
+    }
+
+    /// Stops waiting for promises beyond a majority.
+    ///
+    /// The cutoff must then cover the unreachable members. Their clocks may be ahead of this node's
+    /// by the drift limit, and if they have not reached the previous cutoff yet, they may have
+    /// issued a few versions above it. Issued timestamps are otherwise ignored, because each flush
+    /// would then push all versions further ahead. This rule advances them by less time than the
+    /// flush takes.
+    pub(super) fn on_promise_timeout(&mut self) -> ProposalProgress {
+        let has_promised = |node: &NodeId| self.promises.contains_key(node);
+        if !self.awaits_extra_promises() || !is_majority(self.base.voters(), has_promised) {
+            return ProposalProgress::Pending;
+        }
+        let after = |time: u64, pause| Timestamp(time).wall() + pause;
+        let ahead = after(self.begun_at, self.drift_max)
+            .max(after(self.base.cleared_timestamp, PROMISE_TIMEOUT));
+        let ahead = Timestamp::from_wall(ahead).0;
+        self.has_promise_timed_out = true;
+        let promises = self.promises.values_mut();
+        promises.for_each(|it| it.latest = it.latest.max(ahead));
+        self.choose_value()
+    }
+
+    /// Returns true while the proposal waits for more promises than a majority.
+    pub(super) fn awaits_extra_promises(&self) -> bool {
+        self.is_barrier && !self.is_accepting
+    }
+
+    /// Selects the value for phase 2 from the promises.
+    fn choose_value(&mut self) -> ProposalProgress {
+        let accepted = self.promises.values().filter_map(|it| it.accepted.as_ref());
+        let found = accepted.max_by_key(|(ballot, _)| *ballot);
+        if let Some((_, found)) = found.filter(|(_, found)| self.may_be_chosen(found)) {
+            if found.is_flush() && !self.is_barrier {
+                return ProposalProgress::MustFreeze;
+            }
+            let found = found.clone();
+            self.is_own = false;
+            let can_be = self.set_change(found);
+            assert!(can_be, "a promised change is valid");
+        } else {
+            self.raise_cut();
+        }
+        self.is_accepting = true;
+        ProposalProgress::Promised
+    }
+
+    /// Returns true if the change accepted at the highest ballot may have been chosen: its
+    /// acceptors and the voters that have not replied form a majority. If a value had been chosen
+    /// at a lower ballot, its acceptors would have accepted that change, then or again since.
+    fn may_be_chosen(&self, change: &Change) -> bool {
+        // A sole member is the only proposer and persists a decision before announcing it, so it
+        // need not wait for the vote of a joining node that has disappeared.
+        if self.base.members.len() == 1 {
+            return false;
+        }
+        let may_have_accepted = |node: &NodeId| match self.promises.get(node) {
+            Some(promise) => promise.accepted.as_ref().is_some_and(|(_, it)| it == change),
+            None => true,
+        };
+        is_majority(self.base.voters(), may_have_accepted)
+    }
+
+    /// Raises the flush cutoff above the clocks of all members that have promised. It then covers
+    /// every write that they have accepted, and they accept no more until the decision is known.
+    fn raise_cut(&mut self) {
+        let Change::Clear(cut, node) = self.change else { return };
+        let latest = self.promises.values().map(|promise| promise.latest).max().unwrap_or(0);
+        if latest < CLEARED_TIMESTAMP_MAX {
+            let can_be = self.set_change(Change::Clear(cut.max(latest + 1), node));
+            assert!(can_be, "a higher cutoff is a valid change");
+        }
+    }
+
+    /// Handles an acceptor's acceptance of the change.
+    pub(super) fn on_accepted(&mut self, from: NodeId) -> ProposalProgress {
+        if !self.is_accepting {
+            return ProposalProgress::Pending;
+        }
+        if !self.accepted.contains(&from) {
+            self.accepted.push(from);
+        }
+        let has_accepted = |node: &NodeId| self.accepted.contains(node);
+        let is_chosen = is_majority(self.base.voters(), has_accepted)
+            && is_majority(self.value.voters(), has_accepted);
+        if is_chosen { ProposalProgress::Chosen } else { ProposalProgress::Pending }
+    }
+}
+
+fn is_majority(voters: impl Iterator<Item = NodeId>, has: impl Fn(&NodeId) -> bool) -> bool {
+    let (mut count, mut yes) = (0, 0);
+    for voter in voters {
+        count += 1;
+        yes += usize::from(has(&voter));
+    }
+    yes * 2 > count
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::tests::{member, topology};
+    use super::*;
+    use crate::time::WallTime;
+    use crate::topology::Change;
+
+    const BALLOT: Ballot = Ballot { timestamp: 9, proposer: 1 };
+
+    fn promised() -> Promise {
+        Promise { accepted: None, latest: 0 }
+    }
+
+    fn proposal(base: &Topology, change: &Change) -> Proposal {
+        let value = base.after(change).unwrap().unwrap();
+        Proposal::new(base.clone(), Stamp::of(base), change.clone(), value, BALLOT)
+    }
+
+    /// A join needs majorities of both the old and the new voters.
+    #[test]
+    fn join_needs_old_and_new_majorities() {
+        let base = topology(3, 3);
+        let mut proposal = proposal(&base, &Change::Join(member(4)));
+        assert_eq!(proposal.targets(), [NodeId(1), NodeId(2), NodeId(3)]);
+        assert_eq!(proposal.on_promise(NodeId(1), promised()), ProposalProgress::Pending);
+        assert_eq!(proposal.on_promise(NodeId(2), promised()), ProposalProgress::Promised);
+        assert_eq!(proposal.targets().len(), 4);
+        assert_eq!(proposal.on_accepted(NodeId(1)), ProposalProgress::Pending);
+        assert_eq!(
+            proposal.on_accepted(NodeId(2)),
+            ProposalProgress::Pending,
+            "half of those after"
+        );
+        assert_eq!(proposal.on_accepted(NodeId(4)), ProposalProgress::Chosen);
+    }
+
+    #[test]
+    fn leaving_member_votes_with_those_that_stay() {
+        let base = topology(2, 1);
+        let mut proposal = proposal(&base, &Change::Leave(member(2).id, true));
+        assert_eq!(
+            proposal.on_promise(NodeId(1), promised()),
+            ProposalProgress::Pending,
+            "half of them"
+        );
+        assert_eq!(proposal.on_promise(NodeId(2), promised()), ProposalProgress::Promised);
+        assert_eq!(proposal.on_accepted(NodeId(1)), ProposalProgress::Pending, "all who stay");
+        assert_eq!(proposal.on_accepted(NodeId(2)), ProposalProgress::Chosen);
+    }
+
+    /// The prepare request of a flush goes to all members. Every other request goes to the voters.
+    #[test]
+    fn freeze_asks_members_and_votes_ask_voters() {
+        let base = topology(9, 3);
+        for (change, asked_count) in [(Change::Clear(7, 1), 9), (Change::Replicas(2, 0), 7)] {
+            let mut proposal = proposal(&base, &change);
+            assert_eq!(proposal.targets().len(), asked_count);
+            assert_eq!(proposal.awaits_extra_promises(), change.is_flush());
+            for number in 1..=9 {
+                proposal.on_promise(NodeId(number), promised());
+            }
+            assert_eq!(proposal.targets().len(), 7);
+            assert!(!proposal.awaits_extra_promises(), "it has come further");
+            assert_eq!(proposal.on_promise_timeout(), ProposalProgress::Pending);
+        }
+    }
+
+    /// A clock at the maximum timestamp does not raise the cutoff.
+    #[test]
+    fn exhausted_clock_raises_no_cut() {
+        let base = topology(3, 3);
+        for (latest, cut) in
+            [(CLEARED_TIMESTAMP_MAX - 1, CLEARED_TIMESTAMP_MAX), (CLEARED_TIMESTAMP_MAX, 7)]
+        {
+            let mut proposal = proposal(&base, &Change::Clear(7, 1));
+            for number in 1..=3 {
+                proposal.on_promise(NodeId(number), Promise { latest, ..promised() });
+            }
+            assert_eq!((proposal.is_accepting, proposal.value.cleared_timestamp), (true, cut));
+        }
+    }
+
+    /// The members accepted writes after accepting the flush, and those writes must not survive it.
+    #[test]
+    fn flush_proceeds_only_while_members_are_frozen() {
+        let base = topology(3, 3);
+        let found = Change::Clear(7, 1);
+        for is_barrier in [false, true] {
+            let mut proposal = proposal(&base, &Change::Join(member(4)));
+            proposal.is_barrier = is_barrier;
+            let accepted = Some((Ballot { timestamp: 3, proposer: 2 }, found.clone()));
+            proposal.on_promise(NodeId(1), Promise { accepted: accepted.clone(), latest: 0 });
+            let progress = proposal.on_promise(NodeId(2), Promise { accepted, latest: 0 });
+            if is_barrier {
+                assert_eq!(
+                    (progress, proposal.on_promise_timeout()),
+                    (ProposalProgress::Pending, ProposalProgress::Promised)
+                );
+                assert_eq!(proposal.change, found);
+            } else {
+                assert_eq!(progress, ProposalProgress::MustFreeze);
+            }
+        }
+    }
+
+    /// The original proposer was unreachable while the others waited for it, and kept accepting
+    /// writes.
+    #[test]
+    fn retried_flush_raises_its_cut() {
+        let base = topology(3, 3);
+        let stale = Change::Clear(7, 1);
+        let accepted = || Some((Ballot { timestamp: 3, proposer: 1 }, stale.clone()));
+        let begun = || proposal(&base, &Change::Clear(8, 1));
+        let promise = |accepted| Promise { accepted, latest: 100 };
+        let mut proposal = begun();
+        proposal.on_promise(NodeId(1), promise(accepted()));
+        proposal.on_promise(NodeId(2), promise(None));
+        assert_eq!(proposal.on_promise(NodeId(3), promise(None)), ProposalProgress::Promised);
+        assert!(proposal.is_own && proposal.value.cleared_timestamp == 101);
+
+        // The third member may also have accepted the change, in which case it is chosen.
+        let mut proposal = begun();
+        proposal.on_promise(NodeId(1), promise(accepted()));
+        proposal.on_promise(NodeId(2), promise(None));
+        assert_eq!(proposal.on_promise_timeout(), ProposalProgress::Promised);
+        assert_eq!((proposal.is_own, &proposal.change), (false, &stale));
+        let mut proposal = begun();
+        proposal.on_promise(NodeId(1), promise(accepted()));
+        proposal.on_promise(NodeId(2), promise(None));
+        proposal.on_promise(NodeId(3), promise(accepted()));
+        assert_eq!((proposal.is_own, &proposal.change), (false, &stale));
+    }
+
+    #[test]
+    fn change_without_moves_needs_a_majority() {
+        let base = topology(3, 3);
+        let mut proposal = proposal(&base, &Change::Clear(7, 1));
+        let full = promised();
+        assert_eq!(proposal.on_promise(NodeId(1), full.clone()), ProposalProgress::Pending);
+        assert_eq!(proposal.on_promise(NodeId(1), full.clone()), ProposalProgress::Pending);
+        assert_eq!(proposal.on_promise(NodeId(3), full), ProposalProgress::Pending);
+        assert_eq!(proposal.on_promise_timeout(), ProposalProgress::Promised);
+        assert_eq!(proposal.on_accepted(NodeId(3)), ProposalProgress::Pending);
+        assert_eq!(proposal.on_accepted(NodeId(3)), ProposalProgress::Pending);
+        assert_eq!(proposal.on_accepted(NodeId(2)), ProposalProgress::Chosen);
+    }
+
+    /// The flush covers every write that the promising members have accepted.
+    #[test]
+    fn flush_covers_all_that_promisers_accepted() {
+        let base = topology(3, 3);
+        let mut proposal = proposal(&base, &Change::Clear(7, 1));
+        assert_eq!(proposal.targets().len(), 3);
+        proposal.on_promise(NodeId(1), Promise { latest: 5, ..promised() });
+        assert_eq!(proposal.on_promise_timeout(), ProposalProgress::Pending, "one is no majority");
+        let ahead = Promise { latest: 900, ..promised() };
+        assert_eq!(
+            proposal.on_promise(NodeId(3), ahead),
+            ProposalProgress::Pending,
+            "one may be ahead"
+        );
+        let mut timed_out = Proposal { promises: proposal.promises.clone(), ..proposal };
+        assert_eq!(timed_out.on_promise(NodeId(2), promised()), ProposalProgress::Promised);
+        assert_eq!(timed_out.value.cleared_timestamp, 901);
+        assert_eq!(timed_out.value.epoch, base.epoch + 1);
+    }
+
+    /// An unreachable member's clock may be ahead by the drift limit.
+    #[test]
+    fn cutoff_covers_unreachable_members_drift() {
+        let at = |millis| Timestamp::from_wall(WallTime::from_millis(millis)).0;
+        // If the previous cutoff is ahead of the clocks, the unreachable member may have issued
+        // versions above it.
+        for (latest, cleared, cut) in [
+            (900, 7, at(10_500) + 1),
+            (at(10_600), 7, at(10_600) + 1),
+            (900, at(10_400), at(10_400 + 250) + 1),
+        ] {
+            let base = topology(3, 3).after(&Change::Clear(cleared, 1)).unwrap().unwrap();
+            let mut proposal = proposal(&base, &Change::Clear(cleared + 1, 1));
+            (proposal.begun_at, proposal.drift_max) = (at(10_000), Duration::from_millis(500));
+            proposal.on_promise(NodeId(1), Promise { latest: 5, ..promised() });
+            assert_eq!(
+                proposal.on_promise_timeout(),
+                ProposalProgress::Pending,
+                "one is no majority"
+            );
+            proposal.on_promise(NodeId(3), Promise { latest, ..promised() });
+            assert_eq!(proposal.on_promise_timeout(), ProposalProgress::Promised);
+            assert_eq!(proposal.value.cleared_timestamp, cut);
+        }
+    }
+
+    #[test]
+    fn accepted_change_comes_first() {
+        let base = topology(3, 3);
+        let theirs = Change::Clear(5, 2);
+        let mut proposal = proposal(&base, &Change::Clear(7, 1));
+        let accepted = Some((Ballot { timestamp: 3, proposer: 2 }, theirs.clone()));
+        proposal.on_promise(NodeId(1), Promise { accepted, latest: 0 });
+        proposal.on_promise(NodeId(2), promised());
+        assert_eq!(proposal.on_promise_timeout(), ProposalProgress::Promised);
+        assert_eq!(proposal.change, theirs);
+    }
+
+    /// An invalid change is never adopted, even if a promise reports it as accepted.
+    #[test]
+    fn invalid_accepted_change_is_not_proposed() {
+        let base = topology(3, 3);
+        for found in [Change::Clear(0, 0), Change::Leave(99, false), Change::Join(member(2))] {
+            let mut proposal = proposal(&base, &Change::Clear(7, 1));
+            let accepted = Some((Ballot { timestamp: 3, proposer: 2 }, found));
+            proposal.on_promise(NodeId(1), Promise { accepted, latest: 0 });
+            proposal.on_promise(NodeId(2), promised());
+            assert_eq!(proposal.on_promise_timeout(), ProposalProgress::Promised);
+            assert!(proposal.is_own && proposal.change.is_flush());
+        }
+    }
+}

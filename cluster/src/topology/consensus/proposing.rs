@@ -1,0 +1,306 @@
+//! The Paxos proposer: proposes this node's queued change requests, one proposal at a time.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use super::acceptor::Ballot;
+use super::proposal::{Proposal, ProposalProgress};
+use super::request::Request;
+use super::update::{Stamp, TopologyUpdate};
+use super::{
+    CHANGE_TIMEOUT, ChangeRequest, Consensus, ConsensusOutput, Failure, PROMISE_TIMEOUT,
+    PROPOSAL_TIMEOUT, PROPOSER_BACKOFF, REQUESTED_COUNT_MAX, Tag,
+};
+use crate::model::{MemberId, NodeId};
+use crate::time::Instant;
+use crate::topology::{Change, EPOCH_MAX, Epoch, Refusal, Topology};
+
+/// Options of a change request: the tag for reporting its result, and whether it may lose data.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ChangeOptions {
+    pub(super) tag: Option<Tag>,
+    pub(super) accepts_loss: bool,
+}
+
+impl ChangeRequest {
+    /// Returns the change to propose for this request and the resulting topology. A flush always
+    /// gets a cutoff above the previous one, because it must also remove the writes made since.
+    pub(super) fn after(&self, base: &Topology) -> Result<Option<(Change, Topology)>, Refusal> {
+        let change = match self.change {
+            Change::Clear(timestamp, node) => {
+                Change::Clear(timestamp.max(base.cleared_timestamp + 1), node)
+            }
+            _ => self.change.clone(),
+        };
+        let next = base.after(&change)?;
+        let is_wanted = self.accepts_loss || matches!(change, Change::Revoke(_));
+        if next.is_some() && !is_wanted && base.lost_by(&change) > 0 {
+            return Err(Refusal::WouldLose);
+        }
+        Ok(next.map(|next| (change, next)))
+    }
+}
+
+impl Consensus {
+    pub(super) fn request_change(
+        &mut self,
+        now: Instant,
+        ChangeOptions { tag, accepts_loss }: ChangeOptions,
+        change: Change,
+    ) {
+        if self.requested.len() >= REQUESTED_COUNT_MAX {
+            if let Some(tag) = tag {
+                let refused = Failure::Refused(Refusal::Busy);
+                self.outputs.push_back(ConsensusOutput::Done(tag, Err(refused)));
+            }
+            return;
+        }
+        self.requested.push_back(ChangeRequest {
+            tag,
+            change,
+            accepts_loss,
+            until: now + CHANGE_TIMEOUT,
+            has_sent_accept: false,
+        });
+        if self.proposal.is_none() && self.retry_at.is_none() {
+            self.retry_at = Some(now);
+        }
+    }
+
+    /// Starts a proposal for the first queued change request, or to complete a change that this
+    /// node has accepted.
+    pub(super) fn propose(&mut self, now: Instant) {
+        if let Some(until) = self.backoff_until.filter(|until| *until > now) {
+            self.retry_at = Some(until);
+            return;
+        }
+        let base = self.durable.current.clone().filter(|base| self.is_member(base));
+        let Some(base) = base else { return self.wait_for_membership(now) };
+        let is_requested = !self.requested.is_empty();
+        let (change, value) = match self.requested.front().map(|it| it.after(&base)) {
+            Some(Ok(Some(next))) => next,
+            Some(Ok(None)) | Some(Err(_)) => {
+                let change_request = self.requested.pop_front().expect("a change is requested");
+                let result = change_request.after(&base).map(|_| base.epoch());
+                self.end_change_request(&change_request, result);
+                self.retry_at = (!self.requested.is_empty()).then_some(now);
+                return;
+            }
+            None if self.has_accepted() && base.epoch < EPOCH_MAX => {
+                (Change::Nothing, Topology { epoch: base.epoch + 1, ..base.clone() })
+            }
+            None => return,
+        };
+        let wall = (self.wall.as_millis() << 16).min(Ballot::TIMESTAMP_MAX - 1);
+        let above = self.ballot_min.max(self.durable.vote.promised.timestamp).max(wall);
+        if above >= Ballot::TIMESTAMP_MAX {
+            // A node has exhausted the ballot space, so no further value can be chosen.
+            for change_request in std::mem::take(&mut self.requested) {
+                self.end_change_request(&change_request, Err(Refusal::NoMajority));
+            }
+            return;
+        }
+        self.ballot_min = above + 1;
+        let ballot = Ballot { timestamp: self.ballot_min, proposer: self.own.member.id };
+        let mut proposal = Proposal::new(base, self.stamp, change, value, ballot);
+        proposal.is_own = is_requested;
+        (proposal.begun_at, proposal.drift_max) = (wall, self.own.drift_max);
+        proposal.requested_count = self.requested.len();
+        proposal.is_barrier |= self.must_freeze;
+        self.promise_deadline = proposal.awaits_extra_promises().then_some(now + PROMISE_TIMEOUT);
+        self.proposal = Some((proposal, now + PROPOSAL_TIMEOUT));
+        self.updated.clear();
+        self.send_to_targets();
+    }
+
+    /// Backs off so that another member's proposal can complete.
+    pub(super) fn back_off(&mut self, now: Instant, ballot: Ballot) {
+        if ballot.proposer != self.own.member.id {
+            let pause = PROPOSER_BACKOFF + PROPOSER_BACKOFF.mul_f64(self.rng.f64());
+            self.backoff_until = Some(now + pause);
+        }
+    }
+
+    /// Holds the change requests of a non-member until it becomes a member or they time out.
+    fn wait_for_membership(&mut self, now: Instant) {
+        while self.requested.front().is_some_and(|it| it.until <= now) {
+            let change_request = self.requested.pop_front().expect("a change is requested");
+            self.end_change_request(&change_request, Err(Refusal::NoMajority));
+        }
+        self.retry_at = self.requested.front().map(|it| it.until);
+    }
+
+    /// Stops waiting for promises beyond a majority.
+    pub(super) fn on_promise_timeout(&mut self, now: Instant) {
+        self.promise_deadline = None;
+        let Some((proposal, _)) = &mut self.proposal else { return };
+        let progress = proposal.on_promise_timeout();
+        if proposal.awaits_extra_promises() {
+            self.promise_deadline = Some(now + PROMISE_TIMEOUT);
+        }
+        self.on_progress(now, progress);
+    }
+
+    /// Records that accept requests are being sent for the first change request, if it is the
+    /// proposed value.
+    fn note_vote(&mut self) {
+        let is_own = self.proposal.as_ref().is_some_and(|(proposal, _)| proposal.is_own);
+        if let Some(change_request) = self.requested.front_mut().filter(|_| is_own) {
+            change_request.has_sent_accept = true;
+        }
+    }
+
+    /// Sends the request for the current phase. A joining node also receives the current topology.
+    pub(super) fn send_to_targets(&mut self) {
+        let (proposal, _) = self.proposal.as_ref().expect("a proposal is open");
+        for (member, is_new) in proposal.receivers() {
+            let update = if is_new {
+                TopologyUpdate::Snapshot(Box::new(proposal.base.clone()))
+            } else {
+                TopologyUpdate::Nothing
+            };
+            let ask =
+                ConsensusOutput::PeerRequest(self.address_of(member), proposal.request(update));
+            self.outputs.push_back(ask);
+        }
+    }
+
+    /// Sends a lagging node the topology updates it missed, with the pending proposal, if any. This
+    /// happens once per node until the next proposal or topology, because the node may be unable to
+    /// apply them.
+    pub(super) fn on_lagging(&mut self, from: SocketAddr, known: Stamp) {
+        if !self.updated.insert(from) {
+            return;
+        }
+        let update = self.update_since(known);
+        let asks =
+            |it: &Proposal| it.receivers().any(|(member, _)| self.address_of(member) == from);
+        let request = match self.proposal.as_ref().filter(|(proposal, _)| asks(proposal)) {
+            Some((proposal, _)) => proposal.request(update),
+            None => Request::Learn(update),
+        };
+        self.outputs.push_back(ConsensusOutput::PeerRequest(from, request));
+    }
+
+    /// Returns the proposal with this ballot and the voter's node number. A non-member has no vote,
+    /// even at the address of a former member, which may have voted differently.
+    pub(super) fn proposal_of(
+        &mut self,
+        voter: u64,
+        ballot: Ballot,
+    ) -> Option<(&mut Proposal, NodeId)> {
+        let (proposal, _) = self.proposal.as_mut()?;
+        let member = proposal.value.member(MemberId(voter));
+        let node = member.or_else(|| proposal.base.member(MemberId(voter)))?.node();
+        (proposal.ballot == ballot).then_some((proposal, node))
+    }
+
+    pub(super) fn on_progress(&mut self, now: Instant, progress: ProposalProgress) {
+        match progress {
+            ProposalProgress::Pending => {}
+            ProposalProgress::Promised => {
+                self.note_vote();
+                self.send_to_targets();
+            }
+            ProposalProgress::MustFreeze => {
+                self.must_freeze = true;
+                self.abort_proposal(now, Refusal::Busy);
+            }
+            ProposalProgress::Chosen => {
+                let (proposal, _) = self.proposal.take().expect("a proposal is open");
+                let (fulfilled, cut) = (self.take_fulfilled(&proposal), proposal.open_cut());
+                self.notify_learners(now, proposal);
+                self.fulfil(now, fulfilled, cut);
+            }
+        }
+    }
+
+    /// Removes and returns the change requests that a chosen proposal satisfies. A flush satisfies
+    /// all flush requests queued before the members were asked to freeze, so concurrent requests
+    /// share one epoch.
+    fn take_fulfilled(&mut self, proposal: &Proposal) -> Vec<ChangeRequest> {
+        if !proposal.is_own {
+            return Vec::new();
+        }
+        let same_count = if proposal.change.is_flush() { proposal.requested_count } else { 1 };
+        let (mut fulfilled, mut left) = (Vec::new(), VecDeque::new());
+        for (index, change_request) in std::mem::take(&mut self.requested).into_iter().enumerate() {
+            let is_same = index == 0 || (index < same_count && change_request.change.is_flush());
+            if is_same { fulfilled.push(change_request) } else { left.push_back(change_request) }
+        }
+        self.requested = left;
+        fulfilled
+    }
+
+    /// Announces the chosen change to all members and learns it locally.
+    fn notify_learners(&mut self, now: Instant, proposal: Proposal) {
+        let Proposal { base, value, change, .. } = proposal;
+        let (before, latest) = (self.stamp, Stamp::of(&value));
+        let known = base.members.iter().map(|it| self.address_of(it));
+        let known: BTreeSet<SocketAddr> = known.collect();
+        let mut addresses = known.clone();
+        addresses.extend(value.members.iter().map(|it| self.address_of(it)));
+        addresses.remove(&self.own.member.address);
+        let send_learn = |address| {
+            let update = if known.contains(&address) {
+                TopologyUpdate::Changes { base: before, changes: vec![change.clone()], latest }
+            } else {
+                TopologyUpdate::Snapshot(Box::new(value.clone()))
+            };
+            ConsensusOutput::PeerRequest(address, Request::Learn(update))
+        };
+        let mut learn_requests: VecDeque<ConsensusOutput> =
+            addresses.into_iter().map(send_learn).collect();
+        // A sole member treats an unpersisted change as not chosen, so it must persist before it
+        // announces.
+        if base.members.len() > 1 {
+            self.outputs.append(&mut learn_requests);
+        }
+        let steps = vec![(before, change)];
+        if self.learn(now, &value, latest, Some(&steps)) {
+            self.history.extend(steps);
+        }
+        self.outputs.append(&mut learn_requests);
+    }
+
+    /// Aborts the current proposal. The change request is retried until it times out.
+    pub(super) fn abort_proposal(&mut self, now: Instant, refusal: Refusal) {
+        self.proposal = None;
+        let is_late = self.requested.front().is_some_and(|it| it.until <= now);
+        if is_late && let Some(change_request) = self.requested.pop_front() {
+            self.end_change_request(&change_request, Err(refusal));
+        }
+        let pause = Duration::from_millis(self.rng.u64(20..200));
+        let has_more = !self.requested.is_empty() || self.has_accepted();
+        self.retry_at = has_more.then_some(now + pause);
+    }
+
+    pub(super) fn end_change_request(
+        &mut self,
+        change_request: &ChangeRequest,
+        result: Result<Epoch, Refusal>,
+    ) {
+        if let (Change::Join(member), Err(refusal)) = (&change_request.change, result) {
+            while self.rejected.len() >= REQUESTED_COUNT_MAX {
+                self.rejected.pop_first();
+            }
+            self.rejected.insert(member.id(), refusal);
+        }
+        if let Some(tag) = change_request.tag {
+            let failure =
+                if change_request.has_sent_accept { Failure::Unknown } else { Failure::Refused };
+            self.outputs.push_back(ConsensusOutput::Done(tag, result.map_err(failure)));
+        }
+    }
+
+    /// Returns true if this node has accepted a flush that is not known to be chosen.
+    pub(super) fn has_accepted_flush(&self) -> bool {
+        self.durable.vote.accepted.as_ref().is_some_and(|(_, change)| change.is_flush())
+    }
+
+    /// Returns true if this node has accepted a change that is not known to be chosen.
+    pub(super) fn has_accepted(&self) -> bool {
+        self.durable.vote.accepted.is_some()
+    }
+}

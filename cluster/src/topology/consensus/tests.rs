@@ -1,0 +1,695 @@
+mod filling;
+mod net;
+mod requested;
+mod responses;
+
+use self::net::{Net, Packet};
+use super::*;
+use crate::model::Timestamp;
+use crate::topology::tests::member;
+
+fn outputs(consensus: &mut Consensus) -> Vec<ConsensusOutput> {
+    std::iter::from_fn(|| consensus.poll_output()).collect()
+}
+
+/// Fires the next timeout and returns the outputs.
+fn next(consensus: &mut Consensus, now: &mut Instant) -> Vec<ConsensusOutput> {
+    *now = consensus.poll_timeout().expect("something is due").max(*now);
+    consensus.handle(*now, WallTime::EPOCH, Input::Timeout);
+    outputs(consensus)
+}
+
+/// Returns the change to propose for a change request and the resulting topology.
+fn after(base: &Topology, change: &Change) -> Result<Option<(Change, Topology)>, Refusal> {
+    let change = change.clone();
+    let (tag, until) = (None, Instant::ZERO);
+    ChangeRequest { tag, change, accepts_loss: false, until, has_sent_accept: false }.after(base)
+}
+
+/// Returns a prepare request for the epoch after `base`.
+fn prepare(base: &Topology, ballot: Ballot) -> Request {
+    Request::Prepare {
+        update: TopologyUpdate::Nothing,
+        base: Stamp::of(base),
+        ballot,
+        is_barrier: true,
+    }
+}
+
+fn accept(base: &Topology, ballot: Ballot, change: Change) -> Request {
+    Request::Accept { update: TopologyUpdate::Nothing, base: Stamp::of(base), ballot, change }
+}
+
+/// Returns a join request from an empty node.
+fn join(number: u16) -> Request {
+    let (member, replaces) = (member(number), String::new());
+    Request::Join { member, cluster: 0, is_empty: true, replaces }
+}
+
+#[test]
+fn newer_topology_is_requested_until_it_arrives() {
+    let own = net::own(1);
+    let mut consensus = Consensus::new(own, None, 7, 1, Instant::ZERO).unwrap();
+    outputs(&mut consensus);
+    let (other, wall) = (member(2).address, WallTime::from_millis(1_000_000));
+    let known = Stamp::of(consensus.current().unwrap());
+    let ask = ConsensusOutput::PeerRequest(other, Request::Fetch(known));
+    consensus.handle(Instant::ZERO, wall, Input::Heard(other, Epoch(2)));
+    assert_eq!(outputs(&mut consensus), std::slice::from_ref(&ask));
+    for _ in 0..3 {
+        let due = consensus.poll_timeout().unwrap();
+        consensus.handle(due, wall, Input::Timeout);
+        assert_eq!(outputs(&mut consensus), std::slice::from_ref(&ask), "no answer has come");
+    }
+    let newer = consensus.current().unwrap().after(&Change::Join(member(2))).unwrap().unwrap();
+    let (changes, latest) = (vec![Change::Join(member(2))], Stamp::of(&newer));
+    let response = Response::Update(TopologyUpdate::Changes { base: known, changes, latest });
+    let due = consensus.poll_timeout().unwrap();
+    consensus.handle(due, wall, Input::Response(other, response));
+    assert!(outputs(&mut consensus).contains(&ConsensusOutput::Install(newer)));
+    assert_eq!(consensus.poll_timeout(), None);
+}
+
+#[test]
+fn endless_prepares_cost_a_bounded_amount() {
+    let own = net::own(1);
+    let mut consensus = Consensus::new(own, None, 7, 1, Instant::ZERO).unwrap();
+    outputs(&mut consensus);
+    let base = consensus.current().unwrap().clone();
+    let wall = WallTime::from_millis(1_000_000);
+    let (mut surveyed, mut refused) = (Vec::new(), Vec::new());
+    for number in 1..=5_000 {
+        let ballot = Ballot { timestamp: number, proposer: 9 };
+        let prepare = prepare(&base, ballot);
+        consensus.handle(Instant::ZERO, wall, Input::Request(ReplyTo(number), prepare));
+        for output in outputs(&mut consensus) {
+            match output {
+                ConsensusOutput::Survey(reply_to) => surveyed.push(reply_to),
+                ConsensusOutput::Response(reply_to, Response::Nack(_)) => refused.push(reply_to),
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+    assert_eq!((surveyed.len(), refused.len()), (5_000, 5_000 - PREPARE_COUNT_MAX));
+    // The most recent requests are still waiting for surveys. The rejected ones get no second
+    // reply.
+    for reply_to in surveyed {
+        consensus.handle(
+            Instant::ZERO,
+            wall,
+            Input::Surveyed(reply_to, Survey { is_empty: true, latest: 0 }),
+        );
+        let is_answer = |it: &ConsensusOutput| matches!(it, ConsensusOutput::Response(of, _) if *of == reply_to);
+        let answers = outputs(&mut consensus).iter().filter(|it| is_answer(it)).count();
+        assert_eq!(answers, usize::from(!refused.contains(&reply_to)));
+    }
+}
+
+/// The member asks its seeds first, because one of them may have a newer topology.
+#[test]
+fn lone_moved_member_agrees_on_its_address() {
+    let mut before = Consensus::new(net::own(1), None, 7, 1, Instant::ZERO).unwrap();
+    let durable = outputs(&mut before).into_iter().find_map(|it| match it {
+        ConsensusOutput::Persist(bytes) => Some(bytes),
+        _ => None,
+    });
+    let (mut own, joiner) = (net::own(1), net::own(1).member.address);
+    own.seeds = vec![joiner];
+    own.member.address.set_port(4_711);
+    let here = own.member.address;
+    let mut moved = Consensus::new(own, durable.as_deref(), 7, 2, Instant::ZERO).unwrap();
+    let mut now = Instant::ZERO;
+    let asked: Vec<ConsensusOutput> = (0..2).flat_map(|_| next(&mut moved, &mut now)).collect();
+    let asked = asked.iter().filter_map(|it| match it {
+        ConsensusOutput::PeerRequest(to, Request::Join { .. }) => Some(*to),
+        _ => None,
+    });
+    assert_eq!(asked.collect::<Vec<_>>(), [joiner, here]);
+}
+
+/// Returns the second of two members and their topology.
+fn second_of_two() -> (Consensus, Topology) {
+    let mut consensus = Consensus::new(net::own(2), None, 7, 1, Instant::ZERO).unwrap();
+    let base = crate::topology::tests::topology(2, 3);
+    let chosen = Input::Request(
+        ReplyTo(1),
+        Request::Learn(TopologyUpdate::Snapshot(Box::new(base.clone()))),
+    );
+    consensus.handle(Instant::ZERO, WallTime::EPOCH, chosen);
+    outputs(&mut consensus);
+    (consensus, base)
+}
+
+fn promised_by(number: u16, ballot: Ballot) -> Response {
+    Response::Promised { voter: member(number).id, ballot, accepted: None, latest: 0 }
+}
+
+fn accepted_by(number: u16, ballot: Ballot) -> Response {
+    Response::Accepted { voter: member(number).id, ballot }
+}
+
+const REMOVAL: Change = Change::Clear(77, 1);
+
+const EARLY: Ballot = Ballot { timestamp: 5, proposer: 1 };
+const LATE: Ballot = Ballot { timestamp: 6, proposer: 1 };
+
+/// The proposer has disappeared. The acceptor's freeze expires repeatedly while its own proposal is
+/// in flight.
+#[test]
+fn finishing_an_accepted_change_does_not_spin() {
+    let (mut consensus, base) = second_of_two();
+    let (wall, mut now) = (WallTime::EPOCH, Instant::ZERO);
+    consensus.handle(now, wall, Input::Request(ReplyTo(2), prepare(&base, EARLY)));
+    consensus.handle(now, wall, Input::Surveyed(ReplyTo(2), Survey { is_empty: true, latest: 0 }));
+    consensus.handle(now, wall, Input::Request(ReplyTo(3), accept(&base, EARLY, REMOVAL)));
+    let accepted = outputs(&mut consensus);
+    let [.., ConsensusOutput::Persist(durable), ConsensusOutput::Response(ReplyTo(3), response)] =
+        &accepted[..]
+    else {
+        panic!("{accepted:?}");
+    };
+    assert_eq!(response, &accepted_by(2, EARLY));
+    let started = Consensus::new(net::own(2), Some(durable), 7, 1, now).unwrap();
+    assert!(started.is_frozen(), "what it accepted may be decided");
+    let end = now + FREEZE_TIME * 20;
+    while now < end {
+        let before = now;
+        next(&mut consensus, &mut now);
+        assert!(now > before, "what was due then is due still");
+        assert!(consensus.is_frozen(), "it may be decided");
+    }
+}
+
+/// A slow core delivers a survey that was taken before writes resumed.
+#[test]
+fn survey_expires_with_its_freeze() {
+    let (mut consensus, base) = second_of_two();
+    let (wall, mut now) = (WallTime::EPOCH, Instant::ZERO);
+    consensus.handle(now, wall, Input::Request(ReplyTo(2), prepare(&base, EARLY)));
+    assert_eq!(outputs(&mut consensus), [ConsensusOutput::Survey(ReplyTo(2))]);
+    assert!(consensus.is_frozen());
+    now = now + FREEZE_TIME;
+    consensus.handle(now, wall, Input::Timeout);
+    let refused = ConsensusOutput::Response(ReplyTo(2), Response::Nack(Ballot::default()));
+    assert_eq!(outputs(&mut consensus), [ConsensusOutput::Thaw, refused]);
+    consensus.handle(now, wall, Input::Request(ReplyTo(3), prepare(&base, LATE)));
+    assert_eq!(outputs(&mut consensus), [ConsensusOutput::Survey(ReplyTo(3))]);
+    consensus.handle(now, wall, Input::Surveyed(ReplyTo(2), Survey { is_empty: true, latest: 0 }));
+    assert_eq!(outputs(&mut consensus), [], "it was answered");
+    consensus.handle(now, wall, Input::Request(ReplyTo(4), accept(&base, EARLY, REMOVAL)));
+    let refused = ConsensusOutput::Response(ReplyTo(4), Response::Nack(Ballot::default()));
+    assert_eq!(outputs(&mut consensus), [refused]);
+}
+
+/// The joining node ran standalone before, or its directory was restored.
+#[test]
+fn joining_node_with_keys_is_refused_harmlessly() {
+    let mut net = Net::of(3);
+    let joiner = member(4).address;
+    net.full.push(joiner);
+    net.start(4);
+    let heard = Input::Heard(member(1).address, Epoch(3));
+    net.handle(4, heard);
+    for _ in 0..50 {
+        net.run(Duration::from_millis(100));
+        assert!((1..=3).all(|number| !net.node(number).is_frozen()));
+    }
+    assert!(net.rejected.contains(&(joiner, Refusal::HoldsOwnData)));
+    assert_eq!(
+        net.node(4).current(),
+        None,
+        "it takes in nothing of a cluster that it is not part of"
+    );
+    assert_eq!(net.node(1).current().map(|it| it.epoch), Some(3));
+    // The same node is admitted when it is empty.
+    net.full.clear();
+    net.start(4);
+    net.run(Duration::from_secs(1));
+    assert_eq!(net.node(4).current().map(|it| it.members.len()), Some(4));
+}
+
+/// The admitting member relies on the joining node's claim to be empty, so the claim must still
+/// hold when the accept request arrives.
+#[test]
+fn joining_node_accepts_admission_only_while_empty() {
+    let base = crate::topology::tests::topology(2, 3);
+    for is_empty in [true, false] {
+        let mut consensus = Consensus::new(net::own(3), None, 7, 1, Instant::ZERO).unwrap();
+        let (wall, now) = (WallTime::EPOCH, Instant::ZERO);
+        consensus.handle(now, wall, Input::Timeout);
+        assert_eq!(outputs(&mut consensus), [ConsensusOutput::Survey(ReplyTo::OWN_SURVEY)]);
+        consensus.handle(
+            now,
+            wall,
+            Input::Surveyed(ReplyTo::OWN_SURVEY, Survey { is_empty, latest: 0 }),
+        );
+        let join =
+            Request::Join { member: member(3), cluster: 0, is_empty, replaces: String::new() };
+        assert_eq!(
+            outputs(&mut consensus),
+            [ConsensusOutput::PeerRequest(member(1).address, join)]
+        );
+        let accept = Request::Accept {
+            update: TopologyUpdate::Snapshot(Box::new(base.clone())),
+            base: Stamp::of(&base),
+            ballot: EARLY,
+            change: Change::Join(member(3)),
+        };
+        consensus.handle(now, wall, Input::Request(ReplyTo(1), accept));
+        let accepted = ConsensusOutput::Response(ReplyTo(1), accepted_by(3, EARLY));
+        assert_eq!(outputs(&mut consensus).contains(&accepted), is_empty);
+        assert_eq!(consensus.current().is_some(), is_empty, "what it is no part of is not its own");
+    }
+}
+
+/// Returns a node that may be the first of its cluster.
+fn perhaps_first() -> (Consensus, WallTime) {
+    let own = Own { forming: Forming::AfterListening, ..net::own(1) };
+    let consensus = Consensus::new(own, None, 7, 1, Instant::ZERO).unwrap();
+    assert_eq!((consensus.current(), consensus.is_listening()), (None, true));
+    (consensus, WallTime::EPOCH)
+}
+
+/// Runs until `to`. Returns all outputs and the time at which the node first had a topology.
+fn run(
+    consensus: &mut Consensus,
+    from: Instant,
+    to: Instant,
+) -> (Vec<ConsensusOutput>, Option<Instant>) {
+    let (mut now, mut seen, mut had_at) = (from, Vec::new(), None);
+    loop {
+        consensus.handle(now, WallTime::EPOCH, Input::Timeout);
+        while let Some(output) = consensus.poll_output() {
+            if let ConsensusOutput::Survey(reply_to) = output {
+                consensus.handle(
+                    now,
+                    WallTime::EPOCH,
+                    Input::Surveyed(reply_to, Survey { is_empty: true, latest: 0 }),
+                );
+            }
+            seen.push(output);
+        }
+        had_at = had_at.or_else(|| consensus.current().map(|_| now));
+        match consensus.poll_timeout() {
+            Some(due) if due < to => now = due.max(now),
+            _ => return (seen, had_at),
+        }
+    }
+}
+
+/// The first node bootstraps a cluster after listening for an existing one.
+#[test]
+fn first_node_listens_before_forming_a_cluster() {
+    let (mut consensus, _) = perhaps_first();
+    let start = Instant::ZERO + Duration::from_secs(3);
+    let (seen, formed_at) = run(&mut consensus, start, start + Duration::from_secs(10));
+    assert_eq!(formed_at, Some(start + LISTEN_TIME), "from when it runs");
+    let first = Topology::first(7, [7; 16], 3, member(1));
+    let [
+        ConsensusOutput::Survey(_),
+        ConsensusOutput::Persist(_),
+        ConsensusOutput::Install(installed),
+    ] = &seen[..]
+    else {
+        panic!("{seen:?}");
+    };
+    assert_eq!(*installed, first);
+    assert!(!consensus.is_listening());
+}
+
+#[test]
+fn cluster_takes_its_first_nodes_settings() {
+    let own = Own { copies_min: 2, ..net::own(1) };
+    let consensus = Consensus::new(own, None, 7, 1, Instant::ZERO).unwrap();
+    let first = Topology { copies_min: 2, ..Topology::first(7, [7; 16], 3, member(1)) };
+    assert_eq!(consensus.current(), Some(&first));
+    assert_eq!(persisted_token_secret(&durable_state_of(&first)), Some([7; 16]));
+}
+
+/// A node configured to bootstrap does so immediately, and a joining node never does.
+#[test]
+fn only_configured_node_bootstraps_immediately() {
+    let consensus = Consensus::new(net::own(1), None, 7, 1, Instant::ZERO).unwrap();
+    assert_eq!(consensus.current().map(|it| it.epoch), Some(1));
+    let mut consensus = Consensus::new(net::own(2), None, 7, 1, Instant::ZERO).unwrap();
+    assert_eq!(
+        run(&mut consensus, Instant::ZERO, Instant::ZERO + Duration::from_secs(3_600)).1,
+        None
+    );
+}
+
+/// The node lost its directory and was restarted with the same command. The other members still
+/// probe or dial it.
+#[test]
+fn live_cluster_is_joined_instead_of_formed() {
+    let (mut consensus, wall) = perhaps_first();
+    let now = Instant::ZERO + Duration::from_millis(1_400);
+    let (_, had_at) = run(&mut consensus, Instant::ZERO, now);
+    assert_eq!(had_at, None);
+    let (other, lost) = (member(2).address, Member { id: 99, ..member(1) });
+    consensus.handle(now, wall, Input::Heard(other, Epoch(2)));
+    let received = ConsensusOutput::Rejected(other, Refusal::ClusterLives);
+    assert_eq!(
+        outputs(&mut consensus),
+        [received.clone(), ConsensusOutput::PeerRequest(other, Request::Fetch(Stamp::NONE))]
+    );
+    let end = now + Duration::from_secs(3_600);
+    let (seen, had_at) = run(&mut consensus, now, end);
+    assert_eq!(had_at, None);
+    assert!(!seen.contains(&received), "it is told once");
+    // The node asks to join the cluster in which a member has its address.
+    let topology = Topology::first(5, [5; 16], 3, lost);
+    let topology = topology.after(&Change::Join(member(2))).unwrap().unwrap();
+    let response = Response::Update(TopologyUpdate::Snapshot(Box::new(topology.clone())));
+    consensus.handle(end, wall, Input::Response(other, response));
+    assert_eq!(consensus.current(), Some(&topology));
+    outputs(&mut consensus);
+    let (seen, _) = run(&mut consensus, end + REQUEST_INTERVAL, end + REQUEST_INTERVAL * 2);
+    let join =
+        Request::Join { member: member(1), cluster: 5, is_empty: true, replaces: String::new() };
+    assert!(seen.contains(&ConsensusOutput::PeerRequest(other, join)), "{seen:?}");
+}
+
+#[test]
+fn process_pause_does_not_count_as_listening() {
+    let (mut consensus, wall) = perhaps_first();
+    let mut now = Instant::ZERO;
+    for _ in 0..LISTEN_INTERVAL_COUNT {
+        consensus.handle(now, wall, Input::Timeout);
+        now = now + LISTEN_TIME;
+    }
+    assert!(consensus.is_listening());
+    consensus.handle(now, wall, Input::Heard(member(2).address, Epoch(2)));
+    assert!(!consensus.is_listening());
+}
+
+/// A joining node without a topology does not count as a cluster.
+#[test]
+fn other_joining_nodes_do_not_prevent_bootstrap() {
+    let (mut consensus, wall) = perhaps_first();
+    consensus.handle(Instant::ZERO, wall, Input::Heard(member(2).address, Epoch(0)));
+    consensus.handle(Instant::ZERO, wall, Input::Request(ReplyTo(1), join(2)));
+    for response in [Response::Update(TopologyUpdate::Nothing), Response::Lagging(Stamp::NONE)] {
+        consensus.handle(Instant::ZERO, wall, Input::Response(member(2).address, response));
+    }
+    assert_eq!(
+        run(&mut consensus, Instant::ZERO, Instant::ZERO + LISTEN_TIME * 2).1,
+        Some(Instant::ZERO + LISTEN_TIME)
+    );
+}
+
+/// A non-member replies with the topology, which lists the members.
+#[test]
+fn nonmember_redirects_joining_node_to_members() {
+    let mut consensus = Consensus::new(net::own(3), None, 7, 1, Instant::ZERO).unwrap();
+    let wall = WallTime::EPOCH;
+    run(&mut consensus, Instant::ZERO, Instant::ZERO + REQUEST_INTERVAL);
+    let topology = crate::topology::tests::topology(2, 3);
+    let known = Input::Response(
+        member(1).address,
+        Response::Update(TopologyUpdate::Snapshot(Box::new(topology.clone()))),
+    );
+    consensus.handle(Instant::ZERO, wall, known);
+    outputs(&mut consensus);
+    consensus.handle(Instant::ZERO, wall, Input::Request(ReplyTo(1), join(4)));
+    let received = ConsensusOutput::Response(
+        ReplyTo(1),
+        Response::Update(TopologyUpdate::Snapshot(Box::new(topology))),
+    );
+    assert!(outputs(&mut consensus).contains(&received));
+}
+
+/// A ballot at the integer limit would overflow in the proposer and block all votes forever.
+#[test]
+fn exhausted_ballot_is_malformed() {
+    let base = crate::topology::tests::topology(2, 3);
+    let room = Ballot { timestamp: Ballot::TIMESTAMP_MAX, proposer: 9 };
+    for (ballot, is_valid) in [(room, true), (Ballot { timestamp: u64::MAX, proposer: 0 }, false)] {
+        assert_eq!(Request::decode(&prepare(&base, ballot).encode()).is_ok(), is_valid);
+        assert_eq!(Response::decode(&Response::Nack(ballot).encode()).is_ok(), is_valid);
+    }
+    let last = Topology { epoch: u64::MAX, ..base };
+    assert!(
+        Request::decode(&Request::Learn(TopologyUpdate::Snapshot(Box::new(last))).encode())
+            .is_err()
+    );
+
+    // Once the maximum ballot has been used, a node reports that no change can be chosen.
+    let mut consensus = Consensus::new(net::own(1), None, 7, 1, Instant::ZERO).unwrap();
+    outputs(&mut consensus);
+    let (wall, refused) = (WallTime::EPOCH, Response::Nack(room));
+    consensus.handle(Instant::ZERO, wall, Input::Response(member(2).address, refused));
+    consensus.handle(Instant::ZERO, wall, Input::ChangeRequest(Tag(1), Change::Clear(1, 1)));
+    let done = ConsensusOutput::Done(Tag(1), Err(Failure::Refused(Refusal::NoMajority)));
+    assert_eq!(outputs(&mut consensus), [done]);
+}
+
+/// An epoch never has two chosen topologies, so a message about a second one is forged.
+#[test]
+fn votes_need_the_current_base() {
+    let (mut consensus, base) = second_of_two();
+    let forged = Topology { replica_count: 1, ..base.clone() };
+    let requests = [prepare(&forged, EARLY), accept(&forged, EARLY, REMOVAL)];
+    for (reply_to, request) in (10..).map(ReplyTo).zip(requests) {
+        consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(reply_to, request));
+        let current = Response::Update(TopologyUpdate::Snapshot(Box::new(base.clone())));
+        assert_eq!(outputs(&mut consensus), [ConsensusOutput::Response(reply_to, current)]);
+    }
+}
+
+/// The member was unreachable during a change, or a message was lost.
+#[test]
+fn lagging_voter_catches_up_within_the_attempt() {
+    let (mut consensus, base) = second_of_two();
+    let wall = WallTime::EPOCH;
+    let join = Change::Join(member(3));
+    let next = base.after(&join).unwrap().unwrap();
+    let early = Input::Request(ReplyTo(2), prepare(&next, EARLY));
+    consensus.handle(Instant::ZERO, wall, early);
+    let lagging = Response::Lagging(Stamp::of(&base));
+    assert_eq!(outputs(&mut consensus), [ConsensusOutput::Response(ReplyTo(2), lagging)]);
+    let (changes, latest) = (vec![join], Stamp::of(&next));
+    let update = TopologyUpdate::Changes { base: Stamp::of(&base), changes, latest };
+    let again = Request::Prepare { update, base: latest, ballot: EARLY, is_barrier: false };
+    consensus.handle(Instant::ZERO, wall, Input::Request(ReplyTo(3), again));
+    assert_eq!(consensus.current(), Some(&next));
+    let promised = promised_by(2, EARLY);
+    assert_eq!(
+        outputs(&mut consensus).last(),
+        Some(&ConsensusOutput::Response(ReplyTo(3), promised))
+    );
+}
+
+/// The proposer sends missing changes once, so a node that cannot apply them causes no further
+/// traffic.
+#[test]
+fn lagging_voter_is_updated_once() {
+    let mut net = Net::of(3);
+    let second = member(2).address;
+    let base = net.node(1).current().unwrap().clone();
+    net.handle(1, Input::ChangeRequest(Tag(1), Change::Replicas(2, 0)));
+    net.packets.clear();
+    for _ in 0..3 {
+        net.handle(1, Input::Response(second, Response::Lagging(Stamp::NONE)));
+    }
+    let sent: Vec<Packet> = net.packets.drain(..).map(|sent| sent.packet).collect();
+    let [Packet::Request(_, Request::Prepare { update: TopologyUpdate::Snapshot(received), .. })] =
+        &sent[..]
+    else {
+        panic!("{sent:?}");
+    };
+    assert_eq!(**received, base);
+}
+
+/// If the changes do not produce the chosen topology, the node requests a full snapshot.
+#[test]
+fn mismatched_changes_fetch_the_whole_topology() {
+    let (mut consensus, base) = second_of_two();
+    let (from, wall) = (member(1).address, WallTime::EPOCH);
+    let latest = Stamp { epoch: base.epoch + 1, hash: 1 };
+    let update =
+        TopologyUpdate::Changes { base: Stamp::of(&base), changes: vec![Change::Nothing], latest };
+    let received = Input::Response(from, Response::Update(update));
+    consensus.handle(Instant::ZERO, wall, received.clone());
+    assert_eq!(
+        outputs(&mut consensus),
+        [ConsensusOutput::PeerRequest(from, Request::Fetch(Stamp::NONE))]
+    );
+    consensus.handle(Instant::ZERO, wall, received);
+    assert_eq!(outputs(&mut consensus), [], "once");
+    assert_eq!(consensus.current(), Some(&base));
+}
+
+/// The node joined through another member's proposal and left before this member proposed its own
+/// request to admit it.
+#[test]
+fn stale_join_readmits_no_departed_member() {
+    let mut net = Net::of(3);
+    let (fourth, reply_to) = (member(4), ReplyTo(u64::MAX - 1));
+    let replaces = String::new();
+    let join = Request::Join { member: fourth.clone(), cluster: 0, is_empty: true, replaces };
+    let mut base = net.node(2).current().unwrap().clone();
+    let first = Stamp::of(&base);
+    let consensus = net.nodes.get_mut(&member(2).address).unwrap();
+    consensus.handle(net.now, WallTime::EPOCH, Input::Request(reply_to, join));
+    outputs(consensus);
+    let changes = vec![Change::Join(fourth.clone()), Change::Leave(fourth.id, true)];
+    for change in &changes {
+        base = base.after(change).unwrap().unwrap();
+    }
+    assert_eq!(base.members.len(), 3, "it kept nothing yet");
+    let update = TopologyUpdate::Changes { base: first, changes, latest: Stamp::of(&base) };
+    for number in 1..=3 {
+        let received =
+            Input::Response(member(number % 3 + 1).address, Response::Update(update.clone()));
+        net.handle(number, received);
+    }
+    net.packets.clear();
+    net.run(Duration::from_secs(5));
+    assert_eq!(net.node(1).current(), Some(&base));
+}
+
+/// Returns the queued changes in order.
+fn wanted(consensus: &Consensus) -> Vec<&Change> {
+    consensus.requested.iter().map(|change_request| &change_request.change).collect()
+}
+
+/// A core repeats its reports until the other members know them.
+#[test]
+fn repeated_report_is_queued_once() {
+    let mut net = Net::of(3);
+    let (second, id) = (member(2).address, member(2).id);
+    // The node has a new store.
+    let (now, consensus) = (net.now, net.nodes.get_mut(&second).unwrap());
+    consensus.on_data_loss_suspected(now, 77);
+    assert!(consensus.must_join());
+    net.run(Duration::from_secs(1));
+    assert_eq!(net.node(1).current().unwrap().behind, [2]);
+    assert!(!net.node(2).must_join());
+    let round = net.node(2).current().unwrap().collection.round;
+    net.cut.push(second);
+    for _ in 0..REQUESTED_COUNT_MAX {
+        net.handle(2, Input::CaughtUp);
+        net.handle(2, Input::Settled(round, Timestamp(5)));
+        net.handle(2, Input::Settled(round + 1, Timestamp(6)));
+    }
+    // The report of a recovering member does not count.
+    assert_eq!(wanted(net.node(2)), [&Change::Recovered(id, 77)]);
+    net.cut.clear();
+    net.run(Duration::from_secs(3));
+    assert_eq!(net.node(1).current().unwrap().behind, [0; 0]);
+    assert_eq!(wanted(net.node(2)), [&Change::Nothing; 0]);
+
+    let round = net.node(2).current().unwrap().collection.round;
+    net.cut.push(second);
+    for _ in 0..2 {
+        net.handle(2, Input::Settled(round, Timestamp(7)));
+    }
+    let settled = Change::Settled(id, round, 7);
+    assert_eq!(wanted(net.node(2)), [&settled]);
+    net.cut.clear();
+    net.run(Duration::from_secs(3));
+    let known = net.node(1).current().unwrap().clone();
+    assert_eq!((known.after(&settled), wanted(net.node(2)).len()), (Ok(None), 0));
+    net.handle(2, Input::Settled(round, Timestamp(7)));
+    assert_eq!(wanted(net.node(2)).len(), 0, "all know");
+}
+
+/// A replacement inherits its predecessor's ring positions.
+#[test]
+fn replacement_follows_the_topology() {
+    let base = crate::topology::tests::topology(2, 3);
+    let replaces = Change::Replace(member(3), member(2).id);
+    let topology = base.after(&replaces).unwrap().unwrap();
+    assert_ne!(topology.member(member(3).id()).map(|it| it.place), Some(member(3).place));
+    let durable = durable_state_of(&topology);
+    let consensus = Consensus::new(net::own(3), Some(&durable), 7, 1, Instant::ZERO).unwrap();
+    assert!(!consensus.must_join());
+}
+
+/// The node has learned of the cluster without asking to join it.
+#[test]
+fn joining_node_with_keys_reports_refusal() {
+    let mut consensus = Consensus::new(net::own(3), None, 7, 1, Instant::ZERO).unwrap();
+    let (from, wall) = (member(1).address, WallTime::EPOCH);
+    let full = Survey { is_empty: false, latest: 0 };
+    consensus.handle(Instant::ZERO, wall, Input::Surveyed(ReplyTo::OWN_SURVEY, full));
+    consensus.handle(Instant::ZERO, wall, Input::Heard(from, Epoch(2)));
+    outputs(&mut consensus);
+    let snapshot = TopologyUpdate::Snapshot(Box::new(crate::topology::tests::topology(2, 3)));
+    consensus.handle(Instant::ZERO, wall, Input::Response(from, Response::Update(snapshot)));
+    let received = ConsensusOutput::Rejected(from, Refusal::HoldsOwnData);
+    assert!(outputs(&mut consensus).contains(&received));
+    assert_eq!((consensus.current(), consensus.heard), (None, None));
+}
+
+/// Returns the first `count` requests that the node sends while it gets no replies.
+fn asked(consensus: &mut Consensus, count: usize) -> Vec<(SocketAddr, Request)> {
+    let (mut asked, mut now) = (Vec::new(), Instant::ZERO);
+    while asked.len() < count {
+        now = consensus.poll_timeout().expect("it goes on asking").max(now);
+        consensus.handle(now, WallTime::EPOCH, Input::Timeout);
+        for output in outputs(consensus) {
+            match output {
+                ConsensusOutput::PeerRequest(to, request) => asked.push((to, request)),
+                ConsensusOutput::Survey(reply_to) => {
+                    let empty = Survey { is_empty: true, latest: 0 };
+                    consensus.handle(now, WallTime::EPOCH, Input::Surveyed(reply_to, empty));
+                }
+                _ => {}
+            }
+        }
+    }
+    asked
+}
+
+/// The first candidate may be unreachable.
+#[test]
+fn seeds_and_members_are_contacted_round_robin() {
+    let seeds: Vec<SocketAddr> = (1..=3).map(|number| member(number).address).collect();
+    let own = Own { seeds: seeds.clone(), ..net::own(9) };
+    let mut joiner = Consensus::new(own, None, 7, 1, Instant::ZERO).unwrap();
+    let order = |asked: Vec<(SocketAddr, Request)>| -> Vec<SocketAddr> {
+        asked.into_iter().map(|(to, _)| to).collect()
+    };
+    assert_eq!(order(asked(&mut joiner, 6)), [&seeds[..], &seeds[..]].concat());
+
+    let durable = durable_state_of(&crate::topology::tests::topology(3, 3));
+    let mut third = Consensus::new(net::own(3), Some(&durable), 7, 1, Instant::ZERO).unwrap();
+    outputs(&mut third);
+    let heard = Input::Heard(seeds[0], Epoch(9));
+    third.handle(Instant::ZERO, WallTime::EPOCH, heard);
+    outputs(&mut third);
+    let order = order(asked(&mut third, 6));
+    assert!(order.contains(&seeds[0]) && order.contains(&seeds[1]), "{order:?}");
+}
+
+/// Sending the member number prevents a removed member from being admitted as a new one.
+#[test]
+fn member_with_another_store_identifies_itself() {
+    let (mut consensus, _) = second_of_two();
+    consensus.on_data_loss_suspected(Instant::ZERO, 77);
+    let (_, request) = asked(&mut consensus, 1).remove(0);
+    let Request::Join { member: received, .. } = request else { panic!("{request:?}") };
+    assert_eq!(received, Member { node: 2, store: 77, ..member(2) });
+}
+
+/// A node with data learns whether it was a member. An admissible node is queued only once.
+#[test]
+fn join_rejects_nonempty_node_and_queues_once() {
+    let (mut consensus, base) = second_of_two();
+    let mut ask = |cluster, is_empty| {
+        let replaces = String::new();
+        let join = Request::Join { member: member(3), cluster, is_empty, replaces };
+        consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(ReplyTo(1), join));
+        let is_answer = |it: &ConsensusOutput| matches!(it, ConsensusOutput::Response(..));
+        let response = outputs(&mut consensus).into_iter().find(is_answer);
+        (response, consensus.requested.len())
+    };
+    let rejected =
+        |refusal| Some(ConsensusOutput::Response(ReplyTo(1), Response::Rejected(refusal)));
+    assert_eq!(ask(0, false), (rejected(Refusal::HoldsOwnData), 0));
+    assert_eq!(ask(base.cluster, false), (rejected(Refusal::WasRemoved), 0));
+    let pending = || Some(ConsensusOutput::Response(ReplyTo(1), Response::Pending));
+    assert_eq!((ask(0, true), ask(0, true)), ((pending(), 1), (pending(), 1)));
+}

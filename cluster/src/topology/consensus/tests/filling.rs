@@ -1,0 +1,132 @@
+//! Tests of consensus on backfilled slots.
+
+use super::super::filling::BATCH_DELAY;
+use super::net::Net;
+use super::*;
+use crate::topology::slots::{FILLED_COUNT_MAX, Filled};
+use crate::topology::tests::moving;
+
+/// Each change is a new epoch for all nodes.
+#[test]
+fn nearby_fills_are_reported_together() {
+    let slot = |first: u16| Filled { first, last: first, since: 3 };
+    let (mut consensus, _) = second_of_two();
+    let wall = WallTime::EPOCH;
+    let report = |slots: std::ops::Range<u16>| Input::Filled(slots.map(slot).collect());
+    let most = u16::try_from(FILLED_COUNT_MAX).unwrap();
+    consensus.handle(Instant::ZERO, wall, report(0..2));
+    let due = consensus.poll_timeout();
+    assert_eq!(due, Some(Instant::ZERO + BATCH_DELAY));
+    // Some reports are repeated.
+    consensus.handle(Instant::ZERO, wall, report(1..most));
+    consensus.handle(Instant::ZERO, wall, report(0..most));
+    let fill = |slots: std::ops::Range<u16>| {
+        Change::Fill(slots.map(|it| (member(2).id, slot(it))).collect())
+    };
+    assert_eq!(wanted(&consensus), [&fill(0..most)]);
+    // The first change is full.
+    consensus.handle(Instant::ZERO, wall, report(most..most * 3));
+    assert_eq!(wanted(&consensus), [&fill(0..most), &fill(most..most * 2)]);
+    assert_eq!((consensus.poll_timeout(), outputs(&mut consensus)), (due, Vec::new()));
+    // A change that is being proposed no longer grows.
+    consensus.handle(due.unwrap(), wall, Input::Timeout);
+    let during = consensus.poll_timeout();
+    consensus.handle(due.unwrap(), wall, report(most * 2..most * 2 + 1));
+    assert_eq!(wanted(&consensus).last(), Some(&&fill(most * 2..most * 2 + 1)));
+    assert_eq!(consensus.poll_timeout(), during, "it comes to that in its time");
+}
+
+/// Returns the second of two members that both backfill because the replication factor rises from
+/// one to two.
+fn second_of_two_that_fill() -> (Consensus, Topology) {
+    let one_copy = crate::topology::tests::topology(2, 1);
+    let filling = one_copy.after(&Change::Replicas(2, 0)).unwrap().unwrap();
+    let (mut consensus, _) = second_of_two();
+    let report = Response::Update(TopologyUpdate::Snapshot(Box::new(filling.clone())));
+    consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Response(member(1).address, report));
+    outputs(&mut consensus);
+    (consensus, filling)
+}
+
+/// The batching voter may be unavailable.
+#[test]
+fn backfill_delay_grows_with_backfilling_members() {
+    let (mut consensus, filling) = second_of_two_that_fill();
+    let fillers = u32::try_from(filling.filler_count()).unwrap();
+    assert!(fillers > 1);
+    // In the next epoch, the other member is the batching voter.
+    let next = filling.after(&Change::Nothing).unwrap().unwrap();
+    let report = Response::Update(TopologyUpdate::Snapshot(Box::new(next)));
+    consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Response(member(1).address, report));
+    outputs(&mut consensus);
+    let filled = Filled { first: 0, last: 0, since: 3 };
+    consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Filled(vec![filled]));
+    assert_eq!(consensus.poll_timeout(), Some(Instant::ZERO + BATCH_DELAY * fillers));
+    let report = Request::Filled(vec![(member(2).id, filled)]);
+    assert_eq!(outputs(&mut consensus), [ConsensusOutput::PeerRequest(member(1).address, report)]);
+    // The node's core repeats its report.
+    consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Filled(vec![filled]));
+    assert_eq!(outputs(&mut consensus), []);
+    // Reports from other members do not wait that long.
+    let other = Request::Filled(vec![(member(1).id, filled)]);
+    consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(ReplyTo(1), other));
+    assert_eq!(consensus.poll_timeout(), Some(Instant::ZERO + BATCH_DELAY));
+}
+
+/// Lets all members backfill all their slots and returns the number of epochs that this took.
+fn epochs_of_filling(net: &mut Net) -> u64 {
+    let before = net.node(1).current().unwrap().epoch;
+    for _ in 0..100 {
+        let topology = net.node(1).current().unwrap().clone();
+        if topology.moving_count() == 0 {
+            return topology.epoch - before;
+        }
+        for it in &topology.members {
+            let is_its = |next: &[u16]| next.contains(&it.node);
+            let filled = moving(&topology).filter(|(_, next)| is_its(next));
+            net.handle(it.node, Input::Filled(filled.map(|(filled, _)| filled).collect()));
+        }
+        net.run(Duration::from_secs(1));
+    }
+    panic!("slots move for ever");
+}
+
+#[test]
+fn fills_of_many_members_are_agreed_together() {
+    let mut net = Net::of(9);
+    // The first member holds all data so far, and each slot migrates one step at a time.
+    let epoch_count = epochs_of_filling(&mut net);
+    assert!((3..12).contains(&epoch_count), "{epoch_count} epochs for eight members");
+}
+
+#[test]
+fn slots_migrate_without_the_batching_voter() {
+    let mut net = Net::of(5);
+    net.cut.push(member(2).address);
+    let gone = Change::Remove(member(2).id);
+    net.handle(1, Input::Propose(gone));
+    net.run(Duration::from_secs(1));
+    epochs_of_filling(&mut net);
+}
+
+/// Otherwise the new report would be lost, because the change request completes with the change
+/// that was proposed.
+#[test]
+fn fill_during_an_attempt_is_another_request() {
+    let (mut consensus, filling) = second_of_two_that_fill();
+    let mut now = Instant::ZERO;
+    let run = filling.slots.iter().position(|run| run.waits_for(2)).unwrap();
+    let first = if run == 0 { 0 } else { filling.slots[run - 1].last + 1 };
+    let slots = |slot| vec![Filled { first: slot, last: slot, since: filling.epoch }];
+    let fill = |slot| Change::Fill(vec![(member(2).id, slots(slot)[0])]);
+    consensus.handle(now, WallTime::EPOCH, Input::Filled(slots(first)));
+    let asked = next(&mut consensus, &mut now);
+    assert!(
+        asked.iter().any(|output| matches!(
+            output,
+            ConsensusOutput::PeerRequest(_, Request::Prepare { .. })
+        ))
+    );
+    consensus.handle(now, WallTime::EPOCH, Input::Filled(slots(first + 1)));
+    assert_eq!(wanted(&consensus), [&fill(first), &fill(first + 1)]);
+}

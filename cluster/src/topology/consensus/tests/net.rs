@@ -1,0 +1,198 @@
+//! Consensus state machines on a simulated network that tests can partition.
+
+use std::collections::BTreeMap;
+
+use super::*;
+
+/// A message in flight: a request with its reply address, or a reply.
+#[derive(Clone, Debug)]
+pub(super) enum Packet {
+    Request(ReplyTo, Request),
+    Response(Response),
+}
+
+/// A packet with its source and destination.
+#[derive(Clone, Debug)]
+pub(super) struct Sent {
+    pub(super) from: SocketAddr,
+    pub(super) to: SocketAddr,
+    pub(super) packet: Packet,
+}
+
+/// A cluster of nodes 1 to n. The first has bootstrapped it, and the others have joined.
+pub(super) struct Net {
+    pub(super) nodes: BTreeMap<SocketAddr, Consensus>,
+    pub(super) packets: VecDeque<Sent>,
+    pub(super) done: Vec<(Tag, Result<Epoch, Failure>)>,
+    /// Rejected nodes with the reasons.
+    pub(super) rejected: Vec<(SocketAddr, Refusal)>,
+    /// Nodes that have left and may shut down.
+    pub(super) left: Vec<SocketAddr>,
+    /// Nodes that hold data.
+    pub(super) full: Vec<SocketAddr>,
+    /// Pending surveys; `None` if surveys complete immediately.
+    pub(super) surveys: Option<Vec<(SocketAddr, ReplyTo)>>,
+    /// The latest timestamp that the nodes have issued.
+    pub(super) latest: u64,
+    /// Nodes that are partitioned from all others.
+    pub(super) cut: Vec<SocketAddr>,
+    pub(super) now: Instant,
+    vias: BTreeMap<ReplyTo, SocketAddr>,
+    via_count: u64,
+}
+
+pub(super) const DRIFT_MAX: Duration = Duration::from_millis(500);
+
+pub(super) fn own(number: u16) -> Own {
+    let is_first = number == 1;
+    let seeds = if is_first { Vec::new() } else { vec![member(1).address] };
+    let forming = if is_first { Forming::Immediately } else { Forming::Never };
+    Own {
+        member: member(number),
+        seeds,
+        forming,
+        replica_count: 3,
+        copies_min: 0,
+        token_secret: [7; 16],
+        replaces: String::new(),
+        drift_max: DRIFT_MAX,
+    }
+}
+
+impl Net {
+    pub(super) fn of(count: u16) -> Self {
+        let mut net = Self {
+            nodes: BTreeMap::new(),
+            packets: VecDeque::new(),
+            done: Vec::new(),
+            rejected: Vec::new(),
+            left: Vec::new(),
+            full: Vec::new(),
+            surveys: None,
+            latest: 0,
+            cut: Vec::new(),
+            now: Instant::ZERO,
+            vias: BTreeMap::new(),
+            via_count: 0,
+        };
+        for number in 1..=count {
+            net.start(number);
+            net.run(Duration::from_secs(1));
+        }
+        for node in net.nodes.values() {
+            assert_eq!(node.current().map(|it| it.members.len()), Some(usize::from(count)));
+        }
+        net
+    }
+
+    pub(super) fn start(&mut self, number: u16) {
+        let seed = u64::from(number);
+        let node = Consensus::new(own(number), None, 7, seed, self.now).unwrap();
+        self.nodes.insert(member(number).address, node);
+        self.drain(member(number).address);
+    }
+
+    pub(super) fn node(&self, number: u16) -> &Consensus {
+        &self.nodes[&member(number).address]
+    }
+
+    pub(super) fn handle(&mut self, number: u16, input: Input) {
+        self.send_learn(member(number).address, input);
+    }
+
+    pub(super) fn wall(&self) -> WallTime {
+        WallTime::from_millis(1_000_000) + self.now.saturating_since(Instant::ZERO)
+    }
+
+    fn send_learn(&mut self, at: SocketAddr, input: Input) {
+        let wall = self.wall();
+        self.nodes.get_mut(&at).unwrap().handle(self.now, wall, input);
+        self.drain(at);
+    }
+
+    fn drain(&mut self, at: SocketAddr) {
+        while let Some(output) = self.nodes.get_mut(&at).unwrap().poll_output() {
+            match output {
+                ConsensusOutput::PeerRequest(to, request) => {
+                    self.via_count += 1;
+                    let reply_to = ReplyTo(self.via_count);
+                    self.vias.insert(reply_to, at);
+                    let packet = Packet::Request(reply_to, request);
+                    self.packets.push_back(Sent { from: at, to, packet });
+                }
+                ConsensusOutput::Response(reply_to, response) => {
+                    let to = self.vias.remove(&reply_to).expect("a request has one answer");
+                    self.packets.push_back(Sent {
+                        from: at,
+                        to,
+                        packet: Packet::Response(response),
+                    });
+                }
+                ConsensusOutput::Survey(reply_to) => match &mut self.surveys {
+                    Some(surveys) => surveys.push((at, reply_to)),
+                    None => self.survey(at, reply_to),
+                },
+                ConsensusOutput::Done(tag, result) => self.done.push((tag, result)),
+                ConsensusOutput::Rejected(_, refusal) => self.rejected.push((at, refusal)),
+                ConsensusOutput::Left => self.left.push(at),
+                ConsensusOutput::Persist(_)
+                | ConsensusOutput::Thaw
+                | ConsensusOutput::Install(_) => {}
+            }
+        }
+    }
+
+    pub(super) fn survey(&mut self, at: SocketAddr, reply_to: ReplyTo) {
+        let is_empty = !self.full.contains(&at);
+        self.send_learn(at, Input::Surveyed(reply_to, Survey { is_empty, latest: self.latest }));
+    }
+
+    /// Delivers a packet if both ends are connected.
+    pub(super) fn deliver(&mut self, sent: Sent) {
+        let Sent { from, to, packet } = sent;
+        let is_cut = from != to && (self.cut.contains(&from) || self.cut.contains(&to));
+        if is_cut || !self.nodes.contains_key(&to) {
+            return;
+        }
+        match packet {
+            Packet::Request(reply_to, request) => {
+                self.send_learn(to, Input::Request(reply_to, request))
+            }
+            Packet::Response(response) => self.send_learn(to, Input::Response(from, response)),
+        }
+    }
+
+    /// Delivers packets in order until one matches `is_wanted`. That packet stays at the front of
+    /// the queue.
+    pub(super) fn deliver_until(&mut self, is_wanted: impl Fn(&Sent) -> bool) {
+        for _ in 0..1_000 {
+            if self.packets.front().is_some_and(&is_wanted) {
+                return;
+            }
+            match self.packets.pop_front() {
+                Some(sent) => self.deliver(sent),
+                None => self.step(),
+            }
+        }
+        panic!("no such packet");
+    }
+
+    fn step(&mut self) {
+        self.now = self.now + Duration::from_millis(10);
+        for at in self.nodes.keys().copied().collect::<Vec<_>>() {
+            if self.nodes[&at].poll_timeout().is_some_and(|due| due <= self.now) {
+                self.send_learn(at, Input::Timeout);
+            }
+        }
+    }
+
+    pub(super) fn run(&mut self, duration: Duration) {
+        let end = self.now + duration;
+        while self.now < end {
+            self.step();
+            while let Some(sent) = self.packets.pop_front() {
+                self.deliver(sent);
+            }
+        }
+    }
+}

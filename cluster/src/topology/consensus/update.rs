@@ -1,0 +1,180 @@
+//! Topology updates for learners: the changes since a known topology, or a full snapshot.
+//!
+//! A topology of a hundred nodes takes hundreds of kilobytes, but a change only a few dozen bytes.
+//! Nodes therefore identify a topology by its [`Stamp`], vote on changes and exchange changes. A
+//! node whose topology is not the base of the changes receives a full snapshot.
+
+use std::collections::VecDeque;
+
+use rkyv::{Archive, Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::super::{Change, Topology};
+
+/// Maximum number of changes that are retained, and that are sent in one update.
+const CHANGE_COUNT_MAX: usize = 256;
+
+/// Identifies a topology. Different topologies with the same epoch have different stamps.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize,
+)]
+#[rkyv(archived = ArchivedStamp, attr(allow(missing_docs, reason = "documented on the source type")))]
+pub struct Stamp {
+    /// Epoch of the topology.
+    pub epoch: u64,
+    /// Hash of the serialized topology.
+    pub hash: u64,
+}
+
+impl Stamp {
+    /// The stamp of a node that has no topology.
+    pub const NONE: Self = Self { epoch: 0, hash: 0 };
+
+    /// Computes the stamp of a topology.
+    #[must_use]
+    pub fn of(topology: &Topology) -> Self {
+        Self { epoch: topology.epoch, hash: xxh3_64(&topology.encode()) }
+    }
+}
+
+/// An update that brings another node to the latest chosen topology.
+#[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[rkyv(archived = ArchivedTopologyUpdate, attr(allow(missing_docs, reason = "documented on the source type")))]
+pub enum TopologyUpdate {
+    /// The receiver is up to date.
+    Nothing,
+    /// A sequence of chosen changes.
+    Changes {
+        /// The topology before the changes.
+        base: Stamp,
+        /// The changes, one per epoch.
+        changes: Vec<Change>,
+        /// The topology after the changes.
+        latest: Stamp,
+    },
+    /// A full snapshot of the latest topology.
+    Snapshot(Box<Topology>),
+}
+
+impl TopologyUpdate {
+    pub(super) fn is_valid(&self) -> bool {
+        match self {
+            Self::Nothing => true,
+            Self::Changes { base, changes, latest } => {
+                (1..=CHANGE_COUNT_MAX).contains(&changes.len())
+                    && latest.epoch.checked_sub(base.epoch) == Some(changes.len() as u64)
+                    && changes.iter().all(Change::is_valid)
+            }
+            Self::Snapshot(topology) => topology.is_valid(),
+        }
+    }
+}
+
+/// A change, with the stamp of the topology before it.
+pub(super) type Step = (Stamp, Change);
+
+/// The most recent chosen changes, oldest first. Each applies to the result of its predecessor.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    steps: VecDeque<Step>,
+}
+
+impl History {
+    /// Appends chosen changes.
+    pub(super) fn extend(&mut self, steps: Vec<Step>) {
+        self.steps.extend(steps);
+        let surplus = self.steps.len().saturating_sub(CHANGE_COUNT_MAX);
+        self.steps.drain(..surplus);
+    }
+
+    /// Discards the history. Called when the changes leading to the latest topology are unknown.
+    pub(super) fn clear(&mut self) {
+        self.steps.clear();
+    }
+
+    /// Returns the changes since `base` if they are still retained.
+    pub(super) fn since(&self, base: Stamp, latest: Stamp) -> Option<TopologyUpdate> {
+        let from = self.steps.iter().position(|(before, _)| *before == base)?;
+        let changes = self.steps.range(from..).map(|(_, change)| change.clone()).collect();
+        Some(TopologyUpdate::Changes { base, changes, latest })
+    }
+}
+
+/// Applies changes in order. Returns the final topology, its stamp and the steps taken, or `None`
+/// if a change does not apply.
+pub(super) fn follow(
+    base: &Topology,
+    stamp: Stamp,
+    changes: &[Change],
+) -> Option<(Topology, Stamp, Vec<Step>)> {
+    let (mut latest, mut stamp) = (base.clone(), stamp);
+    let mut steps = Vec::with_capacity(changes.len());
+    for change in changes {
+        latest = latest.after(change).ok()??;
+        let before = std::mem::replace(&mut stamp, Stamp::of(&latest));
+        steps.push((before, change.clone()));
+    }
+    Some((latest, stamp, steps))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::tests::{member, topology};
+    use super::*;
+    use crate::topology::Member;
+
+    /// A topology has the same stamp after a serialization round trip.
+    #[test]
+    fn stamp_depends_on_the_bytes_alone() {
+        let one = topology(3, 3);
+        let read = Topology::decode(&one.encode()).unwrap();
+        assert_eq!(Stamp::of(&one), Stamp::of(&read));
+        let other = Topology { replica_count: 2, ..one.clone() };
+        assert_ne!(Stamp::of(&one), Stamp::of(&other));
+    }
+
+    #[test]
+    fn earlier_topology_gets_the_changes_since() {
+        let base = topology(2, 3);
+        let changes = [Change::Join(member(3)), Change::Clear(7, 1), Change::Replicas(2, 0)];
+        let stamp = Stamp::of(&base);
+        let (latest, last, steps) = follow(&base, stamp, &changes).unwrap();
+        let second = steps[1].0;
+        let mut history = History::default();
+        history.extend(steps);
+        assert!(history.since(last, last).is_none() && history.since(Stamp::NONE, last).is_none());
+        let Some(TopologyUpdate::Changes { base: from, changes, latest: to }) =
+            history.since(second, last)
+        else {
+            panic!("they are remembered");
+        };
+        assert_eq!((from, to, changes.len()), (second, last, 2));
+        let known = base.after(&Change::Join(member(3))).unwrap().unwrap();
+        let (reached, reached_stamp, _) = follow(&known, second, &changes).unwrap();
+        assert_eq!((reached, reached_stamp), (latest, last));
+        for number in 0..1_000 {
+            history.extend(vec![(Stamp { epoch: number, hash: 0 }, Change::Nothing)]);
+        }
+        assert_eq!(history.steps.len(), CHANGE_COUNT_MAX);
+    }
+
+    /// A node applies changes without checking them again.
+    #[test]
+    fn update_with_mismatched_epochs_is_invalid() {
+        let received = |epochs: u64, changes: Vec<Change>| {
+            let (base, latest) =
+                (Stamp { epoch: 3, hash: 1 }, Stamp { epoch: 3 + epochs, hash: 2 });
+            TopologyUpdate::Changes { base, changes, latest }.is_valid()
+        };
+        let most = CHANGE_COUNT_MAX;
+        assert!(received(2, vec![Change::Nothing, Change::Clear(7, 1)]));
+        assert!(received(most as u64, vec![Change::Nothing; most]));
+        assert!(!received(most as u64 + 1, vec![Change::Nothing; most + 1]));
+        assert!(!received(0, Vec::new()));
+        assert!(!received(1, vec![Change::Nothing; 2]));
+        assert!(!received(
+            2,
+            vec![Change::Nothing, Change::Join(Member { weight: 0, ..member(4) })]
+        ));
+    }
+}

@@ -1,0 +1,380 @@
+//! Batches requests for keys that other cores of this node own. Requests accumulate while a core
+//! serves its clients. They are posted once per event loop iteration, in one batch per core, and
+//! the replies return in batches as well.
+//!
+//! # Invariants
+//!
+//! - Requests to one core are numbered in the order in which they are posted, and start in that
+//!   order. A reply carries its request's number, because a request that waits for the disk
+//!   completes out of order. Each request gets exactly one reply.
+//! - Outstanding requests to one core are bounded in count and bytes. At the limit, connections
+//!   with requests for that core are paused until replies arrive.
+
+use std::collections::VecDeque;
+
+use gridkv_cluster::Token;
+use smallvec::SmallVec;
+
+use crate::reply_to::{ReplyPart, ReplySlot, ReplyTo};
+use crate::request::RequestHeader;
+use crate::transaction::execution::TransactionStep;
+
+/// Maximum number of outstanding requests to one core.
+const REQUEST_COUNT_MAX: usize = 16 << 10;
+/// Maximum total size in bytes of the outstanding requests to one core.
+const REQUEST_BYTES_MAX: usize = 32 << 20;
+
+/// A batch is closed at this many requests or at `BATCH_BYTES_MAX` bytes. The limits keep a single
+/// batch from monopolizing the core that serves it.
+const BATCH_COUNT_MAX: usize = 512;
+const BATCH_BYTES_MAX: usize = 1 << 20;
+
+/// A batch from one core to another. Batches between two cores must arrive in order.
+pub enum Mail {
+    /// For [`Core::serve`](crate::machine::Core::serve).
+    RequestBatch(RequestBatch),
+    /// For [`Core::take_replies`](crate::machine::Core::take_replies).
+    ReplyBatch(ReplyBatch),
+    /// For [`Core::take_steps`](crate::machine::Core::take_steps).
+    Steps(TransactionSteps),
+}
+
+/// A batch of transaction messages.
+pub struct TransactionSteps(pub(crate) Vec<TransactionStep>);
+
+struct BatchedRequest {
+    header: RequestHeader,
+    argument_count: u32,
+}
+
+/// A batch of requests for keys that the receiving core owns.
+pub struct RequestBatch {
+    from: usize,
+    /// The number of the first request.
+    first_id: u64,
+    requests: Vec<BatchedRequest>,
+    /// The lengths of all arguments, in order.
+    lengths: Vec<u32>,
+    /// The arguments, concatenated.
+    bytes: Vec<u8>,
+    /// The resume position, as offsets into `requests`, `lengths` and `bytes`.
+    served: (usize, usize, usize),
+}
+
+/// A batch of replies, one per request.
+pub struct ReplyBatch {
+    from: usize,
+    /// Reply parts, each with the number of its request.
+    parts: Vec<(u64, BatchedReply)>,
+    bytes: Vec<u8>,
+}
+
+enum BatchedReply {
+    /// The length of the reply in the batch, in bytes.
+    Reply(u32),
+    Count(bool),
+    /// The length of an error text in the batch, in bytes.
+    Failed(u32),
+}
+
+/// The state of the exchange with one other core.
+struct CoreLink {
+    /// Full batches that must be posted before the current one.
+    full: VecDeque<RequestBatch>,
+    requests: RequestBatch,
+    answers: ReplyBatch,
+    steps: Vec<TransactionStep>,
+    is_stopped: bool,
+    /// The reply slot and size in bytes of each request from number `base` on. `None` marks a
+    /// request that completed before an earlier one.
+    waiting: VecDeque<Option<(ReplySlot, u32)>>,
+    base: u64,
+    waiting_bytes: usize,
+}
+
+/// The links to all other cores.
+pub(crate) struct CoreLinks {
+    own: usize,
+    links: Vec<CoreLink>,
+    /// One bit per link that may have something to post, so that the cost of an event loop
+    /// iteration does not grow with the number of cores.
+    unposted: Vec<u64>,
+    /// The count and total size of all outstanding requests.
+    waiting_count: usize,
+    waiting_bytes: usize,
+}
+
+impl CoreLinks {
+    pub(crate) fn new(own: usize, core_count: usize) -> Self {
+        let link = |_| CoreLink {
+            full: VecDeque::new(),
+            requests: RequestBatch::empty(own),
+            answers: ReplyBatch::empty(own),
+            steps: Vec::new(),
+            is_stopped: false,
+            waiting: VecDeque::new(),
+            base: 0,
+            waiting_bytes: 0,
+        };
+        let unposted = vec![0; core_count.div_ceil(64)];
+        Self {
+            own,
+            links: (0..core_count).map(link).collect(),
+            unposted,
+            waiting_count: 0,
+            waiting_bytes: 0,
+        }
+    }
+
+    /// Returns the link to `core` and marks it as having something to post.
+    #[inline]
+    fn fill(&mut self, core: usize) -> &mut CoreLink {
+        self.unposted[core / 64] |= 1 << (core % 64);
+        &mut self.links[core]
+    }
+
+    #[inline]
+    pub(crate) fn waiting_bytes(&self) -> usize {
+        self.waiting_bytes
+    }
+
+    /// Returns the number of outstanding requests.
+    pub(crate) const fn waiting_count(&self) -> usize {
+        self.waiting_count
+    }
+
+    /// Returns true if a connection may send more requests to `core`. Always true for this core.
+    #[inline]
+    pub(crate) fn has_capacity(&self, core: usize) -> bool {
+        let link = &self.links[core];
+        link.waiting.len() < REQUEST_COUNT_MAX && link.waiting_bytes < REQUEST_BYTES_MAX
+    }
+
+    /// Adds a request to the next batch for `core`.
+    pub(crate) fn request(
+        &mut self,
+        core: usize,
+        reply_slot: ReplySlot,
+        header: RequestHeader,
+        arguments: &[&[u8]],
+    ) {
+        assert_ne!(core, self.own);
+        let link = self.fill(core);
+        if link.requests.is_full() {
+            let next = RequestBatch::empty(link.requests.from);
+            let full = std::mem::replace(&mut link.requests, next);
+            link.full.push_back(full);
+        }
+        if link.requests.requests.is_empty() {
+            link.requests.first_id = link.base + link.waiting.len() as u64;
+        }
+        let mut request_bytes = 0;
+        for argument in arguments {
+            let len = u32::try_from(argument.len()).expect("an argument is below 2 GiB");
+            link.requests.lengths.push(len);
+            link.requests.bytes.extend_from_slice(argument);
+            request_bytes += len;
+        }
+        let argument_count = u32::try_from(arguments.len()).expect("bounded by the parser");
+        link.requests.requests.push(BatchedRequest { header, argument_count });
+        link.waiting.push_back(Some((reply_slot, request_bytes)));
+        link.waiting_bytes += request_bytes as usize;
+        self.waiting_bytes += request_bytes as usize;
+        self.waiting_count += 1;
+    }
+
+    /// Adds a reply to the next batch for `core`.
+    pub(crate) fn answer(&mut self, core: usize, id: u64, part: ReplyPart, bytes: &[u8]) {
+        let answers = &mut self.fill(core).answers;
+        answers.bytes.extend_from_slice(bytes);
+        answers.add(id, part, bytes.len());
+    }
+
+    /// Sends a transaction message to another core.
+    pub(crate) fn send(&mut self, core: usize, step: TransactionStep) {
+        assert_ne!(core, self.own);
+        self.fill(core).steps.push(step);
+    }
+
+    pub(crate) fn is_stopped(&self, core: usize) -> bool {
+        self.links[core].is_stopped
+    }
+
+    /// Returns the reply buffer of the next batch for `core`. After writing a reply to it, call
+    /// [`CoreLinks::commit_reply`].
+    pub(crate) fn reply_buffer(&mut self, core: usize) -> &mut Vec<u8> {
+        &mut self.links[core].answers.bytes
+    }
+
+    /// Adds the reply that occupies the last `len` bytes of the buffer.
+    pub(crate) fn commit_reply(&mut self, core: usize, id: u64, part: ReplyPart, len: usize) {
+        self.fill(core).answers.add(id, part, len);
+    }
+
+    /// Matches the replies of a batch with their reply slots.
+    pub(crate) fn take_replies<'a>(
+        &mut self,
+        batch: &'a ReplyBatch,
+    ) -> Vec<(ReplySlot, ReplyPart, &'a [u8])> {
+        let link = &mut self.links[batch.from];
+        let mut answers = Vec::with_capacity(batch.parts.len());
+        self.waiting_count -= batch.parts.len();
+        let mut bytes = &batch.bytes[..];
+        for (id, part) in &batch.parts {
+            let index = usize::try_from(id - link.base).expect("the request index fits into usize");
+            let (reply_slot, request_bytes) =
+                link.waiting[index].take().expect("a request gets only one reply");
+            link.waiting_bytes -= request_bytes as usize;
+            self.waiting_bytes -= request_bytes as usize;
+            while let Some(None) = link.waiting.front() {
+                link.waiting.pop_front();
+                link.base += 1;
+            }
+            let (part, len) = match *part {
+                BatchedReply::Reply(len) => (ReplyPart::Reply, len),
+                BatchedReply::Count(counted) => (ReplyPart::Count(counted), 0),
+                BatchedReply::Failed(len) => (ReplyPart::Failed, len),
+            };
+            let (own, rest) = bytes.split_at(len as usize);
+            bytes = rest;
+            answers.push((reply_slot, part, own));
+        }
+        answers
+    }
+
+    /// Abandons all requests to `core`, which has stopped. Returns their reply slots.
+    pub(crate) fn abandon(&mut self, core: usize) -> Vec<ReplySlot> {
+        let link = &mut self.links[core];
+        link.full.clear();
+        link.requests = RequestBatch::empty(self.own);
+        link.answers = ReplyBatch::empty(self.own);
+        link.steps.clear();
+        link.is_stopped = true;
+        self.waiting_bytes -= std::mem::take(&mut link.waiting_bytes);
+        self.waiting_count -= link.waiting.iter().flatten().count();
+        link.base += link.waiting.len() as u64;
+        link.waiting.drain(..).flatten().map(|(reply_slot, _)| reply_slot).collect()
+    }
+
+    /// Posts the pending batches. `post` returns a batch if the mailbox is full. Returns true if
+    /// any batch remains.
+    pub(crate) fn post(&mut self, mut post: impl FnMut(usize, Mail) -> Option<Mail>) -> bool {
+        let mut has_backlog = false;
+        for (word, unposted) in self.unposted.iter_mut().enumerate() {
+            let mut left = std::mem::take(unposted);
+            while left != 0 {
+                let bit = left.trailing_zeros() as usize;
+                left &= left - 1;
+                let core = word * 64 + bit;
+                if !self.links[core].post(|mail| post(core, mail)) {
+                    *unposted |= 1 << bit;
+                    has_backlog = true;
+                }
+            }
+        }
+        has_backlog
+    }
+}
+
+impl CoreLink {
+    /// Posts batches until `post` rejects one. Returns true if none remains.
+    fn post(&mut self, post: impl FnMut(Mail) -> Option<Mail>) -> bool {
+        match std::iter::from_fn(|| self.take_mail()).find_map(post) {
+            None => return true,
+            Some(Mail::ReplyBatch(batch)) => self.answers = batch,
+            Some(Mail::Steps(batch)) => self.steps = batch.0,
+            Some(Mail::RequestBatch(batch)) => self.full.push_front(batch),
+        }
+        false
+    }
+
+    /// Takes the next batch. Replies and transaction messages go first, because they free
+    /// resources.
+    fn take_mail(&mut self) -> Option<Mail> {
+        let own = self.requests.from;
+        if !self.answers.parts.is_empty() {
+            return Some(Mail::ReplyBatch(std::mem::replace(
+                &mut self.answers,
+                ReplyBatch::empty(own),
+            )));
+        }
+        if !self.steps.is_empty() {
+            return Some(Mail::Steps(TransactionSteps(std::mem::take(&mut self.steps))));
+        }
+        if self.full.is_empty() && !self.requests.requests.is_empty() {
+            return Some(Mail::RequestBatch(std::mem::replace(
+                &mut self.requests,
+                RequestBatch::empty(own),
+            )));
+        }
+        self.full.pop_front().map(Mail::RequestBatch)
+    }
+}
+
+impl RequestBatch {
+    /// Returns the number of requests that have not been served yet.
+    pub fn count(&self) -> usize {
+        self.requests.len() - self.served.0
+    }
+
+    /// Serves the requests in order on `core`, prefetching the records of upcoming ones. Stops
+    /// after a request for which `serve` returns false, and resumes there on the next call.
+    pub(crate) fn for_each<W>(
+        &mut self,
+        core: &mut W,
+        prefetch: impl Fn(&mut W, &[Token]),
+        serve: impl Fn(&mut W, ReplyTo, RequestHeader, &[&[u8]]) -> bool,
+    ) {
+        let (mut at, mut length_at, mut byte_at) = self.served;
+        let mut continues = true;
+        while continues && at < self.requests.len() {
+            let requests = &self.requests[at..self.requests.len().min(at + 16)];
+            let tokens: SmallVec<[Token; 16]> = requests.iter().map(|it| it.header.token).collect();
+            prefetch(core, &tokens);
+            for request in requests {
+                let mut arguments: SmallVec<[&[u8]; 8]> = SmallVec::new();
+                let length_end = length_at + request.argument_count as usize;
+                for len in &self.lengths[length_at..length_end] {
+                    let end = byte_at + *len as usize;
+                    arguments.push(&self.bytes[byte_at..end]);
+                    byte_at = end;
+                }
+                length_at = length_end;
+                let reply_to = ReplyTo::Core { core: self.from, id: self.first_id + at as u64 };
+                at += 1;
+                continues = serve(core, reply_to, request.header, &arguments);
+                if !continues {
+                    break;
+                }
+            }
+        }
+        self.served = (at, length_at, byte_at);
+    }
+
+    fn is_full(&self) -> bool {
+        self.requests.len() >= BATCH_COUNT_MAX || self.bytes.len() >= BATCH_BYTES_MAX
+    }
+
+    fn empty(from: usize) -> Self {
+        let (requests, lengths, bytes) = (Vec::new(), Vec::new(), Vec::new());
+        Self { from, first_id: 0, requests, lengths, bytes, served: (0, 0, 0) }
+    }
+}
+
+impl ReplyBatch {
+    fn empty(from: usize) -> Self {
+        Self { from, parts: Vec::new(), bytes: Vec::new() }
+    }
+
+    /// Adds the reply that occupies the last `len` bytes of the buffer.
+    fn add(&mut self, id: u64, part: ReplyPart, len: usize) {
+        let len = u32::try_from(len).expect("a reply is below 4 GiB");
+        let part = match part {
+            ReplyPart::Reply => BatchedReply::Reply(len),
+            ReplyPart::Count(counted) => BatchedReply::Count(counted),
+            ReplyPart::Failed => BatchedReply::Failed(len),
+            ReplyPart::Wait => unreachable!("a part that must wait is never sent as a reply"),
+        };
+        self.parts.push((id, part));
+    }
+}

@@ -1,0 +1,114 @@
+//! Drives anti-entropy between this core's replicas and those of its peers. See
+//! [`gridkv_cluster::anti_entropy`].
+
+use std::collections::BTreeMap;
+
+use gridkv_cluster::anti_entropy::{
+    self, AntiEntropyOutput, Compared, Garbage, RepairProgress, Stats, Stretch,
+};
+use gridkv_cluster::wire::comparison::first_token;
+use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind};
+use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Token, TokenKey, Version};
+
+use super::{Replication, ReplicationOutput, place};
+use crate::shard::Shard;
+use crate::shards::Shards;
+
+/// The versions that the core's shards have accepted.
+pub(super) struct Versions<'a>(pub(super) &'a Shards);
+
+impl anti_entropy::Versions for Versions<'_> {
+    fn walk_versions(
+        &self,
+        span: Stretch,
+        budget: usize,
+        visit: &mut dyn FnMut(Token, Version),
+    ) -> Option<Token> {
+        let shard = ShardRange::owner(span.first, self.0.layout().shard_count);
+        let shard = self.0.iter().find(|it| it.index() == shard.0);
+        shard.expect("the compared shard is on this core").walk_versions(span, budget, visit)
+    }
+
+    fn are_damaged(&self) -> bool {
+        self.0.iter().any(Shard::is_damaged)
+    }
+
+    fn is_disk_full(&self) -> bool {
+        self.0.iter().any(Shard::is_full)
+    }
+
+    fn garbage(&self) -> Garbage {
+        let mut garbage = Garbage::default();
+        for shard in self.0.iter() {
+            let stats = shard.stats();
+            garbage.key_count += stats.key_count;
+            garbage.tombstone_count += stats.tombstone_count;
+            garbage.is_urgent |= shard.is_short_of_space();
+        }
+        garbage
+    }
+}
+
+/// Returns the token that a request concerns: that of its key, or the first of its range.
+pub(super) fn token_of(token_key: &TokenKey, ask: &PeerRequest, mutation: &Mutation<'_>) -> Token {
+    let first = if ask.kind == PeerRequestKind::Compare { first_token(mutation) } else { None };
+    first.unwrap_or_else(|| token_key.token(mutation.key))
+}
+
+impl Replication {
+    /// Starts the anti-entropy comparisons that are due and advances the others. Returns true if
+    /// there was any work.
+    pub(super) fn advance_anti_entropy(&mut self, now: Now, shards: &mut Shards) -> bool {
+        self.anti_entropy.advance(now, &Versions(shards));
+        let mut has_work = false;
+        while let Some(output) = self.anti_entropy.poll_output() {
+            has_work = true;
+            match output {
+                AntiEntropyOutput::PeerRequest { to, token, ask, question } => {
+                    let to = self.state.as_ref().and_then(|state| place(state, to, token));
+                    let ask =
+                        to.map(|to| ReplicationOutput::PeerRequest { to, ask, mutation: question });
+                    self.outputs.extend(ask);
+                }
+                AntiEntropyOutput::Merge { ask, record } => self.local.push_back((ask, record)),
+                // Anti-entropy repeats these three outputs. Drop them until the removal of deleted
+                // keys is durable, so that a crash cannot resurrect those keys.
+                AntiEntropyOutput::CaughtUp { .. }
+                | AntiEntropyOutput::Settled(..)
+                | AntiEntropyOutput::Filled(_)
+                    if !self.has_forgotten(shards) => {}
+                AntiEntropyOutput::CaughtUp { unverified_count } => {
+                    self.outputs.push_back(ReplicationOutput::CaughtUp { unverified_count });
+                }
+                AntiEntropyOutput::Settled(round, floor) => {
+                    self.report_when_durable(now, shards, round, floor);
+                }
+                AntiEntropyOutput::Forget(token, version) => self.forget_deleted(token, version),
+                AntiEntropyOutput::Filled(filled) => {
+                    self.outputs.push_back(ReplicationOutput::Filled(filled));
+                }
+            }
+        }
+        has_work
+    }
+
+    /// Starts the repair `id` unless it has already started, and returns its progress on this core.
+    pub fn repair(&mut self, now: Instant, id: u64) -> RepairProgress {
+        self.anti_entropy.repair(now, id)
+    }
+
+    /// Returns this core's anti-entropy counters since it started.
+    pub const fn comparison_stats(&self) -> Stats {
+        self.anti_entropy.stats()
+    }
+
+    /// Returns the anti-entropy progress with each peer.
+    pub fn compared(&self, now: Instant) -> BTreeMap<NodeId, Compared> {
+        self.anti_entropy.compared(now)
+    }
+
+    /// Returns how many of the core's slot ranges are complete, and the total number of ranges.
+    pub fn whole_count(&self) -> (usize, usize) {
+        self.anti_entropy.whole_count()
+    }
+}

@@ -1,0 +1,118 @@
+//! Removes records that this node should no longer hold, a bounded number per event loop iteration:
+//! slots that have migrated to other nodes, and deleted keys whose deletion this node's store lost.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use gridkv_cluster::anti_entropy::Stretch;
+use gridkv_cluster::{Instant, Token, Version};
+use gridkv_storage::LogPosition;
+
+use super::Replication;
+use crate::shards::Shards;
+
+/// Maximum number of entries examined per event loop iteration.
+const ENTRIES_PER_TICK: usize = 512;
+/// Maximum number of empty ranges skipped per event loop iteration.
+const RANGES_PER_TICK: usize = 256;
+/// Delay before retrying after a write-ahead log was full.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
+
+/// The records to remove.
+#[derive(Debug, Default)]
+pub(super) struct SlotCleanup {
+    /// The token at which the scan for migrated slots resumes.
+    at: Option<Token>,
+    /// The tokens of deleted keys, with the versions of their stale records.
+    deleted: VecDeque<(Token, Version)>,
+    /// The log positions after the last removal of such a record.
+    removed_at: Vec<LogPosition>,
+    /// The time of the next attempt.
+    retry_at: Instant,
+}
+
+impl SlotCleanup {
+    /// Returns when to continue, if there is more to remove.
+    pub(super) fn due_at(&self) -> Option<Instant> {
+        let has_more = self.at.is_some() || !self.deleted.is_empty();
+        has_more.then_some(self.retry_at)
+    }
+}
+
+impl Replication {
+    /// Starts a scan of all slots, because some may now belong to other nodes.
+    pub(super) fn start_slot_cleanup(&mut self, shards: &Shards) {
+        // A node that is not a member keeps its data.
+        let is_member = self.state.as_ref().is_some_and(|state| state.own.is_some());
+        self.slot_cleanup.at = shards.ends().map(|(first, _)| first).filter(|_| is_member);
+    }
+
+    /// Schedules the removal of a deleted key's record, unless a newer record replaces it first.
+    pub(super) fn forget_deleted(&mut self, token: Token, version: Version) {
+        self.slot_cleanup.deleted.push_back((token, version));
+    }
+
+    /// Returns true if the removal of all deleted keys is durable.
+    pub(super) fn has_forgotten(&self, shards: &Shards) -> bool {
+        let mut logs = shards.iter().zip(&self.slot_cleanup.removed_at);
+        self.slot_cleanup.deleted.is_empty()
+            && logs.all(|(shard, position)| shard.is_durable(*position))
+    }
+
+    /// Removes a bounded number of the pending records.
+    pub(super) fn advance_cleanup(&mut self, now: Instant, shards: &mut Shards) {
+        if self.slot_cleanup.due_at().is_none_or(|at| at > now) {
+            return;
+        }
+        let had_deleted = !self.slot_cleanup.deleted.is_empty();
+        let count = self.slot_cleanup.deleted.len().min(ENTRIES_PER_TICK);
+        for (token, version) in self.slot_cleanup.deleted.drain(..count).collect::<Vec<_>>() {
+            let (shard, mut there) = (shards.of(token), Vec::new());
+            shard.walk_versions(Stretch { first: token, last: token }, 1, &mut |_, version| {
+                there.push(version);
+            });
+            // Keep a write that arrived in the meantime. There is one record, so a budget of one is
+            // enough.
+            if there == [version] && shard.forget(token, token, 1).is_some() {
+                self.slot_cleanup.deleted.push_back((token, version));
+                self.slot_cleanup.retry_at = now + RETRY_DELAY;
+            }
+        }
+        if had_deleted {
+            self.slot_cleanup.removed_at =
+                shards.iter_mut().map(|shard| shard.request_commit()).collect();
+        }
+        self.forget_slots(now, shards);
+    }
+
+    fn forget_slots(&mut self, now: Instant, shards: &mut Shards) {
+        let Some(at) = self.slot_cleanup.at else { return };
+        let Some(state) = self.state.as_ref() else { return };
+        let Some((own, (_, end))) = state.own.zip(shards.ends()) else { return };
+        let mut next = Some(at);
+        // Most ranges are empty by now.
+        let mut left = RANGES_PER_TICK;
+        while let Some(first) = next.filter(|first| *first <= end) {
+            if left == 0 {
+                break;
+            }
+            let last = state.placement.run_end(first).min(end);
+            next = last.next();
+            if !state.placement.set(first).nodes().contains(&own) {
+                left -= 1;
+                // A range also ends at a shard boundary.
+                let last = last.min(shards.of(first).range().last());
+                next = last.next();
+                if let Some(after) = shards.of(first).forget(first, last, ENTRIES_PER_TICK) {
+                    if after == first {
+                        self.slot_cleanup.retry_at = now + RETRY_DELAY;
+                    }
+                    next = Some(after);
+                    break;
+                }
+            }
+        }
+        assert!(next.is_none_or(|next| next >= at), "the slot scan never moves backwards");
+        self.slot_cleanup.at = next.filter(|next| *next <= end);
+    }
+}

@@ -1,0 +1,82 @@
+//! Tombstone garbage collection. Removes tombstones once all members agree that no older write can
+//! still arrive. See [`gridkv_cluster::topology::collection`].
+
+use gridkv_cluster::topology::collection::{Collection, Settled};
+use gridkv_cluster::{Now, Timestamp, Token, Version};
+use gridkv_storage::LogPosition;
+
+use super::{Replication, ReplicationOutput};
+use crate::shards::Shards;
+
+/// Maximum number of entries examined per event loop iteration.
+const ENTRIES_PER_TICK: usize = 512;
+
+/// The state of this core's tombstone scan and of its anti-entropy report.
+#[derive(Debug, Default)]
+pub(super) struct TombstoneGc {
+    /// The next token to examine, or `None` if the scan is complete. Tombstones up to version
+    /// `through` are removed.
+    at: Option<Token>,
+    through: Version,
+    /// The round in which the last scan started.
+    round: u64,
+    /// A report to send once the logs are durable up to these positions. The repairs made by
+    /// anti-entropy must survive a crash.
+    pending_report: Option<(Settled, Vec<LogPosition>)>,
+}
+
+impl Replication {
+    /// Starts a tombstone scan once per round. Even if the version has not increased, older records
+    /// may have expired since the last scan.
+    pub(super) fn start_tombstone_gc(&mut self, shards: &Shards, collection: &Collection) {
+        let has_risen = collection.collected() > self.tombstone_gc.through;
+        let is_due = collection.round != self.tombstone_gc.round && self.tombstone_gc.at.is_none();
+        if has_risen || is_due && self.tombstone_gc.through > Version::ZERO {
+            self.tombstone_gc.through = collection.collected();
+            self.tombstone_gc.round = collection.round;
+            self.tombstone_gc.at = shards.ends().map(|(first, _)| first);
+        }
+    }
+
+    /// Removes a bounded number of tombstones, and sends the pending report once it is durable.
+    pub(super) fn advance_tombstone_gc(&mut self, shards: &mut Shards) {
+        if let Some(at) = self.tombstone_gc.at {
+            let shard = shards.of(at);
+            let (next, last) = (
+                shard.forget_dead(at, self.tombstone_gc.through, ENTRIES_PER_TICK),
+                shard.range().last(),
+            );
+            assert!(next.is_none_or(|next| next > at), "the tombstone scan advances");
+            let end = shards.ends().map(|(_, end)| end);
+            self.tombstone_gc.at = next.or_else(|| last.next().filter(|next| Some(*next) <= end));
+        }
+        let Some((settled, positions)) = &self.tombstone_gc.pending_report else { return };
+        assert_eq!(positions.len(), shards.iter().count(), "each shard has its log");
+        if shards.iter().zip(positions).all(|(shard, position)| shard.is_durable(*position)) {
+            self.outputs.push_back(ReplicationOutput::Settled(*settled));
+            self.tombstone_gc.pending_report = None;
+        }
+    }
+
+    /// Schedules the report that anti-entropy has compared all replicas of this core in `round`.
+    pub(super) fn report_when_durable(
+        &mut self,
+        now: Now,
+        shards: &mut Shards,
+        round: u64,
+        floor: Timestamp,
+    ) {
+        let is_new =
+            self.tombstone_gc.pending_report.as_ref().is_none_or(|(known, _)| known.round != round);
+        if is_new && self.coordinator.clock_error(now).is_none() {
+            let positions = shards.iter_mut().map(|shard| shard.request_commit()).collect();
+            let latest = self.coordinator.clock_mut().latest();
+            self.tombstone_gc.pending_report = Some((Settled { round, floor, latest }, positions));
+        }
+    }
+
+    /// Returns true if the tombstone scan is in progress.
+    pub(super) const fn is_collecting(&self) -> bool {
+        self.tombstone_gc.at.is_some()
+    }
+}

@@ -1,0 +1,95 @@
+//! Keys that an operator has revoked through this node.
+//!
+//! Revoked keys are part of the topology, so committing one needs a majority of the members. The
+//! node that receives the request does not wait for that. It bans the key immediately, persists the
+//! ban across restarts, and keeps proposing it until it is committed.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use gridkv_cluster::identity::PublicKey;
+use gridkv_cluster::member::Input;
+use gridkv_cluster::topology::Change;
+use gridkv_cluster::topology::consensus::Tag;
+use gridkv_core::error::Error;
+
+use super::control::{Control, ControlContext};
+use super::host::PeerHost;
+use super::state_writer;
+use crate::api::handle::Handle;
+
+/// The file in the data directory that lists the keys, one per line.
+const FILE: &str = "revoked_keys";
+
+/// Interval between proposals.
+const PROPOSE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Loads the revoked keys of a data directory.
+///
+/// # Errors
+///
+/// Fails if the file cannot be read or contains an invalid key.
+pub(super) fn load(directory: &Path) -> std::io::Result<Vec<PublicKey>> {
+    let text = match std::fs::read_to_string(directory.join(FILE)) {
+        Ok(text) => text,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(error) => return Err(error),
+    };
+    text.lines().map(|line| line.parse().map_err(std::io::Error::other)).collect()
+}
+
+/// Durably adds a key to the revoked keys of a data directory.
+fn note(directory: PathBuf, key: PublicKey) -> std::io::Result<()> {
+    let mut keys = load(&directory)?;
+    if !keys.contains(&key) {
+        keys.push(key);
+    }
+    let text: String = keys.iter().map(|key| format!("{key}\n")).collect();
+    state_writer::write_durably(&directory.join(FILE), text.as_bytes())
+}
+
+/// Permanently bans a key on this node. Blocks while the ban is written to disk.
+///
+/// # Errors
+///
+/// Fails if a core has stopped.
+pub(super) async fn ban(handle: &Handle, key: PublicKey) -> Result<(), Error> {
+    handle.on_all_cores(move |host: &mut PeerHost| host.ban(key)).await?;
+    let directory = handle.node().cluster_node().map(|cluster| cluster.directory().to_owned());
+    if let Some(Err(error)) = directory.map(|directory| note(directory, key)) {
+        tracing::error!(%error, "cannot persist a revoked key; the ban will not survive a restart");
+    }
+    tracing::warn!(%key, "key revoked; its owner is banned from this node");
+    Ok(())
+}
+
+impl PeerHost {
+    fn ban(&mut self, key: PublicKey) {
+        let now = self.state().instant();
+        let Some(cluster) = self.peer_parts().1 else { return };
+        cluster.links.ban(key);
+        if let Some(control) = &mut cluster.control {
+            // The operator's request makes the first proposal.
+            control.propose_at = Some(now + PROPOSE_INTERVAL);
+        }
+    }
+}
+
+impl Control {
+    /// Proposes the banned keys that are not yet in the topology, if a proposal is due.
+    pub(super) fn propose_bans(&mut self, context: &mut ControlContext<'_>) {
+        if self.propose_at.is_none_or(|at| context.now.at < at) {
+            return;
+        }
+        let revoked = self.member.state().map_or(&[][..], |state| &state.topology.revoked);
+        let is_agreed = |key: &PublicKey| revoked.binary_search(&key.0).is_ok();
+        let keys = context.links.ban.iter().filter(|key| !is_agreed(key)).copied();
+        let keys: Vec<PublicKey> = keys.collect();
+        self.propose_at = (!keys.is_empty()).then_some(context.now.at + PROPOSE_INTERVAL);
+        for key in keys {
+            let tag = Tag(self.next_tag);
+            self.next_tag += 1;
+            self.notify_member(context, Input::ChangeRequest(tag, Change::Revoke(key.0)));
+        }
+    }
+}

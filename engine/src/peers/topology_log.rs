@@ -1,0 +1,97 @@
+//! Human-readable descriptions of the changes between two topologies. Intermediate migration steps
+//! and housekeeping are omitted.
+
+use gridkv_cluster::topology::{Member, Topology};
+
+/// Returns one sentence for each change from `before` to `after`.
+pub(super) fn describe_changes(before: Option<&Topology>, after: &Topology) -> Vec<String> {
+    let Some(before) = before else {
+        let names: Vec<&str> = after.members.iter().map(|member| member.name.as_str()).collect();
+        let (names, copies) = (names.join(", "), after.replica_count);
+        return vec![format!("cluster members: {names}; replication factor: {copies}")];
+    };
+    let mut changes: Vec<String> = Vec::new();
+    for member in &after.members {
+        let name = &member.name;
+        match before.member(member.id()) {
+            None if member.zone.is_empty() => changes.push(format!("{name} joins the cluster")),
+            None => changes.push(format!("{name} joins the cluster in zone {}", member.zone)),
+            Some(known) if known.store != member.store => {
+                changes.push(format!("{name} has a new store and is recovering its data"));
+            }
+            Some(_) => {}
+        }
+    }
+    let is_gone = |member: &&Member| after.member(member.id()).is_none();
+    let gone = before.members.iter().filter(is_gone);
+    changes.extend(gone.map(|member| format!("{} is no longer a member", member.name)));
+    let is_now = |list: fn(&Topology) -> &[u16], member: &Member| {
+        list(after).contains(&member.node) && !list(before).contains(&member.node)
+    };
+    for member in &after.members {
+        if is_now(|it| &it.leaving, member) {
+            changes.push(format!("{} will leave once its data has migrated", member.name));
+        }
+        if is_now(|it| &it.gone, member) {
+            changes.push(format!("{} is being removed; re-replicating its data", member.name));
+        }
+        if before.leaving.contains(&member.node) && !after.leaving.contains(&member.node) {
+            changes.push(format!("{} remains a member", member.name));
+        }
+    }
+    if before.replica_count != after.replica_count {
+        let (now, once) = (after.replica_count, before.replica_count);
+        changes.push(format!("replication factor changed from {once} to {now}"));
+    }
+    if before.cleared() < after.cleared() {
+        changes.push("all keys were removed".to_owned());
+    }
+    changes
+}
+
+#[cfg(test)]
+mod tests {
+    use gridkv_cluster::topology::Change;
+
+    use super::*;
+
+    fn member(number: u16) -> Member {
+        let address = std::net::SocketAddr::from(([10, 0, 0, 1], 7_000 + number));
+        Member {
+            id: u64::from(number),
+            node: 0,
+            key: [0; 32],
+            clients: None,
+            name: format!("n{number}"),
+            address,
+            zone: String::new(),
+            weight: 16,
+            place: u64::from(number),
+            shard_count: 1,
+            store: 1,
+            version: gridkv_cluster::wire::VERSION,
+        }
+    }
+
+    #[test]
+    fn only_significant_changes_are_described() {
+        let mut topology = Topology::first(1, [0; 16], 3, member(1));
+        let first = describe_changes(None, &topology);
+        assert_eq!(first, ["cluster members: n1; replication factor: 3"]);
+        let mut step = |change: &Change| {
+            let after = topology.after(change).unwrap().unwrap();
+            let lines = describe_changes(Some(&topology), &after);
+            topology = after;
+            lines
+        };
+        let zoned = Member { zone: "b".to_owned(), ..member(2) };
+        assert_eq!(step(&Change::Join(zoned)), ["n2 joins the cluster in zone b"]);
+        assert_eq!(step(&Change::Join(member(3))), ["n3 joins the cluster"]);
+        let again = Member { store: 9, node: 3, ..member(3) };
+        let lines = step(&Change::Join(again));
+        assert_eq!(lines, ["n3 has a new store and is recovering its data"]);
+        assert_eq!(step(&Change::Recovered(3, 9)), [""; 0]);
+        assert_eq!(step(&Change::Replicas(2, 0)), ["replication factor changed from 3 to 2"]);
+        assert_eq!(step(&Change::Clear(77, 1)), ["all keys were removed"]);
+    }
+}

@@ -1,0 +1,164 @@
+//! Admin port connections whose request has not arrived yet.
+//!
+//! A single thread watches all of them. A connection gets its own thread only once its request can
+//! be read completely, so idle and slow clients cost almost nothing. Epoll is edge-triggered: it
+//! reports a connection once per arrival of data, and does not report the others.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+use rustix::buffer::spare_capacity;
+use rustix::event::Timespec;
+use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
+use rustix::net::RecvFlags;
+
+use super::{HEAD_BYTES_MAX, is_partial};
+
+/// Epoll token of the listener. Connections use their ID.
+const LISTENER: u64 = u64::MAX;
+
+/// Maximum number of events per `epoll_wait`.
+const EVENT_COUNT_MAX: usize = 64;
+
+/// An accepted connection.
+pub(super) struct PendingConnection {
+    pub(super) stream: TcpStream,
+    pub(super) client: SocketAddr,
+    /// The ID assigned when the connection was admitted.
+    pub(super) number: u64,
+}
+
+/// The pending connections of a listener.
+pub(super) struct PendingConnections {
+    epoll: OwnedFd,
+    waiting: BTreeMap<u64, PendingConnection>,
+}
+
+/// How much of a request has arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum RequestState {
+    /// A complete request, or bytes that cannot become one.
+    Complete,
+    Partial,
+    /// The connection was closed or failed.
+    Closed,
+}
+
+/// Connections that are no longer pending.
+#[derive(Default)]
+pub(super) struct Settled {
+    /// Connections whose request can be read without blocking.
+    pub(super) ready: Vec<PendingConnection>,
+    /// Connections that closed before their request was complete.
+    pub(super) gone: Vec<PendingConnection>,
+}
+
+impl PendingConnections {
+    /// # Errors
+    ///
+    /// Fails if the process is out of file descriptors or memory.
+    pub(super) fn new(listener: &TcpListener) -> io::Result<Self> {
+        let epoll = epoll::create(CreateFlags::CLOEXEC)?;
+        epoll::add(&epoll, listener, EventData::new_u64(LISTENER), EventFlags::IN)?;
+        Ok(Self { epoll, waiting: BTreeMap::new() })
+    }
+
+    /// Starts watching a connection. If its request has already arrived, the next [`Self::wait`]
+    /// returns it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if epoll cannot register another descriptor.
+    pub(super) fn add(&mut self, connection: PendingConnection) -> io::Result<()> {
+        let flags = EventFlags::IN | EventFlags::RDHUP | EventFlags::ET;
+        epoll::add(&self.epoll, &connection.stream, EventData::new_u64(connection.number), flags)?;
+        self.waiting.insert(connection.number, connection);
+        Ok(())
+    }
+
+    /// Waits until a client connects, `due` elapses, or a pending connection completes its request
+    /// or closes.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error from epoll.
+    pub(super) fn wait(&mut self, due: Option<Duration>) -> io::Result<Settled> {
+        let limit = due.map(|it| Timespec::try_from(it).expect("the timeout fits a timespec"));
+        let mut events: Vec<Event> = Vec::with_capacity(EVENT_COUNT_MAX);
+        match epoll::wait(&self.epoll, spare_capacity(&mut events), limit.as_ref()) {
+            Err(error) if error != rustix::io::Errno::INTR => return Err(error.into()),
+            _ => {}
+        }
+        let mut settled = Settled::default();
+        for Event { flags, data, .. } in events {
+            let number = data.u64();
+            let Some(connection) = self.waiting.get(&number) else { continue };
+            let end = EventFlags::RDHUP | EventFlags::HUP | EventFlags::ERR;
+            let others = match request_state(&connection.stream) {
+                RequestState::Complete => &mut settled.ready,
+                RequestState::Partial if !flags.intersects(end) => continue,
+                RequestState::Partial | RequestState::Closed => &mut settled.gone,
+            };
+            // The accept thread holds a duplicate of the socket, so closing this descriptor would
+            // not deregister it.
+            epoll::delete(&self.epoll, &connection.stream)?;
+            others.extend(self.waiting.remove(&number));
+        }
+        Ok(settled)
+    }
+}
+
+fn request_state(stream: &TcpStream) -> RequestState {
+    let mut head = [0; HEAD_BYTES_MAX];
+    match rustix::net::recv(stream, &mut head[..], RecvFlags::PEEK | RecvFlags::DONTWAIT) {
+        Ok((0, _)) => RequestState::Closed,
+        Ok((len, _)) if len < head.len() && is_partial(&head[..len]) => RequestState::Partial,
+        Ok(_) => RequestState::Complete,
+        Err(rustix::io::Errno::AGAIN) => RequestState::Partial,
+        Err(_) => RequestState::Closed,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    #[test]
+    fn connection_is_ready_when_request_is_complete() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut ends: Vec<TcpStream> = Vec::new();
+        let mut pending = PendingConnections::new(&listener).unwrap();
+        for number in 0..5 {
+            ends.push(TcpStream::connect(address).unwrap());
+            let (stream, client) = listener.accept().unwrap();
+            pending.add(PendingConnection { stream, client, number }).unwrap();
+        }
+        let whole = b"GET /healthz HTTP/1.1\r\n\r\n";
+        // Idle, partial request, complete request, invalid request, and closed.
+        for (end, bytes) in ends.iter_mut().zip([&b""[..], &whole[..9], whole, b"\x00\x01", b""]) {
+            end.write_all(bytes).unwrap();
+        }
+        ends.truncate(4);
+        let (mut ready, mut gone) = (Vec::new(), Vec::new());
+        let mut look = |count: usize| {
+            while ready.len() + gone.len() < count {
+                let settled = pending.wait(None).unwrap();
+                ready.extend(settled.ready.iter().map(|it| it.number));
+                gone.extend(settled.gone.iter().map(|it| it.number));
+            }
+            ready.sort_unstable();
+            (ready.clone(), gone.clone())
+        };
+        assert_eq!(look(3), (vec![2, 3], vec![4]));
+        ends[1].write_all(&whole[9..]).unwrap();
+        assert_eq!(look(4), (vec![1, 2, 3], vec![4]));
+        assert_eq!(pending.waiting.len(), 1);
+    }
+}

@@ -1,0 +1,230 @@
+//! Client-side caching: sends invalidations to clients that enabled `CLIENT TRACKING`.
+//!
+//! An invalidation is queued behind the replies to all requests that have started. Even if it
+//! overtakes a read on another core, it therefore reaches the client after the value.
+
+use gridkv_core::account::{ENTRY_BYTES, Share};
+use gridkv_core::commands::failure::Failure;
+use gridkv_core::commands::text;
+use gridkv_core::pubsub::directory::Subscriber;
+use gridkv_core::pubsub::router::{ClientAt, Redirect};
+use gridkv_core::pubsub::tracking::{Mode, Options};
+use gridkv_core::pubsub::{Entry, Topic, TopicKind};
+use gridkv_core::resp::{Protocol, Reply};
+use gridkv_net::ring::ConnectionId;
+
+use super::{Feed, Notified, listening};
+use crate::server::Server;
+use crate::server::session::Session;
+use crate::server::state::ServerState;
+
+const CHANGES: Topic = Topic { kind: TopicKind::Changes, name: Vec::new() };
+/// Maximum number of prefixes per client. Each batch of changes is matched against all of them.
+pub(crate) const PREFIX_COUNT_MAX: usize = 1_024;
+
+/// Maximum bytes of keys sent to all clients for one batch of changes. The remaining clients get an
+/// invalidation of all keys.
+const NAMED_BYTES_MAX: usize = 16 << 20;
+
+/// The part of a client's tracking [`Options`] that its session needs for each request.
+#[derive(Debug)]
+pub(crate) struct Tracking {
+    pub(crate) mode: Mode,
+    pub(crate) skips_own: bool,
+    pub(crate) redirect: Option<u64>,
+    pub(crate) is_redirect_broken: bool,
+    /// Set by `CLIENT CACHING` for the next request or transaction.
+    pub(crate) is_exception: bool,
+    /// Accounts for the memory of the prefixes.
+    _share: Share,
+}
+
+impl Feed {
+    pub(crate) fn end_tracking(&mut self, client: u64) {
+        if self.trackers.remove(client) {
+            self.directory.remove(&CHANGES, &Subscriber::Client(self.core));
+        }
+    }
+}
+
+/// Adds the prefixes of `earlier` to `options`, or fails if the two are incompatible.
+fn merge(earlier: &Options, options: &mut Options) -> Result<(), Failure> {
+    let switched = match (earlier.mode, options.mode) {
+        (from, to) if (from == Mode::Broadcast) != (to == Mode::Broadcast) => {
+            Some("BCAST mode on/off")
+        }
+        (Mode::OptIn, Mode::OptOut) | (Mode::OptOut, Mode::OptIn) => Some("OPTIN/OPTOUT mode"),
+        _ => None,
+    };
+    if let Some(what) = switched {
+        return Err(Failure::text(format!(
+            "ERR You can't switch {what} before disabling tracking for this client, and then re-enabling it with a different mode."
+        )));
+    }
+    for new in &options.prefixes {
+        let overlaps =
+            |old: &&Vec<u8>| *old != new && (old.starts_with(new) || new.starts_with(old));
+        if let Some(old) = earlier.prefixes.iter().find(overlaps) {
+            return Err(Failure::text(format!(
+                "ERR Prefix '{}' overlaps with an existing prefix '{}'. Prefixes for a single client must not overlap.",
+                text(new),
+                text(old)
+            )));
+        }
+    }
+    options.prefixes.extend(earlier.prefixes.iter().cloned());
+    Ok(())
+}
+
+/// Sends an invalidation. In RESP2, only a subscribed redirect target can receive one.
+fn invalidate(
+    session: &mut Session,
+    keys: Option<&[impl AsRef<[u8]>]>,
+    is_redirected: bool,
+    notified: &mut Notified,
+) {
+    let protocol = session.client.protocol;
+    let words: &[&[u8]] = match protocol {
+        Protocol::Resp3 => &[b"invalidate"],
+        Protocol::Resp2 if is_redirected && session.client.is_subscribed() => {
+            &[b"message", b"__redis__:invalidate"]
+        }
+        Protocol::Resp2 => return,
+    };
+    let mut reply = Reply::new(session.pushes(), protocol);
+    reply.push(words.len() + 1);
+    words.iter().for_each(|word| reply.bulk(word));
+    match keys {
+        Some(keys) => {
+            reply.array(keys.len());
+            keys.iter().for_each(|key| reply.bulk(key.as_ref()));
+        }
+        None => reply.null(),
+    }
+    notified.add(session);
+}
+
+impl Server {
+    /// Registers a client as a redirect target. Returns true if it is on this core.
+    pub(crate) fn find_target(&self, state: &mut ServerState, client: u64) -> bool {
+        let found = self.sessions().find(|session| session.client.id == client);
+        found.inspect(|session| _ = state.feed.targets.insert(client, session.connection)).is_some()
+    }
+
+    /// Enables or updates tracking for a client, or disables it if `options` is `None`.
+    pub(crate) fn track(
+        &mut self,
+        state: &mut ServerState,
+        id: ConnectionId,
+        options: Option<Options>,
+    ) -> Result<(), Failure> {
+        let Some(Session { client, .. }) = self.session_mut(id) else { return Ok(()) };
+        let Some(mut options) = options else {
+            client.tracking = None;
+            state.feed.end_tracking(client.id);
+            return Ok(());
+        };
+        if let Some((earlier, _)) = state.feed.trackers.get(client.id) {
+            merge(earlier, &mut options)?;
+        }
+        if options.prefixes.len() > PREFIX_COUNT_MAX {
+            return Err(Failure::text(format!(
+                "ERR a client can track at most {PREFIX_COUNT_MAX} prefixes"
+            )));
+        }
+        let mut share = state.owner(&client.user).share();
+        share.add(options.prefixes.iter().map(|it| 2 * (it.len() + ENTRY_BYTES)).sum()).map_err(
+            |who| Failure::text(format!("ERR too many bytes are held for {who} (input_limit)")),
+        )?;
+        let tracking = Tracking {
+            mode: options.mode,
+            // In a cluster, a write is applied in a later iteration, and also on other nodes.
+            skips_own: options.skips_own && !state.is_replicated(),
+            redirect: options.redirect.map(|to| to.id),
+            is_redirect_broken: false,
+            is_exception: false,
+            _share: share,
+        };
+        if client.tracking.replace(Box::new(tracking)).is_none() {
+            state.feed.directory.add(&CHANGES, Subscriber::Client(state.base.id));
+            state.base.node.announce_interest();
+        }
+        state.feed.trackers.insert(client.id, options, id);
+        Ok(())
+    }
+
+    /// Sends invalidations for the changed keys to this core's clients. `None` invalidates all
+    /// keys.
+    pub(super) fn send_invalidations(
+        &mut self,
+        state: &mut ServerState,
+        entries: Option<&[u8]>,
+        notified: &mut Notified,
+    ) {
+        let mut flushed = Vec::new();
+        let entries = entries.unwrap_or_else(|| {
+            Entry::Flushed.push(&mut flushed);
+            &flushed
+        });
+        let mut budget = NAMED_BYTES_MAX;
+        state.feed.trackers.invalidate(entries, |id, (options, connection), keys| {
+            let Some(session) = listening(&mut self.sessions, *connection) else { return };
+            let user = &session.client.user;
+            let unchecked = keys.filter(|_| options.mode == Mode::Broadcast && !user.is_free());
+            let readable: Option<Vec<_>> =
+                unchecked.map(|all| all.iter().copied().filter(|key| user.may_read(key)).collect());
+            let keys = readable.as_deref().or(keys);
+            let bytes = keys.unwrap_or_default().iter().map(|key| key.len() + 8).sum();
+            let keys = keys.filter(|_| bytes <= budget);
+            budget = budget.saturating_sub(bytes);
+            match options.redirect {
+                _ if keys.is_some_and(<[_]>::is_empty) => {}
+                None => invalidate(session, keys, false, notified),
+                Some(to) => {
+                    let keys = keys.map(|keys| keys.iter().map(|key| key.to_vec()).collect());
+                    let from = ClientAt { id, core: state.base.id };
+                    state
+                        .base
+                        .routing
+                        .router
+                        .redirect(to.core, Redirect::Keys { from, to: to.id, keys });
+                }
+            }
+        });
+    }
+
+    pub(super) fn on_redirect(
+        &mut self,
+        state: &mut ServerState,
+        redirect: Redirect,
+        notified: &mut Notified,
+    ) {
+        match redirect {
+            Redirect::Keys { from, to, keys } => {
+                match state.feed.targets.get(&to).and_then(|id| listening(&mut self.sessions, *id))
+                {
+                    Some(session) => invalidate(session, keys.as_deref(), true, notified),
+                    None => {
+                        state.base.routing.router.redirect(from.core, Redirect::Broken(from.id))
+                    }
+                }
+            }
+            Redirect::Broken(client) => {
+                let Some((Options { redirect: Some(to), .. }, id)) =
+                    state.feed.trackers.get(client)
+                else {
+                    return;
+                };
+                let Some(session) = listening(&mut self.sessions, *id) else { return };
+                session.client.tracking.iter_mut().for_each(|it| it.is_redirect_broken = true);
+                if session.client.protocol == Protocol::Resp3 {
+                    let mut reply = Reply::new(session.pushes(), Protocol::Resp3);
+                    reply.push(2);
+                    reply.bulk(b"tracking-redir-broken");
+                    reply.integer(to.id.cast_signed());
+                    notified.add(session);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! File-level access to a snapshot, for uploading it to other machines.
+//!
+//! An uploaded snapshot is marked with an empty file named `SENT`, so that a restarted node can
+//! find the snapshots that still need uploading.
+
+use std::path::{Path, PathBuf};
+
+use super::snapshot::{FileList, SNAPSHOT, SnapshotInfo, SnapshotName};
+use super::{DirectoryError, MANIFEST, io, names, shard_name, write_durably};
+
+const SENT: &str = "SENT";
+
+/// Maximum number of times to read a file that keeps changing.
+const READ_ATTEMPTS_MAX: usize = 4;
+
+/// The files that make up a snapshot.
+#[derive(Clone, Debug)]
+pub struct SnapshotFiles {
+    path: PathBuf,
+    /// Id of the data directory from which the snapshot was taken.
+    pub directory_id: String,
+    /// Metadata of the snapshot.
+    pub note: SnapshotInfo,
+    /// Paths of the WAL segments relative to the snapshot, with their sizes in bytes.
+    pub logs: Vec<(String, u64)>,
+}
+
+impl SnapshotFiles {
+    /// The metadata files that a snapshot contains in addition to its segments.
+    pub const DESCRIPTION: [&str; 2] = [MANIFEST, SNAPSHOT];
+
+    /// Lists the snapshots in a [snapshots directory](super::Directory::snapshots) that are not
+    /// [marked as sent](Self::mark_sent), newest first.
+    ///
+    /// # Errors
+    ///
+    /// [`DirectoryError::Io`] if the directory cannot be listed.
+    pub fn unsent(snapshots: &Path) -> Result<Vec<SnapshotName>, DirectoryError> {
+        if !snapshots.try_exists().map_err(io("stat", snapshots))? {
+            return Ok(Vec::new());
+        }
+        let unsent = names(snapshots)?.into_iter().filter_map(|name| {
+            let (name, path) = (SnapshotName::new(&name).ok()?, snapshots.join(name));
+            let made_at = path.join(SNAPSHOT).metadata().ok()?.modified().ok()?;
+            (!path.join(SENT).exists()).then_some((made_at, name))
+        });
+        let mut unsent: Vec<_> = unsent.collect();
+        unsent.sort_by_key(|(made_at, _)| *made_at);
+        Ok(unsent.into_iter().rev().map(|(_, name)| name).collect())
+    }
+
+    /// Reads the metadata of a snapshot.
+    ///
+    /// # Errors
+    ///
+    /// [`DirectoryError`].
+    pub fn open(path: &Path) -> Result<Self, DirectoryError> {
+        let (manifest, list) = FileList::read(path)?;
+        let (path, directory_id) = (path.to_owned(), manifest.id);
+        Ok(Self { path, directory_id, note: list.note(), logs: list.files() })
+    }
+
+    /// Returns the path prefix of a shard's files.
+    #[must_use]
+    pub fn folder_of(shard: u16) -> String {
+        format!("{}/", shard_name(shard))
+    }
+
+    /// Returns a consistent image of one of the snapshot's files.
+    ///
+    /// The node may still be sealing the last segments. A concurrent read could see the end of the
+    /// seal without its start, which would look like corruption. The file is therefore read until
+    /// two consecutive reads are identical.
+    ///
+    /// # Errors
+    ///
+    /// [`DirectoryError`], including when the file's size differs from the size listed in the
+    /// snapshot.
+    pub fn read(&self, file: &str) -> Result<Vec<u8>, DirectoryError> {
+        let path = self.path.join(file);
+        let damaged = |reason: String| DirectoryError::Damaged { path: path.clone(), reason };
+        let len = path.metadata().map_err(io("stat", &path))?.len();
+        if let Some((_, listed)) = self.logs.iter().find(|it| it.0 == file && it.1 != len) {
+            return Err(damaged(format!("it has {len} bytes instead of {listed}")));
+        }
+        let read = || std::fs::read(&path).map_err(io("read", &path));
+        let mut bytes = read()?;
+        for _ in 1..READ_ATTEMPTS_MAX {
+            if std::mem::replace(&mut bytes, read()?) == bytes {
+                return Ok(bytes);
+            }
+        }
+        Err(damaged("its contents change on every read".to_owned()))
+    }
+
+    /// Marks the snapshot as uploaded. A crash may lose the marker, in which case the snapshot is
+    /// uploaded again.
+    ///
+    /// # Errors
+    ///
+    /// [`DirectoryError::Io`].
+    pub fn mark_sent(&self) -> Result<(), DirectoryError> {
+        write_durably(&self.path.join(SENT), &[])
+    }
+}

@@ -1,0 +1,86 @@
+//! Coordinates the release of free space among the WALs of a node that share a disk.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use gridkv_cluster::Instant;
+
+/// How long a request for space stays in effect. A WAL that still needs space repeats its request
+/// within this time.
+const REQUEST_LIFETIME: Duration = Duration::from_millis(500);
+
+/// State shared by the WALs of a node to coordinate free space on their disk.
+#[derive(Clone, Debug, Default)]
+pub struct SharedSpace(Arc<SharedState>);
+
+#[derive(Debug, Default)]
+struct SharedState {
+    /// Number of WALs that can release space.
+    releasable_count: AtomicUsize,
+    /// Time at which the current request for space expires, in nanoseconds.
+    wanted_until: AtomicU64,
+}
+
+/// One WAL's handle to the shared state.
+#[derive(Debug, Default)]
+pub(crate) struct SpaceHandle {
+    shared: SharedSpace,
+    can_release: bool,
+}
+
+impl SpaceHandle {
+    pub(crate) fn new(shared: SharedSpace) -> Self {
+        Self { shared, can_release: false }
+    }
+
+    /// Records whether this WAL can release space.
+    pub(crate) fn set_can_release(&mut self, can_release: bool) {
+        if self.can_release != can_release {
+            self.can_release = can_release;
+            let count = &self.shared.0.releasable_count;
+            if can_release {
+                count.fetch_add(1, Ordering::AcqRel);
+            } else {
+                count.fetch_sub(1, Ordering::AcqRel);
+            }
+        }
+    }
+
+    /// Requests space. Returns true if any WAL can release some.
+    pub(crate) fn want(&self, now: Instant) -> bool {
+        let until = now + REQUEST_LIFETIME;
+        self.shared.0.wanted_until.fetch_max(until.as_nanos(), Ordering::AcqRel);
+        self.shared.0.releasable_count.load(Ordering::Acquire) > 0
+    }
+
+    /// Returns true if any WAL currently needs space.
+    pub(crate) fn is_wanted(&self, now: Instant) -> bool {
+        now.as_nanos() < self.shared.0.wanted_until.load(Ordering::Acquire)
+    }
+}
+
+impl Drop for SpaceHandle {
+    fn drop(&mut self) {
+        self.set_can_release(false);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn space_request_reaches_all_logs() {
+        let shared = SharedSpace::default();
+        let (mut one, other) = (SpaceHandle::new(shared.clone()), SpaceHandle::new(shared));
+        let now = Instant::from_nanos(5);
+        assert!(!one.is_wanted(now) && !other.want(now), "nobody has any");
+        assert!(one.is_wanted(now));
+        one.set_can_release(true);
+        assert!(other.want(now));
+        assert!(!one.is_wanted(now + REQUEST_LIFETIME));
+        drop(one);
+        assert!(!other.want(now));
+    }
+}

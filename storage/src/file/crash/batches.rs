@@ -1,0 +1,50 @@
+//! Atomic batches: after a crash, either all of their writes are present or none.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::*;
+
+impl Run {
+    /// Writes several keys as one batch.
+    pub(super) fn write_batch(&mut self) {
+        let keys: BTreeSet<Vec<u8>> = (0..self.rng.u32(2..12)).map(|_| self.key()).collect();
+        let mut written = Vec::new();
+        for key in keys {
+            let len = self.rng.usize(..self.value_bytes_max);
+            let value = std::iter::repeat_with(|| self.rng.u8(..)).take(len).collect();
+            let version = self.next_version();
+            written.push((key, Written { version, value: Some(value), expires_at: None }));
+        }
+        let mutations = written.iter().map(|(key, written)| {
+            let (value, version) = (written.value.as_deref(), written.version);
+            (contract::token_of(key), Mutation::new(key, value, version))
+        });
+        let mutations: Vec<_> = mutations.collect();
+        self.done.writes += 1;
+        match self.store.admit(&mutations, self.now) {
+            Ok(()) => self.store.apply_all(&mutations, self.now),
+            Err(Error::Busy(_)) => return self.done.refused += 1,
+            Err(Error::DiskFull) => return self.done.full += 1,
+            Err(Error::LogFailed) => return assert!(self.store.has_failed()),
+            // Segments are small in these tests.
+            Err(Error::TooLarge { .. }) => return self.done.refused += 1,
+            Err(error) => panic!("{error}"),
+        }
+        let position = self.store.appended();
+        self.batches.push((written[0].1.version, written.iter().map(|it| it.0.clone()).collect()));
+        for (key, written) in written {
+            self.model.entry(key).or_default().later.push((position, written));
+        }
+        self.done.batches += 1;
+    }
+
+    /// Checks that each batch is present either completely or not at all, ignoring keys deleted
+    /// since.
+    pub(super) fn check_batches(&mut self, found: &BTreeMap<Vec<u8>, Version>) {
+        for (first, keys) in std::mem::take(&mut self.batches) {
+            let versions: Vec<_> = keys.iter().filter_map(|key| found.get(key)).collect();
+            let there = versions.iter().filter(|version| ***version >= first).count();
+            assert!(there == 0 || there == versions.len(), "{there} of {versions:?} from {first}");
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Slots that move away from a store and later return with records from other nodes, which may be
+//! older.
+
+use super::*;
+
+impl Run {
+    /// Purges a token range as if its slots had moved away, then rewrites some keys with older
+    /// versions.
+    pub(super) fn forget(&mut self) {
+        let (one, other) = (self.key(), self.key());
+        let (one, other) = (contract::token_of(&one), contract::token_of(&other));
+        let (first, last) = (one.min(other), one.max(other));
+        let budget = self.rng.usize(1..20);
+        let mut from = Some(first);
+        while let Some(at) = from {
+            from = self.store.forget(at, last, budget);
+            if from == Some(at) {
+                // The WAL is out of space, so only part of the range was purged.
+                break;
+            }
+        }
+        let end = from.map_or(last, |next| Token(next.0.saturating_sub(1)));
+        if end < first {
+            return;
+        }
+        // A purge may remove part of a batch.
+        self.batches.clear();
+        let position = self.store.appended();
+        let floor = self.store.floor();
+        let mut again = Vec::new();
+        for (key, history) in &mut self.model {
+            if !(first..=end).contains(&contract::token_of(key)) {
+                continue;
+            }
+            let before = history.possible().pop().flatten();
+            let version = before.as_ref().map_or(Version::ZERO, |before| before.version);
+            history.later.push((position, Written { version, value: None, expires_at: None }));
+            self.done.purge += 1;
+            let is_older = |it: &Written| it.version.timestamp.0 > floor.timestamp.0 + 1;
+            again.extend(before.filter(is_older).map(|before| (key.clone(), before)));
+        }
+        for (key, before) in again {
+            if self.rng.bool() {
+                let mut version = before.version;
+                version.timestamp.0 -= 1;
+                version.node.0 += 1;
+                let value = Some(b"back".to_vec());
+                self.apply(key, Written { version, value, expires_at: None });
+            }
+        }
+    }
+}

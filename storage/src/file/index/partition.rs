@@ -1,0 +1,406 @@
+//! A partition of the index: a sorted array of the entries whose positions share a prefix.
+//!
+//! The bits after the prefix are uniformly distributed, so lookups use interpolation search, which
+//! starts within a few entries of the target. Arrays grow along the allocator's size classes,
+//! leaving an eighth of their capacity unused on average.
+
+use std::ops::Range;
+
+use gridkv_cluster::{Timestamp, WallTime};
+
+use super::DEPTH_MAX;
+use super::entry::{Entry, Extra, Indexed, KeyId, Location, ROOT_BITS, SortKey};
+use super::gather::MergeEvent;
+use crate::cpu::prefetch_line;
+use crate::table::heap::allocation_bytes;
+
+/// Number of entries at which a partition splits.
+pub(super) const ENTRY_COUNT_MAX: usize = 256;
+
+/// A search scans this many entries linearly and then falls back to binary search. The fallback is
+/// needed because the positions of one hash tag can cluster within a partition.
+const STEPS_MAX: usize = 12;
+
+/// Nine out of ten entries are within this distance of the second guess.
+const AROUND: usize = 3;
+
+pub(super) struct Partition {
+    entries: Vec<Entry>,
+    extras: Vec<Extra>,
+    /// An upper bound on all timestamps in the partition.
+    timestamp_max: Timestamp,
+    /// A lower bound on all expiries in the partition.
+    expiry_next: WallTime,
+    /// Number of bits that the positions share.
+    depth: u8,
+    /// First byte of the positions.
+    root: u8,
+}
+
+impl Partition {
+    /// Creates an empty partition for the positions that share their first `depth` bits with
+    /// `position`.
+    pub(super) const fn new(position: u64, depth: u8) -> Self {
+        assert!(depth as u32 >= ROOT_BITS);
+        Self {
+            entries: Vec::new(),
+            extras: Vec::new(),
+            timestamp_max: Timestamp::ZERO,
+            expiry_next: WallTime::MAX,
+            depth,
+            root: (position >> (64 - ROOT_BITS)) as u8,
+        }
+    }
+
+    /// Builds a partition from the entries and extras of a dump, for the positions that share their
+    /// first `depth` bits with `position`. Returns `None` if the entries are unsorted or out of
+    /// range, or if an extra is missing.
+    pub(super) fn of(
+        position: u64,
+        depth: u8,
+        entries: impl ExactSizeIterator<Item = Entry>,
+        extras: impl Iterator<Item = Extra>,
+    ) -> Option<Self> {
+        let bytes = allocation_bytes(entries.len() * size_of::<Entry>());
+        let mut partition = Self::new(position, depth);
+        partition.entries.reserve_exact(bytes / size_of::<Entry>());
+        partition.entries.extend(entries);
+        partition.extras.extend(extras);
+        partition.extras.shrink_to_fit();
+        if !partition.is_consistent(position) {
+            return None;
+        }
+        partition.expiry_next = partition.earliest();
+        let timestamps = partition.all_known().map(|known| known.version.timestamp);
+        partition.timestamp_max = timestamps.max().unwrap_or(Timestamp::ZERO);
+        Some(partition)
+    }
+
+    /// Returns true if all extras are present and all entries are sorted and within the partition's
+    /// range.
+    fn is_consistent(&self, position: u64) -> bool {
+        let with_extra = self.entries.iter().filter(|entry| entry.has_extra());
+        let ends = [self.entries.first(), self.entries.last()].into_iter().flatten();
+        let prefix = position << ROOT_BITS;
+        let mut shared = ends.map(|entry| (entry.sort().high ^ prefix).leading_zeros() + ROOT_BITS);
+        shared.all(|bits| bits >= u32::from(self.depth))
+            && self.entries.is_sorted_by(|one, next| one.sort() < next.sort())
+            && with_extra.map(Entry::sort).eq(self.extras.iter().map(|extra| extra.sort))
+    }
+
+    pub(super) const fn depth(&self) -> u8 {
+        self.depth
+    }
+
+    /// Returns the first position after the partition, given any position `inside` it. Wraps to 0
+    /// for the last partition.
+    pub(super) const fn end(&self, inside: u64) -> u64 {
+        let span = 1_u64 << (64 - self.depth as u32);
+        (inside & !(span - 1)).wrapping_add(span)
+    }
+
+    /// Returns the key id of the entry at index `at`.
+    pub(super) fn key_id(&self, at: usize) -> KeyId {
+        self.entries[at].sort().key_id(self.root)
+    }
+
+    /// Returns the metadata of all entries, in order.
+    pub(super) fn all_known(&self) -> impl Iterator<Item = Indexed> {
+        (0..self.len()).map(|at| self.known(at))
+    }
+
+    pub(super) fn extras(&self) -> &[Extra] {
+        &self.extras
+    }
+
+    pub(super) fn entries(&self) -> &[Entry] {
+        &self.entries
+    }
+
+    pub(super) const fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(super) const fn timestamp_max(&self) -> Timestamp {
+        self.timestamp_max
+    }
+
+    /// Returns the memory used by the arrays, in bytes.
+    pub(super) fn bytes(&self) -> u64 {
+        let entries = allocation_bytes(self.entries.capacity() * size_of::<Entry>());
+        let extras = allocation_bytes(self.extras.capacity() * size_of::<Extra>());
+        (entries + extras) as u64
+    }
+
+    /// Returns the index that an entry would have if positions were perfectly uniform.
+    #[inline]
+    pub(super) fn first_guess(&self, sort: SortKey) -> usize {
+        self.expected(sort.high)
+    }
+
+    /// Refines a guess by interpolating from the entry at `guess`. Most of the first guess's error
+    /// is accumulated from distant entries.
+    #[inline]
+    pub(super) fn second_guess(&self, guess: usize, sort: SortKey) -> usize {
+        let Some(entry) = self.entries.get(guess) else { return guess };
+        let there = entry.sort().high;
+        if sort.high < there {
+            guess.saturating_sub(self.expected(there - sort.high))
+        } else {
+            (guess + self.expected(sort.high - there)).min(self.entries.len() - 1)
+        }
+    }
+
+    /// Returns the expected number of entries below a position, given as the bits after its first
+    /// byte.
+    #[inline]
+    fn expected(&self, high: u64) -> usize {
+        // The bits after the partition's prefix, as a fraction of its range.
+        let fraction = high << (u32::from(self.depth) - ROOT_BITS);
+        #[expect(clippy::cast_possible_truncation, reason = "the product is below the length")]
+        let count = ((u128::from(fraction) * self.entries.len() as u128) >> 64) as usize;
+        count
+    }
+
+    /// Prefetches the first entry that a search for `position` reads, and returns its index.
+    #[inline]
+    pub(super) fn prefetch_first(&self, position: u64) -> usize {
+        let guess = self.first_guess(SortKey::of(KeyId { position, fingerprint: 0 }));
+        self.prefetch_entries(guess..guess + 1);
+        guess
+    }
+
+    /// Prefetches the entries around the second guess.
+    #[inline]
+    pub(super) fn prefetch_second(&self, guess: usize, position: u64) {
+        let guess = self.second_guess(guess, SortKey::of(KeyId { position, fingerprint: 0 }));
+        self.prefetch_entries(guess.saturating_sub(AROUND)..guess + AROUND + 1);
+    }
+
+    #[inline]
+    fn prefetch_entries(&self, range: Range<usize>) {
+        let end = range.end.min(self.entries.len());
+        let entries = self.entries.get(range.start..end).unwrap_or_default();
+        let Range { start, end } = entries.as_ptr_range();
+        for address in (start.addr()..end.addr()).step_by(64) {
+            prefetch_line(address);
+        }
+        if !entries.is_empty() {
+            prefetch_line(end.addr() - 1);
+        }
+    }
+
+    /// Returns the index of `sort` in the array, or the index at which it would be inserted.
+    #[inline]
+    pub(super) fn search(&self, sort: SortKey) -> Result<usize, usize> {
+        self.search_from(self.second_guess(self.first_guess(sort), sort), sort)
+    }
+
+    /// Like [`Partition::search`], starting at the index `guess`.
+    #[inline]
+    pub(super) fn search_from(&self, guess: usize, sort: SortKey) -> Result<usize, usize> {
+        let entries = &self.entries;
+        let guess = guess.min(entries.len());
+        let mut at = guess;
+        while at < entries.len() && entries[at].sort() < sort {
+            at += 1;
+            if at == guess + STEPS_MAX {
+                at += entries[at..].partition_point(|entry| entry.sort() < sort);
+                break;
+            }
+        }
+        while at > 0 && entries[at - 1].sort() >= sort {
+            at -= 1;
+            if at + STEPS_MAX == guess {
+                at = entries[..at].partition_point(|entry| entry.sort() < sort);
+                break;
+            }
+        }
+        if at < entries.len() && entries[at].sort() == sort { Ok(at) } else { Err(at) }
+    }
+
+    fn extra_index(&self, sort: SortKey) -> Result<usize, usize> {
+        self.extras.binary_search_by_key(&sort, |extra| extra.sort)
+    }
+
+    /// Returns the metadata of the entry at index `at`.
+    #[inline]
+    pub(super) fn known(&self, at: usize) -> Indexed {
+        let entry = &self.entries[at];
+        if !entry.has_extra() {
+            return entry.known(None);
+        }
+        let index = self.extra_index(entry.sort()).expect("every flagged entry has an extra");
+        entry.known(Some(&self.extras[index]))
+    }
+
+    /// Changes the location of an entry's record.
+    pub(super) fn set_location(&mut self, at: usize, location: Location) {
+        self.entries[at].set_location(location);
+    }
+
+    pub(super) fn overwrite(&mut self, at: usize, known: &Indexed) {
+        let sort = self.entries[at].sort();
+        self.remove_extra(at);
+        let (entry, extra) = Entry::new(sort, known);
+        self.entries[at] = entry;
+        self.track_entry(known, extra);
+    }
+
+    /// Returns the size of the next larger array, in bytes.
+    const fn array_bytes_next(&self) -> usize {
+        let count = self.entries.len() + self.entries.len() / 8 + 1;
+        allocation_bytes(count * size_of::<Entry>())
+    }
+
+    /// Returns the memory that inserting one more entry would add, in bytes.
+    pub(super) const fn growth_bytes(&self) -> u64 {
+        let is_full = self.entries.len() == self.entries.capacity();
+        let bytes = allocation_bytes(self.entries.capacity() * size_of::<Entry>());
+        if is_full { (self.array_bytes_next() - bytes) as u64 } else { 0 }
+    }
+
+    /// Inserts an entry at the index returned by its search.
+    pub(super) fn insert(&mut self, at: usize, sort: SortKey, known: &Indexed) {
+        if self.entries.len() == self.entries.capacity() {
+            let count = self.array_bytes_next() / size_of::<Entry>();
+            self.entries.reserve_exact(count - self.entries.len());
+        }
+        let (entry, extra) = Entry::new(sort, known);
+        self.entries.insert(at, entry);
+        self.track_entry(known, extra);
+    }
+
+    /// Merges sorted entries with distinct keys, together with their extras. An existing entry for
+    /// the same key is replaced unless it is newer.
+    ///
+    /// Moves each entry at most once.
+    pub(super) fn merge(
+        &mut self,
+        new: &[Entry],
+        extras: &[Extra],
+        notify: &mut dyn FnMut(MergeEvent<'_>),
+    ) {
+        // Merge from the back: entries before `from` have not moved yet, and entries from `to` on
+        // are final.
+        let mut from = self.entries.len();
+        let mut to = from + new.len();
+        if to > self.entries.capacity() {
+            let bytes = allocation_bytes(to * size_of::<Entry>());
+            self.entries.reserve_exact(bytes / size_of::<Entry>() - from);
+        }
+        self.entries.resize(to, Entry::ZERO);
+        let mut extras = extras.iter().rev();
+        for one in new.iter().rev() {
+            let extra = if one.has_extra() { extras.next() } else { None };
+            let (sort, known) = (one.sort(), one.known(extra));
+            let mut at = from;
+            while at > 0 && self.entries[at - 1].sort() > sort {
+                at -= 1;
+            }
+            self.entries.copy_within(at..from, to - (from - at));
+            (from, to) = (at, to - (from - at));
+            if at > 0 && self.entries[at - 1].sort() == sort {
+                let before = self.known(at - 1);
+                if known.version >= before.version {
+                    notify(MergeEvent::Outdated(&before));
+                    self.overwrite(at - 1, &known);
+                    notify(MergeEvent::Added(&known));
+                }
+                continue;
+            }
+            to -= 1;
+            self.entries[to] = *one;
+            self.track_entry(&known, extra.copied());
+            notify(MergeEvent::Added(&known));
+        }
+        assert!(from <= to, "every new entry has a slot");
+        assert!(extras.next().is_none(), "each extra has an entry");
+        self.entries.drain(from..to);
+    }
+
+    fn track_entry(&mut self, known: &Indexed, extra: Option<Extra>) {
+        self.timestamp_max = self.timestamp_max.max(known.version.timestamp);
+        if known.can_expire() {
+            self.expiry_next = self.expiry_next.min(known.expires_at.unwrap_or(WallTime::MAX));
+        }
+        if let Some(extra) = extra {
+            let at = self.extra_index(extra.sort).expect_err("an entry has one extra");
+            self.extras.insert(at, extra);
+        }
+    }
+
+    fn remove_extra(&mut self, at: usize) {
+        if self.entries[at].has_extra() {
+            let sort = self.entries[at].sort();
+            let index = self.extra_index(sort).expect("every flagged entry has an extra");
+            self.extras.remove(index);
+        }
+    }
+
+    pub(super) fn remove(&mut self, at: usize) {
+        self.remove_extra(at);
+        self.entries.remove(at);
+        if self.entries.len() * 2 < self.entries.capacity() {
+            self.shrink();
+        }
+    }
+
+    pub(super) fn shrink(&mut self) {
+        let bytes = allocation_bytes(self.entries.len() * size_of::<Entry>());
+        self.entries.shrink_to(bytes / size_of::<Entry>());
+        self.extras.shrink_to_fit();
+    }
+
+    /// Returns the prefix length after a split: the shortest at which the positions of the
+    /// partition and of the sorted entries `more` are not all equal. Returns `None` if it would
+    /// exceed [`DEPTH_MAX`].
+    pub(super) fn split_depth(&self, more: &[Entry]) -> Option<u8> {
+        let firsts = [self.entries.first(), more.first()].into_iter().flatten();
+        let lasts = [self.entries.last(), more.last()].into_iter().flatten();
+        let first = firsts.map(|entry| entry.sort().high).min()?;
+        let last = lasts.map(|entry| entry.sort().high).max()?;
+        let depth = (first ^ last).leading_zeros() + ROOT_BITS + 1;
+        u8::try_from(depth).ok().filter(|depth| *depth <= DEPTH_MAX)
+    }
+
+    /// Splits at the last bit of a `depth`-bit prefix; all positions must share the preceding bits.
+    /// Keeps the lower half and returns the upper half.
+    pub(super) fn split(&mut self, depth: u8) -> Self {
+        assert!(depth > self.depth, "the positions of a part share its prefix");
+        let bit = 64 - (u32::from(depth) - ROOT_BITS);
+        let is_lower = |sort: SortKey| sort.high >> bit & 1 == 0;
+        self.depth = depth;
+        let mut upper = Self::new(u64::from(self.root) << (64 - ROOT_BITS), depth);
+        let at = self.entries.partition_point(|entry| is_lower(entry.sort()));
+        upper.entries = self.entries.split_off(at);
+        let at = self.extras.partition_point(|extra| is_lower(extra.sort));
+        upper.extras = self.extras.split_off(at);
+        for partition in [&mut *self, &mut upper] {
+            partition.shrink();
+            partition.expiry_next = partition.earliest();
+        }
+        upper.timestamp_max = self.timestamp_max;
+        upper
+    }
+
+    fn earliest(&self) -> WallTime {
+        self.extras.iter().filter_map(Extra::expires_at).min().unwrap_or(WallTime::MAX)
+    }
+
+    /// Returns the number of extras that an expiry sweep must examine, or 0 if none can have
+    /// expired.
+    pub(super) fn due_count(&self, now: WallTime) -> usize {
+        if self.expiry_next <= now { self.extras.len() } else { 0 }
+    }
+
+    /// Returns an expired entry. If none exists, updates the partition's earliest expiry.
+    pub(super) fn due(&mut self, now: WallTime) -> Option<KeyId> {
+        let is_due = |extra: &&Extra| extra.expires_at().is_some_and(|at| at <= now);
+        let found = self.extras.iter().find(is_due).map(|extra| extra.sort);
+        if found.is_none() {
+            self.expiry_next = self.earliest();
+        }
+        found.map(|sort| sort.key_id(self.root))
+    }
+}

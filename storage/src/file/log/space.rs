@@ -1,0 +1,169 @@
+//! Admission control for the WAL: how much each priority may append, and when to roll over to the
+//! next segment.
+
+use super::{COMMIT_BYTES_MAX, Log, Priority, Purpose, QUEUE_BYTES_MAX, Refusal};
+use crate::disk::{BLOCK_BYTES, Disk};
+use crate::file::format::{COMMIT_HEADER_BYTES, DATA_START, contents_bytes};
+
+impl<D: Disk> Log<D> {
+    /// Ensures that the active segment has space for `bytes` bytes of records in one commit.
+    pub(super) fn admit(&mut self, bytes: usize, priority: Priority) -> Result<(), Refusal> {
+        if self.has_failed {
+            return Err(Refusal::Failed);
+        }
+        if self.is_unwritable(priority) {
+            // Compaction can retry later.
+            let is_moved = priority == Priority::Compaction;
+            return Err(if is_moved { Refusal::Busy } else { Refusal::Unwritable });
+        }
+        if priority != Priority::Compaction && self.is_late() {
+            return Err(Refusal::Busy);
+        }
+        if priority.adds_data() {
+            if self.queue_bytes > QUEUE_BYTES_MAX || self.credit == Some(0) {
+                return Err(Refusal::Busy);
+            }
+            if let Some(credit) = &mut self.credit {
+                *credit = credit.saturating_sub(bytes as u64);
+            }
+        }
+        if self.open.as_ref().is_some_and(|open| open.bytes.len() + bytes > COMMIT_BYTES_MAX) {
+            self.close_commit();
+        }
+        if !self.has_space(bytes, priority) {
+            self.roll(priority, bytes)?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Log::admit`], for an atomic batch of `count` records. The batch goes into a single
+    /// commit, which is recovered either completely or not at all.
+    pub(in crate::file) fn admit_all(
+        &mut self,
+        bytes: usize,
+        count: usize,
+        priority: Priority,
+    ) -> Result<(), Refusal> {
+        self.admit(bytes + contents_bytes(count), priority)
+    }
+
+    /// Sets whether the following records belong to an admitted batch.
+    pub(in crate::file) fn set_in_batch(&mut self, is_in_batch: bool) {
+        assert_ne!(self.is_in_batch, is_in_batch, "batches cannot be nested");
+        self.is_in_batch = is_in_batch;
+    }
+
+    /// Returns true if a record and its table of contents entry fit into the active segment.
+    pub(super) fn has_space(&self, bytes: usize, priority: Priority) -> bool {
+        let Some(active) = &self.active else { return false };
+        let open_bytes = self.open.as_ref().map_or(COMMIT_HEADER_BYTES, |open| open.bytes.len());
+        let end = (active.end + open_bytes + bytes).next_multiple_of(BLOCK_BYTES);
+        let contents = contents_bytes(active.contents.count() as usize + 1);
+        end + contents + self.kept_bytes(active.bytes, priority) <= active.bytes
+    }
+
+    /// Returns the bytes of the active segment that are reserved for higher priorities.
+    pub(super) fn kept_bytes(&self, bytes: usize, priority: Priority) -> usize {
+        let is_last = self.is_last();
+        match priority {
+            Priority::Compaction => 0,
+            // Compaction has nothing to copy.
+            Priority::Deletion if self.is_alone() => 0,
+            // Compaction needs the entire segment for the records that it copies.
+            Priority::Deletion if is_last && self.expects_space => bytes,
+            Priority::Deletion if is_last => bytes - reserve_bytes(bytes),
+            Priority::Deletion => 0,
+            Priority::Ordinary if self.is_ballast_missing() && self.cannot_create_file() => bytes,
+            Priority::Ordinary | Priority::Repair if is_last => bytes,
+            Priority::Ordinary | Priority::Repair if self.may_roll(priority) => 0,
+            Priority::Ordinary | Priority::Repair => reserve_bytes(bytes),
+        }
+    }
+
+    /// Returns true if all records are in one file.
+    fn is_alone(&self) -> bool {
+        self.files.iter().flatten().filter(|file| file.has_records()).count() <= 1
+    }
+
+    /// Returns true if no file is available after the active one, even for compaction.
+    pub(super) fn is_last(&self) -> bool {
+        self.cannot_create_file()
+            && self.spare.is_none()
+            && self.free.is_empty()
+            && !self.is_preparing
+    }
+
+    /// Returns true if appends of this priority may roll over to the next segment.
+    pub(super) fn may_roll(&self, priority: Priority) -> bool {
+        self.spare.is_some()
+            && (priority == Priority::Compaction || !self.free.is_empty())
+            && (priority != Priority::Ordinary || !self.is_ballast_missing())
+    }
+
+    /// Returns true if even deletions have no space, and only compaction can free some.
+    pub(in crate::file) fn is_starving(&self) -> bool {
+        self.cannot_create_file()
+            && self.wanted_bytes.is_some()
+            && !self.may_roll(Priority::Deletion)
+    }
+
+    /// If the active segment is the last, returns how many bytes of records compaction can copy
+    /// into it. Half of the free space is left for their table of contents entries.
+    pub(in crate::file) fn last_segment_space(&self) -> Option<u64> {
+        let active = self.active.as_ref().filter(|_| self.is_last())?;
+        let contents = contents_bytes(active.contents.count() as usize);
+        let taken = active.end + contents + 4 * BLOCK_BYTES;
+        Some(active.bytes.saturating_sub(taken) as u64 / 2)
+    }
+
+    /// Returns true while a file is being marked as free.
+    pub(in crate::file) fn is_freeing(&self) -> bool {
+        self.operations.values().any(|purpose| matches!(purpose, Purpose::Free(_)))
+    }
+
+    /// Returns true if waiting clients may retry.
+    pub(in crate::file) fn accepts_writes(&self) -> bool {
+        let is_coming = self.is_preparing
+            || self.create_retry_at.is_some()
+            || (self.cannot_create_file() && self.expects_space);
+        let has_space = self.may_roll(Priority::Ordinary) || !is_coming;
+        let takes = has_space
+            && self.queue_bytes <= QUEUE_BYTES_MAX / 2
+            && self.credit != Some(0)
+            && !self.is_late();
+        // After a failure, waiting clients must retry so that they receive the error.
+        self.has_failed || self.is_blocked() || takes
+    }
+
+    /// Sets whether compaction is about to free files.
+    pub(in crate::file) fn set_expects_space(&mut self, expects_space: bool) {
+        self.expects_space = expects_space;
+    }
+
+    /// Limits the bytes that clients may append until [`Log::add_credit`] is called. `None` removes
+    /// the limit.
+    pub(in crate::file) fn set_credit(&mut self, credit: Option<u64>) {
+        self.credit = credit.map(|credit| self.credit.unwrap_or(credit));
+    }
+
+    /// Grants clients more bytes, if a limit is in effect.
+    pub(in crate::file) fn add_credit(&mut self, bytes: usize) {
+        self.credit = self.credit.map(|credit| credit + bytes as u64);
+    }
+
+    /// Returns true if client commits are queuing up.
+    pub(in crate::file) fn has_backlog(&self) -> bool {
+        self.queue_bytes > COMMIT_BYTES_MAX
+    }
+}
+
+/// Returns the bytes of a last segment that are reserved for deletions.
+pub(super) const fn reserve_bytes(bytes: usize) -> usize {
+    bytes / 8
+}
+
+/// Returns true if a record fits into an otherwise empty file.
+pub(super) fn fits(file_bytes: usize, bytes: usize) -> bool {
+    let end = (DATA_START + COMMIT_HEADER_BYTES + bytes).next_multiple_of(BLOCK_BYTES);
+    end + contents_bytes(1) + reserve_bytes(file_bytes) <= file_bytes
+}

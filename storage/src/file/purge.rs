@@ -1,0 +1,225 @@
+//! Range purges: token ranges whose records are void if they precede a given WAL location.
+//!
+//! A slot leaves a store when it migrates to other nodes, and may later return with different
+//! records, possibly with older versions. Neither tombstones nor versions can therefore identify
+//! the records left over from before; only their location in the WAL can. A purge record is made
+//! durable before anything is written to those slots again. It applies to every recovery that still
+//! finds the old records in their segments.
+//!
+//! ```text
+//!   a=1  b=2  |  purge: a to m  |  a=7        recovery skips a=1 and b=2, and keeps a=7
+//!             ^ the purge location
+//! ```
+
+use std::collections::BTreeMap;
+
+use gridkv_cluster::{Mutation, NodeId, Timestamp, Token, Version};
+
+use super::FileStorage;
+use super::failure::OpenFailure;
+use super::format::{Entry, Kind, SegmentId, read_contents, u32_at, u64_at};
+use super::log::{Append, Priority, Refusal};
+use super::recover::contents_range;
+use super::scan::scan;
+use super::survey::{SurveyedSegment, read};
+use crate::disk::Disk;
+
+/// Length of a purge record's key, which encodes the first token and the offset.
+const KEY_BYTES: usize = 12;
+/// Obsolete boundaries are not pruned while the map has fewer entries than this.
+const PRUNE_STEPS_MIN: usize = 1_024;
+
+/// A location in the WAL: a segment and an offset within it.
+type LogLocation = (SegmentId, u32);
+
+/// A purge of all records in a token range that precede a WAL location.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Purge {
+    pub(super) first: Token,
+    pub(super) last: Token,
+    pub(super) before: LogLocation,
+}
+
+impl Purge {
+    /// Decodes the table of contents entry of a purge record.
+    pub(super) const fn of_entry(entry: &Entry) -> Self {
+        let segment = SegmentId(entry.origin.0.saturating_sub(1));
+        Self {
+            first: entry.token,
+            last: Token(entry.version.timestamp.0),
+            before: (segment, entry.fingerprint),
+        }
+    }
+
+    /// Decodes the first token and the offset from the key of a purge record.
+    pub(super) fn read_key(key: &[u8]) -> Option<(Token, u32)> {
+        (key.len() == KEY_BYTES).then(|| (Token(u64_at(key, 0)), u32_at(key, 8)))
+    }
+
+    fn key(&self) -> [u8; KEY_BYTES] {
+        let mut key = [0; KEY_BYTES];
+        key[..8].copy_from_slice(&self.first.0.to_le_bytes());
+        key[8..].copy_from_slice(&self.before.1.to_le_bytes());
+        key
+    }
+
+    /// Returns the first segment that contains none of the purged records.
+    const fn origin(&self) -> SegmentId {
+        SegmentId(self.before.0.0 + 1)
+    }
+}
+
+/// All purges of a WAL, indexed by token.
+#[derive(Debug, Default)]
+pub(super) struct PurgeMap {
+    /// A step function: from each token up to the next entry, records before this location are
+    /// purged.
+    steps: BTreeMap<Token, LogLocation>,
+    /// The highest of these locations. Most records come after it.
+    latest: LogLocation,
+    /// Size of `steps` at which obsolete entries are pruned next.
+    prune_at: usize,
+}
+
+impl PurgeMap {
+    pub(super) fn is_empty(&self) -> bool {
+        self.steps.is_empty()
+    }
+
+    /// Returns true if a record with this token at this location is purged.
+    #[inline]
+    pub(super) fn cover(&self, token: Token, location: LogLocation) -> bool {
+        location < self.latest && location < self.location_at(token)
+    }
+
+    fn location_at(&self, token: Token) -> LogLocation {
+        let step = self.steps.range(..=token).next_back();
+        step.map(|(_, location)| *location).unwrap_or_default()
+    }
+
+    pub(super) fn add(&mut self, purge: &Purge) {
+        let Purge { first, last, before } = *purge;
+        self.latest = self.latest.max(before);
+        if let Some(next) = last.next() {
+            let after = self.location_at(next);
+            self.steps.insert(next, after);
+        }
+        let at_first = self.location_at(first);
+        self.steps.insert(first, at_first);
+        for (_, location) in self.steps.range_mut(first..=last) {
+            *location = before.max(*location);
+        }
+    }
+
+    /// Adds a WAL entry if it is a purge record.
+    pub(super) fn take(&mut self, entry: &Entry) {
+        if entry.kind == Kind::Purge {
+            self.add(&Purge::of_entry(entry));
+        }
+    }
+
+    /// Drops the purges that no longer cover any record, given that `oldest` is the oldest segment.
+    /// The work is amortized by pruning only when the map has doubled in size.
+    pub(super) fn prune(&mut self, oldest: SegmentId) {
+        if self.steps.len() < self.prune_at.max(PRUNE_STEPS_MIN) {
+            return;
+        }
+        let mut last = LogLocation::default();
+        self.steps.retain(|_, location| {
+            if location.0 < oldest {
+                *location = LogLocation::default();
+            }
+            std::mem::replace(&mut last, *location) != *location
+        });
+        self.prune_at = 2 * self.steps.len();
+    }
+}
+
+impl<D: Disk> FileStorage<D> {
+    /// Loads the purge records of the sealed segments. Must run before any other record is
+    /// recovered.
+    pub(super) fn load_purges<'f>(
+        &mut self,
+        found: impl Iterator<Item = &'f SurveyedSegment>,
+    ) -> Result<(), OpenFailure> {
+        let has_purges =
+            |it: &&SurveyedSegment| it.trailer.as_ref().is_some_and(|it| it.purge_count > 0);
+        for found in found.filter(has_purges) {
+            let (file, offset, len) = contents_range(found);
+            let bytes = read(&mut self.log.disk, file, offset, len)?;
+            if let Some(entries) = read_contents(found.id, &bytes) {
+                entries.for_each(|entry| self.purges.take(&entry));
+                continue;
+            }
+            let bytes = read(&mut self.log.disk, file, 0, found.bytes)?;
+            let scanned = scan(found.id, &bytes, &self.token_key);
+            scanned.entries.iter().for_each(|(_, entry)| self.purges.take(entry));
+        }
+        Ok(())
+    }
+
+    /// Appends a purge record. Once the WAL is durable up to its end, recovery ignores the existing
+    /// records of these tokens.
+    pub(super) fn purge_records(&mut self, first: Token, last: Token) -> Result<(), Refusal> {
+        let Some(before) = self.log.next_location() else { return Err(Refusal::Failed) };
+        let purge = Purge { first, last, before };
+        self.append_purge(&purge, Priority::Deletion)?;
+        self.purges.prune(self.log.oldest_segments().oldest());
+        self.purges.add(&purge);
+        Ok(())
+    }
+
+    pub(super) fn append_purge(
+        &mut self,
+        purge: &Purge,
+        priority: Priority,
+    ) -> Result<(), Refusal> {
+        let version = Version { timestamp: Timestamp(purge.last.0), node: NodeId(0) };
+        let key = purge.key();
+        let mutation = Mutation::new(&key, None, version);
+        let append = Append {
+            kind: Kind::Purge,
+            origin: Some(purge.origin()),
+            mutation: &mutation,
+            token: purge.first,
+            fingerprint: purge.before.1,
+            priority,
+        };
+        self.log.append(&append).map(|_| ())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use fastrand::Rng;
+
+    use super::*;
+
+    /// Compares against a plain list of all purges.
+    #[test]
+    fn purge_covers_earlier_records_of_its_tokens() {
+        let mut rng = Rng::with_seed(1);
+        for _ in 0..200 {
+            let (mut purges, mut all) = (PurgeMap::default(), Vec::new());
+            let edge = |token: u64| if token == 19 { Token::MAX } else { Token(token) };
+            for segment in 1..rng.u32(2..12) {
+                let first = rng.u64(..20);
+                let (first, last) = (edge(first), edge(rng.u64(first..20)));
+                let purge = Purge { first, last, before: (SegmentId(segment), 100) };
+                purges.add(&purge);
+                all.push(purge);
+            }
+            let oldest = SegmentId(rng.u32(1..4));
+            purges.prune_at = 0;
+            purges.prune(oldest);
+            for (token, segment) in (0..20).flat_map(|token| (0..12).map(move |it| (token, it))) {
+                let (token, location) = (edge(token), (SegmentId(segment), rng.u32(99..101)));
+                let covers =
+                    |it: &Purge| (it.first..=it.last).contains(&token) && location < it.before;
+                if location.0 >= oldest {
+                    assert_eq!(purges.cover(token, location), all.iter().any(covers));
+                }
+            }
+        }
+    }
+}

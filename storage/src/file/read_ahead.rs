@@ -1,0 +1,119 @@
+//! Read-ahead for a known sequence of reads: the next ones are in flight while the current one is
+//! processed.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::{io, vec};
+
+use crate::disk::{Buffer, Completion, Disk, FileId, Op, OpId, zeroed};
+
+/// Approximate number of bytes kept in flight. This is enough to keep a disk busy; more would only
+/// delay the first reads.
+const AHEAD_BYTES: usize = 4 << 20;
+
+/// A byte range of a file: file, offset and length. Offset and length are multiples of the block
+/// size.
+pub(super) type ByteRange = (FileId, u64, usize);
+
+pub(super) struct ReadAhead {
+    /// Ranges whose reads have not been submitted yet.
+    extents: vec::IntoIter<ByteRange>,
+    in_flight: VecDeque<(OpId, usize)>,
+    /// Reads that completed out of order.
+    completed: BTreeMap<OpId, Completion>,
+    /// Recycled buffers. Allocating fresh memory costs more than processing the data.
+    buffers: Vec<Buffer>,
+}
+
+impl ReadAhead {
+    pub(super) fn new(extents: impl Iterator<Item = ByteRange>) -> Self {
+        Self {
+            extents: extents.collect::<Vec<_>>().into_iter(),
+            in_flight: VecDeque::new(),
+            completed: BTreeMap::new(),
+            buffers: Vec::new(),
+        }
+    }
+
+    /// Waits for the next range. Returns `None` if it cannot be read, or after the last range.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the operating system accepts no more operations.
+    pub(super) fn next(&mut self, disk: &mut impl Disk) -> io::Result<Option<Buffer>> {
+        while self.in_flight.iter().skip(1).map(|(_, len)| len).sum::<usize>() < AHEAD_BYTES
+            && let Some((file, offset, len)) = self.extents.next()
+        {
+            let mut buffer = self.buffers.pop().unwrap_or_else(|| zeroed(0));
+            buffer.resize(len, 0);
+            self.in_flight.push_back((disk.start(Op::Read { file, offset, buffer }), len));
+        }
+        let Some((id, _)) = self.in_flight.pop_front() else { return Ok(None) };
+        let completion = loop {
+            if let Some(completion) = self.completed.remove(&id) {
+                break completion;
+            }
+            disk.wait()?;
+            while let Some(completion) = disk.poll() {
+                self.completed.insert(completion.id, completion);
+            }
+        };
+        Ok(completion.buffer.filter(|_| completion.result.is_ok()))
+    }
+
+    /// Returns a buffer to the pool for reuse.
+    pub(super) fn recycle(&mut self, buffer: Buffer) {
+        self.buffers.push(buffer);
+    }
+
+    /// Waits for the remaining in-flight reads and discards their data.
+    ///
+    /// Otherwise their completions would be delivered to the next user of the disk.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the operating system accepts no more operations.
+    pub(super) fn stop(mut self, disk: &mut impl Disk) -> io::Result<()> {
+        self.extents = Vec::new().into_iter();
+        while !self.in_flight.is_empty() {
+            self.next(disk)?;
+        }
+        assert!(self.completed.is_empty(), "every completed read was consumed");
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::{BLOCK_BYTES, Faults, SimulatedDisk};
+
+    const FILE: FileId = FileId(3);
+
+    #[test]
+    fn read_ahead_delivers_all_extents_in_order() {
+        let mut disk = SimulatedDisk::new(5, Faults::NONE);
+        let mut run = |op| {
+            disk.start(op);
+            disk.wait().unwrap();
+            disk.poll().unwrap().result.unwrap();
+        };
+        run(Op::Create { file: FILE, bytes: 16 << 20, is_written: true });
+        let stretch = |number: u64| (FILE, number << 20, BLOCK_BYTES << number);
+        for number in 0..9_u8 {
+            let mut buffer = zeroed(BLOCK_BYTES);
+            buffer.fill(number);
+            let offset = stretch(number.into()).1;
+            run(Op::Write { file: FILE, offset, buffer, is_durable: false });
+        }
+        let mut read_ahead = ReadAhead::new((0..9).map(stretch));
+        for number in 0..5 {
+            let buffer = read_ahead.next(&mut disk).unwrap().unwrap();
+            assert_eq!((buffer[0], buffer.len()), (number, BLOCK_BYTES << number));
+            read_ahead.recycle(buffer);
+        }
+        assert!(disk.in_flight_count() > 0 || !read_ahead.completed.is_empty());
+        read_ahead.stop(&mut disk).unwrap();
+        assert_eq!(disk.in_flight_count(), 0);
+        assert!(disk.poll().is_none());
+    }
+}

@@ -1,0 +1,440 @@
+//! Read-ahead for scans of on-disk records: one window of the index at a time, read in WAL order.
+//!
+//! A scan visits keys in token order, and in that order their records are scattered across the WAL.
+//! A step therefore does not read its records individually. It requests a *window* of the index,
+//! usually much longer than the step, which is read with as few disk reads as the locations of its
+//! records allow:
+//!
+//! ```text
+//!   index   a  b  c  d  e  f  ...        a window: the next keys of a scan
+//!   WAL     [ d  a ... b ]   [ f  c e ]  two reads
+//! ```
+//!
+//! A window retains only keys or, for replication scans, keys and values. Later steps and other
+//! scans find them in memory.
+//!
+//! # Invariants
+//!
+//! - A window that has been read contains all records that the index had when it was selected,
+//!   regardless of who else uses them, and stays in memory until its tickets are released. A step
+//!   that is repeated after its ticket became ready therefore makes progress.
+//! - A cached key is identified by its hashes and stays valid if its record moves. A cached value
+//!   is valid only for its version.
+//! - Windows are read in the order in which they were requested.
+//! - Memory use does not depend on the number of keys or scans. In-flight reads, the keys of a
+//!   window, and unreferenced windows are all bounded. Windows beyond the first few are only as
+//!   long as a step.
+
+mod chunk;
+mod window;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use gridkv_cluster::{Instant, Mutation, Token, Version};
+
+use self::chunk::{Chunk, Part};
+pub(super) use self::window::Content;
+use self::window::{ScanWindow, Unread};
+use super::accepted::Visit;
+use super::format::{RECORD_HEADER_BYTES, SegmentId, read_key, read_record, record_bytes_max};
+use super::index::{Indexed, KeyId};
+use super::{FileStorage, is_past};
+use crate::backend::{ReadError, Ticket};
+use crate::disk::{BLOCK_BYTES, Buffer, Disk, Op, OpId};
+use crate::table::item::KEY_LEN_MAX;
+
+/// Maximum number of keys in a window.
+const COUNT_MAX: usize = 32 << 10;
+/// Number of keys selected for a window per event loop iteration, which takes less than a
+/// millisecond.
+const COUNT_PER_TICK: usize = 4 << 10;
+/// Growth factor from one window of a scan to the next, up to [`COUNT_MAX`] keys.
+const GROWTH: usize = 8;
+/// A WAL of up to this many bytes is cheap to read in full, so its windows start at the maximum
+/// size.
+const SMALL_LOG_BYTES: u64 = 64 << 20;
+/// With this many unread windows, further windows are only as long as a step.
+const LONG_COUNT_MAX: usize = 4;
+/// Limits on the bytes and the number of in-flight reads.
+const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
+const IN_FLIGHT_COUNT_MAX: usize = 64;
+/// Memory limit and retention time for unreferenced windows.
+const KEPT_BYTES_MAX: usize = 8 << 20;
+const KEPT_TIME: Duration = Duration::from_secs(5);
+/// Number of buffers pooled for further reads.
+const BUFFER_COUNT_MAX: usize = 4;
+/// Length of a record prefix that usually contains the key.
+const KEY_BYTES_GUESS: usize = 512;
+/// Length of a record prefix that always contains the key.
+const KEY_BYTES_MAX: usize = RECORD_HEADER_BYTES + KEY_LEN_MAX;
+/// Client cursors can only represent tokens that are multiples of this.
+const CURSOR_ALIGNMENT: u64 = 1 << 11;
+
+/// The read-ahead windows of all scans.
+#[derive(Default)]
+pub(super) struct ScanReads {
+    /// The windows, in the order in which they were requested.
+    windows: Vec<ScanWindow>,
+    last_number: u64,
+    in_flight: BTreeMap<OpId, Chunk>,
+    in_flight_bytes: usize,
+    /// The number of the window that each ready ticket holds in memory.
+    held: BTreeMap<Ticket, u64>,
+    buffers: Vec<Buffer>,
+}
+
+impl ScanReads {
+    pub(super) fn is_reading(&self) -> bool {
+        !self.in_flight.is_empty()
+    }
+
+    /// Returns true if the operation is a read for a scan.
+    pub(super) fn is_for(&self, id: OpId) -> bool {
+        self.in_flight.contains_key(&id)
+    }
+
+    /// Returns true if the next event loop iteration has keys to select.
+    pub(super) fn is_selecting(&self) -> bool {
+        self.windows.iter().any(|it| it.selecting.is_some())
+    }
+
+    /// Returns the memory used, in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        let buffers: usize = self.buffers.iter().map(Buffer::capacity).sum();
+        let windows: usize = self.windows.iter().map(ScanWindow::memory_bytes).sum();
+        self.in_flight_bytes + buffers + windows
+    }
+
+    /// Returns the key with these hashes, if a scan has read it.
+    pub(super) fn key(&self, key_id: KeyId) -> Option<&[u8]> {
+        self.windows.iter().find_map(|it| it.find(key_id)).map(|found| found.key)
+    }
+
+    /// Returns the record with this version, without its expiry, if a scan has read it.
+    pub(super) fn record(&self, key_id: KeyId, version: Version) -> Option<Mutation<'_>> {
+        let with_values = self.windows.iter().filter(|it| it.content == Content::Records);
+        let mut found = with_values.filter_map(|it| it.find(key_id));
+        found.find(|found| found.version == version).filter(|found| found.value.is_some())
+    }
+
+    /// Returns the end of the range that has been read starting at position `from`, or `None` if
+    /// `from` has not been read.
+    fn read_until(&self, content: Content, from: u64) -> Option<u64> {
+        let read = self.windows.iter().filter(|it| it.content == content && it.is_read());
+        read.filter(|it| it.spans(from)).map(|it| it.end.unwrap_or(u64::MAX)).max()
+    }
+
+    fn add(&mut self, mut window: ScanWindow, ticket: Ticket) {
+        self.last_number += 1;
+        window.number = self.last_number;
+        window.waiting.push(ticket);
+        self.windows.push(window);
+    }
+
+    fn has_space(&self) -> bool {
+        self.in_flight_bytes < IN_FLIGHT_BYTES_MAX && self.in_flight.len() < IN_FLIGHT_COUNT_MAX
+    }
+
+    /// Releases a ticket's hold on its window. Returns false if the ticket does not belong to a
+    /// scan.
+    fn release(&mut self, ticket: Ticket, now: Instant) -> bool {
+        let Some(number) = self.held.remove(&ticket) else { return false };
+        let window = self.windows.iter_mut().find(|it| it.number == number);
+        let window = window.expect("a window outlives its tickets");
+        window.held_count -= 1;
+        window.used_at = now;
+        while self.kept_bytes() > KEPT_BYTES_MAX {
+            let kept = (0..self.windows.len()).filter(|at| self.windows[*at].is_kept());
+            let oldest = kept.min_by_key(|at| self.windows[*at].used_at);
+            self.windows.remove(oldest.expect("an unreferenced window exists"));
+        }
+        true
+    }
+
+    fn kept_bytes(&self) -> usize {
+        self.windows.iter().filter(|it| it.is_kept()).map(ScanWindow::memory_bytes).sum()
+    }
+
+    fn forget_unused(&mut self, now: Instant) {
+        self.windows.retain(|it| !it.is_kept() || it.used_at + KEPT_TIME > now);
+        if self.windows.is_empty() {
+            self.buffers = Vec::new();
+        }
+    }
+
+    /// Cancels all reads that have not started. No scan may continue afterwards.
+    pub(super) fn cancel(&mut self) {
+        for window in &mut self.windows {
+            window.selecting = None;
+            window.unread.clear();
+        }
+    }
+}
+
+impl<D: Disk> FileStorage<D> {
+    /// Requests the keys from position `from` onwards. The caller needs at least the key `first`.
+    pub(super) fn fetch_keys(&mut self, from: u64, first: KeyId, budget: usize) -> Ticket {
+        let ticket = self.reads.ticket();
+        let being_read = |it: &&mut ScanWindow| {
+            it.content == Content::Keys && !it.is_read() && it.has_selected(first)
+        };
+        if let Some(window) = self.scan_reads.windows.iter_mut().find(being_read) {
+            window.waiting.push(ticket);
+            return ticket;
+        }
+        let count_max = self.count_max(from, budget.clamp(1, COUNT_MAX));
+        let mut window = ScanWindow::new(Content::Keys, from, count_max);
+        window.selecting = Some(from);
+        self.scan_reads.add(window, ticket);
+        self.select_keys();
+        self.submit_scan_reads();
+        ticket
+    }
+
+    /// Requests the given records: all that a replication scan wants between two positions.
+    pub(super) fn fetch_records(
+        &mut self,
+        from: u64,
+        end: Option<u64>,
+        wanted: &[Visit],
+    ) -> Ticket {
+        let ticket = self.reads.ticket();
+        let mut window = ScanWindow::new(Content::Records, from, COUNT_MAX);
+        for visit in wanted {
+            window.add(visit.key_id, visit.known.location);
+            if let Some(mutation) = self.mutation_of(visit) {
+                window.put_last(&mutation);
+            }
+        }
+        window.end_selection(end);
+        self.scan_reads.add(window, ticket);
+        self.submit_scan_reads();
+        ticket
+    }
+
+    /// Returns the number of keys for a window that starts at position `from`.
+    fn count_max(&self, from: u64, budget: usize) -> usize {
+        let windows = &self.scan_reads.windows;
+        if windows.iter().filter(|it| !it.is_read()).count() >= LONG_COUNT_MAX {
+            return budget;
+        }
+        let files = self.log.files.iter().flatten();
+        if files.map(|file| u64::from(file.data_end)).sum::<u64>() <= SMALL_LOG_BYTES {
+            return COUNT_MAX;
+        }
+        // A scan that has consumed the previous window will probably continue.
+        let before = windows.iter().find(|it| it.end == Some(from));
+        before.map_or(budget, |it| it.count_max * GROWTH).clamp(budget, COUNT_MAX)
+    }
+
+    /// Shortens a step so that it ends before a record that is not in memory. Returns the number of
+    /// records to visit and the token at which to resume, or `None` if the step must wait for a
+    /// read first.
+    pub(super) fn cut_before<T>(
+        &self,
+        content: Content,
+        from: u64,
+        found: &[T],
+        missing: usize,
+        position: impl Fn(&T) -> u64,
+    ) -> Option<(usize, Token)> {
+        let read_until = self.scan_reads.read_until(content, from)?;
+        let missing = position(&found[missing]);
+        // Keys with the same position are visited together.
+        let count = found.partition_point(|it| position(it) < missing);
+        let last = position(found[..count].last()?);
+        let end = if read_until > last { missing.min(read_until) } else { missing };
+        let token = self.range.token_at(end)?;
+        let stop = Token(token.0 & !(CURSOR_ALIGNMENT - 1));
+        let is_between = stop >= self.range.first() && self.range.position(stop) > last;
+        Some((count, if is_between { stop } else { token }))
+    }
+
+    /// Advances the read-ahead of all scans. Called once per event loop iteration.
+    pub(super) fn advance_scans(&mut self) {
+        if self.scan_reads.windows.is_empty() {
+            return;
+        }
+        self.select_keys();
+        self.submit_scan_reads();
+        self.scan_reads.forget_unused(self.log.now());
+    }
+
+    /// Selects the next keys for one window.
+    fn select_keys(&mut self) {
+        let Some(at) = self.scan_reads.windows.iter().position(|it| it.selecting.is_some()) else {
+            return;
+        };
+        let mut window = self.scan_reads.windows.remove(at);
+        let from = window.selecting.take().expect("the window is being selected");
+        let budget = (window.count_max - window.count()).min(COUNT_PER_TICK);
+        let next = self.index.walk(from, u64::MAX, budget, &mut |key_id, known| {
+            if self.shows_key(&known) {
+                window.add(key_id, known.location);
+                if let Some(key) = self.key_of(key_id, &known) {
+                    window.put_last(&Mutation::new(key, None, known.version));
+                }
+            }
+        });
+        if next.is_some() && window.wants_more() {
+            window.selecting = next;
+        } else {
+            window.end_selection(next);
+        }
+        self.scan_reads.windows.insert(at, window);
+    }
+
+    /// Returns true if a key scan includes the record.
+    pub(super) fn shows_key(&self, known: &Indexed) -> bool {
+        let is_live = !known.is_tombstone && !is_past(known.expires_at, self.now);
+        is_live && !self.damaged_locations.contains(&known.location)
+    }
+
+    /// Submits reads, oldest window first, and makes the tickets of completed windows ready.
+    fn submit_scan_reads(&mut self) {
+        while self.scan_reads.has_space() {
+            let mut windows = self.scan_reads.windows.iter();
+            let Some(at) = windows.position(ScanWindow::has_unread) else { break };
+            let mut window = self.scan_reads.windows.remove(at);
+            if let Some(chunk) = self.next_chunk(&mut window) {
+                self.start_chunk(&mut window, chunk);
+            }
+            self.scan_reads.windows.insert(at, window);
+        }
+        for window in self.scan_reads.windows.iter_mut().filter(|it| it.is_read()) {
+            for ticket in window.waiting.drain(..) {
+                window.held_count += 1;
+                self.scan_reads.held.insert(ticket, window.number);
+                let result = window.error.clone().map_or(Ok(()), Err);
+                self.reads.set_ready(ticket, result);
+            }
+        }
+    }
+
+    fn start_chunk(&mut self, window: &mut ScanWindow, mut chunk: Chunk) {
+        chunk.window = window.number;
+        window.reading_count += 1;
+        self.log.file_mut(chunk.file).reader_count += 1;
+        let mut buffer = self.scan_reads.buffers.pop().unwrap_or_default();
+        buffer.resize(chunk.len(), 0);
+        let op = Op::Read { file: chunk.file, offset: chunk.offset as u64, buffer };
+        let id = self.log.disk.start(op);
+        self.reads.count += 1;
+        self.scan_reads.in_flight_bytes += chunk.len();
+        self.scan_reads.in_flight.insert(id, chunk);
+    }
+
+    /// Collects the next records that a single read can cover. Returns `None` if all remaining
+    /// records are in memory or gone.
+    fn next_chunk(&self, window: &mut ScanWindow) -> Option<Chunk> {
+        let mut chunk: Option<Chunk> = None;
+        while let Some(Unread { item, whole_bytes, .. }) = window.unread.last().copied() {
+            let known =
+                window.key_id(item).and_then(|key_id| Some((key_id, self.index.find(key_id)?)));
+            // The key may have been deleted since it was selected, or the window may have been
+            // shortened.
+            let Some((key_id, known)) = known else {
+                window.unread.pop();
+                continue;
+            };
+            let needs_value = window.content == Content::Records && !known.is_tombstone;
+            let is_alone = whole_bytes.is_some();
+            let bytes = match whole_bytes {
+                Some(bytes) => bytes,
+                None if needs_value => record_bytes_max(known.payload_bytes as usize),
+                None => record_bytes_max(known.payload_bytes as usize).min(KEY_BYTES_GUESS),
+            };
+            let part = Part { item, key_id, known, bytes, needs_value };
+            if let Some(staged) = self.log.staged(known.location) {
+                let segment = self.log.file(known.location.file).id;
+                self.take(window, segment, &part, staged);
+            } else if let Some(chunk) = &mut chunk {
+                if is_alone || !chunk.add(part) {
+                    break;
+                }
+            } else {
+                chunk = Some(Chunk::new(part));
+                if is_alone {
+                    window.unread.pop();
+                    break;
+                }
+            }
+            window.unread.pop();
+        }
+        chunk
+    }
+
+    /// Stores the key or record that the scan needs in the window. Returns false if `bytes` do not
+    /// contain it.
+    fn take(&self, window: &mut ScanWindow, segment: SegmentId, part: &Part, bytes: &[u8]) -> bool {
+        let is_meant = |key: &&[u8]| self.key_id(self.token_key.token(key), key) == part.key_id;
+        if !part.needs_value {
+            let key = read_key(bytes).filter(is_meant);
+            return key.is_some_and(|key| {
+                window.put(part.item, &Mutation::new(key, None, part.known.version))
+            });
+        }
+        let record = read_record(segment, bytes).map(|record| record.mutation);
+        let record = record.filter(|it| it.version == part.known.version && is_meant(&it.key));
+        record.is_some_and(|it| window.put(part.item, &it))
+    }
+
+    /// Handles the completion of a read for a scan.
+    pub(super) fn complete_chunk(
+        &mut self,
+        id: OpId,
+        result: &io::Result<()>,
+        buffer: Option<Buffer>,
+    ) {
+        let chunk = self.scan_reads.in_flight.remove(&id).expect("a read completes only once");
+        self.scan_reads.in_flight_bytes -= chunk.len();
+        self.log.file_mut(chunk.file).reader_count -= 1;
+        let segment = self.log.file(chunk.file).id;
+        let mut windows = self.scan_reads.windows.iter();
+        let at = windows.position(|it| it.number == chunk.window);
+        let at = at.expect("a window outlives its reads");
+        let mut window = self.scan_reads.windows.remove(at);
+        window.reading_count -= 1;
+        let bytes = buffer.filter(|_| result.is_ok());
+        for part in &chunk.parts {
+            let found = bytes.as_ref().map(|bytes| &bytes[chunk.position_of(part)..]);
+            if found.is_some_and(|found| self.take(&mut window, segment, part, found)) {
+                continue;
+            }
+            let whole_bytes = record_bytes_max(part.known.payload_bytes as usize);
+            let whole_bytes =
+                if part.needs_value { whole_bytes } else { whole_bytes.min(KEY_BYTES_MAX) };
+            // Retry the record on its own: the error may be due to another record in the chunk, or
+            // the key may be long.
+            if chunk.parts.len() > 1 || part.bytes < whole_bytes {
+                window.put_back(part, whole_bytes);
+            } else if let Some(error) = self.lost(part, result) {
+                window.error.get_or_insert(error);
+            }
+        }
+        window.keep_within_bounds();
+        self.scan_reads.windows.insert(at, window);
+        let buffers = &mut self.scan_reads.buffers;
+        buffers.extend(bytes.filter(|it| it.len() <= chunk::BYTES_MAX + BLOCK_BYTES));
+        buffers.truncate(BUFFER_COUNT_MAX);
+        self.submit_scan_reads();
+    }
+
+    /// Returns the error for an unreadable record, or `None` if the record is no longer needed.
+    fn lost(&mut self, part: &Part, result: &io::Result<()>) -> Option<ReadError> {
+        self.index.find(part.key_id).filter(|it| it.location == part.known.location)?;
+        if let Err(error) = result {
+            return Some(self.unreadable(part.known.location, error));
+        }
+        let error = self.damaged(part.known.location);
+        self.repair_from_cache(part.key_id, &part.known);
+        Some(error)
+    }
+
+    /// Releases a scan's ticket. Returns false if the ticket does not belong to a scan.
+    pub(super) fn release_scan(&mut self, ticket: Ticket) -> bool {
+        self.scan_reads.release(ticket, self.log.now())
+    }
+}

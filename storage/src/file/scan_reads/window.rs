@@ -1,0 +1,238 @@
+//! A window of the index, with the keys or records that have been read for it.
+
+use std::cmp::Reverse;
+
+use gridkv_cluster::{Instant, Mutation, ValueType, Version};
+
+use super::chunk::Part;
+use crate::backend::{ReadError, Ticket};
+use crate::file::index::{KeyId, Location};
+
+/// A key window is shortened when its keys exceed this many bytes.
+const BYTES_MAX: usize = 2 << 20;
+
+/// Selects what a window retains of each record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::file) enum Content {
+    Keys,
+    Records,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Item {
+    key_id: KeyId,
+    /// The key and value; `None` until they are read.
+    bytes: Option<Bytes>,
+}
+
+/// The location of a key and value within the window's buffer.
+#[derive(Clone, Copy, Debug)]
+struct Bytes {
+    start: u32,
+    key_len: u32,
+    value_len: Option<u32>,
+    value_type: ValueType,
+    version: Version,
+}
+
+/// A record that must still be read.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Unread {
+    pub(super) item: u32,
+    /// The record's location at the time it was selected.
+    location: Location,
+    /// Set for a record that is read on its own: a read length that is certain to suffice.
+    pub(super) whole_bytes: Option<usize>,
+}
+
+pub(super) struct ScanWindow {
+    pub(super) number: u64,
+    pub(super) content: Content,
+    from: u64,
+    /// The position after the window; `None` if it extends to the end of the index.
+    pub(super) end: Option<u64>,
+    /// The position from which more keys are to be selected.
+    pub(super) selecting: Option<u64>,
+    pub(super) count_max: usize,
+    /// The records, in index order.
+    items: Vec<Item>,
+    bytes: Vec<u8>,
+    /// The records still to be read, with the next one last.
+    pub(super) unread: Vec<Unread>,
+    pub(super) reading_count: usize,
+    /// Tickets that become ready once the entire window is read.
+    pub(super) waiting: Vec<Ticket>,
+    /// Number of tickets that are ready and not yet released.
+    pub(super) held_count: usize,
+    pub(super) error: Option<ReadError>,
+    pub(super) used_at: Instant,
+}
+
+impl ScanWindow {
+    pub(super) fn new(content: Content, from: u64, count_max: usize) -> Self {
+        Self {
+            number: 0,
+            content,
+            from,
+            end: None,
+            selecting: None,
+            count_max,
+            items: Vec::new(),
+            bytes: Vec::new(),
+            unread: Vec::new(),
+            reading_count: 0,
+            waiting: Vec::new(),
+            held_count: 0,
+            error: None,
+            used_at: Instant::ZERO,
+        }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.items.len()
+    }
+
+    /// Returns true if more keys may be selected.
+    pub(super) fn wants_more(&self) -> bool {
+        self.items.len() < self.count_max && self.bytes.len() < BYTES_MAX
+    }
+
+    pub(super) fn has_unread(&self) -> bool {
+        self.selecting.is_none() && !self.unread.is_empty()
+    }
+
+    pub(super) fn is_read(&self) -> bool {
+        self.selecting.is_none() && self.unread.is_empty() && self.reading_count == 0
+    }
+
+    /// Returns true if the window is fully read and no ticket waits for it or holds it.
+    pub(super) fn is_kept(&self) -> bool {
+        self.is_read() && self.waiting.is_empty() && self.held_count == 0
+    }
+
+    pub(super) fn spans(&self, position: u64) -> bool {
+        self.from <= position && self.end.is_none_or(|end| position < end)
+    }
+
+    pub(super) fn has_selected(&self, key_id: KeyId) -> bool {
+        self.position_of(key_id).is_some()
+    }
+
+    pub(super) fn key_id(&self, item: u32) -> Option<KeyId> {
+        self.items.get(item as usize).map(|item| item.key_id)
+    }
+
+    fn position_of(&self, key_id: KeyId) -> Option<usize> {
+        let spans = self.spans(key_id.position);
+        spans.then(|| self.items.binary_search_by_key(&key_id, |it| it.key_id).ok()).flatten()
+    }
+
+    /// Returns what has been read of a record. It never has an expiry, and may lack the value.
+    pub(super) fn find(&self, key_id: KeyId) -> Option<Mutation<'_>> {
+        let Bytes { start, key_len, value_len, value_type, version } =
+            self.items[self.position_of(key_id)?].bytes?;
+        let (key, rest) = self.bytes[start as usize..].split_at(key_len as usize);
+        let value = value_len.map(|len| &rest[..len as usize]);
+        Some(Mutation { key, value, value_type, version, expires_at: None })
+    }
+
+    /// Returns the memory used, in bytes.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.items.capacity() * size_of::<Item>()
+            + self.unread.capacity() * size_of::<Unread>()
+            + self.bytes.capacity()
+    }
+
+    /// Adds a record, which must follow all others in index order.
+    pub(super) fn add(&mut self, key_id: KeyId, location: Location) {
+        assert!(self.items.last().is_none_or(|last| last.key_id < key_id));
+        let item = u32::try_from(self.items.len()).expect("a window has fewer than 2^32 records");
+        self.items.push(Item { key_id, bytes: None });
+        self.unread.push(Unread { item, location, whole_bytes: None });
+    }
+
+    /// Stores the contents of the most recently added record, which was already in memory and needs
+    /// no read.
+    pub(super) fn put_last(&mut self, record: &Mutation<'_>) {
+        let last = self.unread.pop().expect("an unread item was added");
+        self.put(last.item, record);
+    }
+
+    pub(super) fn end_selection(&mut self, end: Option<u64>) {
+        self.end = end;
+        self.unread.sort_unstable_by_key(|unread| Reverse(unread.location));
+    }
+
+    /// Stores what was read of a record. Always returns true.
+    pub(super) fn put(&mut self, item: u32, record: &Mutation<'_>) -> bool {
+        let Mutation { key, value, value_type, version, .. } = *record;
+        // The window may have been shortened.
+        if let Some(item) = self.items.get_mut(item as usize) {
+            let len = |bytes: &[u8]| u32::try_from(bytes.len()).expect("a record fits a segment");
+            let start = len(&self.bytes);
+            self.bytes.extend_from_slice(key);
+            self.bytes.extend_from_slice(value.unwrap_or_default());
+            let (key_len, value_len) = (len(key), value.map(len));
+            item.bytes = Some(Bytes { start, key_len, value_len, value_type, version });
+        }
+        true
+    }
+
+    /// Requeues a record to be read on its own.
+    pub(super) fn put_back(&mut self, part: &Part, whole_bytes: usize) {
+        let (item, location) = (part.item, part.known.location);
+        self.unread.push(Unread { item, location, whole_bytes: Some(whole_bytes) });
+    }
+
+    /// Halves a key window repeatedly until its keys fit the memory limit.
+    pub(super) fn keep_within_bounds(&mut self) {
+        while self.content == Content::Keys && self.bytes.len() > BYTES_MAX {
+            let middle = self.items[self.items.len() / 2].key_id.position;
+            let count = self.items.partition_point(|it| it.key_id.position < middle);
+            if count == 0 {
+                return;
+            }
+            self.items.truncate(count);
+            self.end = Some(middle);
+            let bytes = std::mem::take(&mut self.bytes);
+            for item in &mut self.items {
+                if let Some(Bytes { start, key_len, .. }) = &mut item.bytes {
+                    let key = &bytes[*start as usize..][..*key_len as usize];
+                    *start = u32::try_from(self.bytes.len()).expect("the buffer has shrunk");
+                    self.bytes.extend_from_slice(key);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::FileId;
+
+    fn key_id(position: u64) -> KeyId {
+        KeyId { position, fingerprint: 7 }
+    }
+
+    #[test]
+    fn long_keys_shorten_their_window() {
+        let mut window = ScanWindow::new(Content::Keys, 100, 1_000);
+        for number in 0..64 {
+            window.add(key_id(100 + number), Location { file: FileId(0), offset: 0 });
+        }
+        window.end_selection(None);
+        let key = |item: u32| vec![item as u8; 64 << 10];
+        for item in (0..64).rev() {
+            window.put(item, &Mutation::new(&key(item), None, Version::ZERO));
+            window.keep_within_bounds();
+            assert!(window.bytes.len() <= BYTES_MAX);
+        }
+        assert!(window.count() >= 16 && window.end.is_some(), "{} keys", window.count());
+        for item in 0..64 {
+            let found = window.find(key_id(100 + u64::from(item)));
+            let expected = ((item as usize) < window.count()).then(|| key(item));
+            assert_eq!(found.map(|it| it.key.to_vec()), expected);
+        }
+    }
+}

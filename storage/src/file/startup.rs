@@ -1,0 +1,90 @@
+//! Startup of a run: waits for its first segment, or resumes appending to the last segment if the
+//! disk is full.
+
+use std::io;
+
+use super::FileStorage;
+use super::checkpoint::run_blocking;
+use super::failure::OpenFailure;
+use super::log::{File, Log, State};
+use super::scan::scan;
+use super::survey::read;
+use crate::disk::{BLOCK_BYTES, Disk, FileId, Op, is_out_of_space, zeroed};
+
+/// Zeros are written in chunks of this size.
+const ZEROS_BYTES: usize = 1 << 20;
+
+impl<D: Disk> FileStorage<D> {
+    pub(super) fn run_until(
+        &mut self,
+        is_over: impl Fn(&Log<D>) -> bool,
+    ) -> Result<(), OpenFailure> {
+        while !is_over(&self.log) {
+            self.log.turn(self.log.now());
+            self.log.disk.wait().map_err(OpenFailure::Begin)?;
+            self.reap();
+            if self.log.has_failed() {
+                return Err(OpenFailure::Begin(io::Error::other("a write to the log failed")));
+            }
+        }
+        Ok(())
+    }
+
+    /// Resumes appending to the last segment if the disk is full and no file is free, so that
+    /// compaction can copy records and deletions can free space. The space after the segment's
+    /// records is durably zeroed before anything is appended. All other segments are sealed by
+    /// then, so no truncated data remains.
+    pub(super) fn resume_last_segment(&mut self) -> Result<(), OpenFailure> {
+        self.run_until(|log| log.has_active() || log.is_stuck())?;
+        if self.log.has_active() || self.log.is_blocked() {
+            // If even overwrites fail for lack of space, the run starts with the first write that
+            // succeeds.
+            return Ok(());
+        }
+        let numbered = (0..).map(FileId).zip(&self.log.files);
+        let sealed = numbered.filter_map(|(number, file)| {
+            let file = file.filter(|it| it.state == State::Sealed)?;
+            Some((file.id, number))
+        });
+        let Some((id, file)) = sealed.max() else { return Ok(()) };
+        let File { bytes: file_bytes, data_end, .. } = *self.log.file(file);
+        let (file_bytes, data_end) = (file_bytes as usize, data_end as usize);
+        let bytes = read(&mut self.log.disk, file, 0, data_end)?;
+        let scanned = scan(id, &bytes, &self.token_key);
+        if scanned.end != data_end || !scanned.holes.is_empty() {
+            // The segment is corrupt. Reads of the corrupt part will report it.
+            return Ok(());
+        }
+        match self.blank(file, data_end, file_bytes) {
+            Err(OpenFailure::Begin(error)) if is_out_of_space(&error) => {
+                self.log.on_out_of_space(&error);
+                return Ok(());
+            }
+            blanked => blanked?,
+        }
+        tracing::warn!(
+            directory = %self.directory, file = self.log.disk.name(file),
+            "the disk is full; resuming the last WAL segment so that deletions can free space"
+        );
+        let next_commit = scanned.commits.last().map_or(0, |(_, index)| index + 1);
+        let entries = scanned.entries.iter().map(|(_, entry)| entry);
+        self.log.resume_segment(file, next_commit, entries);
+        Ok(())
+    }
+
+    /// Overwrites a file with zeros from offset `from` to its end.
+    fn blank(&mut self, file: FileId, from: usize, file_bytes: usize) -> Result<(), OpenFailure> {
+        // Overwrite the trailer first, which marks the segment as not sealed.
+        let trailer_at = file_bytes - BLOCK_BYTES;
+        self.write_zeros(file, trailer_at, BLOCK_BYTES)?;
+        for offset in (from..trailer_at).step_by(ZEROS_BYTES) {
+            self.write_zeros(file, offset, ZEROS_BYTES.min(trailer_at - offset))?;
+        }
+        Ok(())
+    }
+
+    fn write_zeros(&mut self, file: FileId, offset: usize, len: usize) -> Result<(), OpenFailure> {
+        let op = Op::Write { file, offset: offset as u64, buffer: zeroed(len), is_durable: true };
+        run_blocking(&mut self.log.disk, op).map(|_| ()).map_err(OpenFailure::Begin)
+    }
+}

@@ -1,0 +1,199 @@
+//! Resident records: those that must stay in memory because the tree does not have them yet or
+//! because they are in use.
+//!
+//! ```text
+//!   written ---> batch ---> tree           read ---> used ---> released
+//!      '-------- resident -------'          '-------- resident -------'
+//! ```
+//!
+//! # Invariants
+//!
+//! - A resident entry is the newest state of its key, regardless of what the tree has.
+//! - A key stays resident as long as one of its writes is not in the tree, it is pinned, or a read
+//!   of it is in flight. The read may have started before a write, and must not reinstate the old
+//!   record.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
+
+use gridkv_cluster::{Token, Version};
+use smallvec::SmallVec;
+
+use super::record::{RecordMeta, Stored};
+use crate::backend::LogPosition;
+
+/// The state of one key.
+#[derive(Debug)]
+pub(super) struct Entry {
+    pub(super) key: Box<[u8]>,
+    /// `None` if the key has no record.
+    pub(super) stored: Option<Stored>,
+    /// Position of the key's last write; zero if the entry came from a read.
+    pub(super) written_at: LogPosition,
+    pin_count: u32,
+}
+
+impl Entry {
+    fn bytes(&self) -> u64 {
+        let stored = self.stored.as_ref().map_or(0, Stored::bytes);
+        (size_of::<Self>() + self.key.len() + stored) as u64
+    }
+}
+
+/// The entries of one token, almost always exactly one.
+type Entries = SmallVec<[Entry; 1]>;
+
+#[derive(Debug, Default)]
+pub(super) struct Resident {
+    by_token: BTreeMap<Token, Entries>,
+    /// Tokens of writes that are not in the tree yet, oldest first.
+    written: VecDeque<(LogPosition, Token)>,
+    /// All writes up to this position are in the tree.
+    settled: LogPosition,
+    bytes: u64,
+}
+
+impl Resident {
+    #[inline]
+    pub(super) fn find(&self, token: Token, key: &[u8]) -> Option<&Entry> {
+        if self.by_token.is_empty() {
+            return None;
+        }
+        self.by_token.get(&token)?.iter().find(|entry| *entry.key == *key)
+    }
+
+    /// Returns the memory used by the entries, in bytes.
+    pub(super) const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Returns true if any write is not in the tree yet.
+    pub(super) fn has_written(&self) -> bool {
+        !self.written.is_empty()
+    }
+
+    pub(super) fn range(
+        &self,
+        tokens: RangeInclusive<Token>,
+    ) -> impl Iterator<Item = (Token, &[Entry])> {
+        self.by_token.range(tokens).map(|(token, entries)| (*token, &entries[..]))
+    }
+
+    fn entry(&mut self, token: Token, key: &[u8]) -> (&mut Entry, &mut u64) {
+        let entries = self.by_token.entry(token).or_default();
+        let at = entries.iter().position(|entry| *entry.key == *key).unwrap_or_else(|| {
+            let (key, written_at) = (key.into(), LogPosition::default());
+            let entry = Entry { key, stored: None, written_at, pin_count: 0 };
+            self.bytes += entry.bytes();
+            entries.push(entry);
+            entries.len() - 1
+        });
+        (&mut entries[at], &mut self.bytes)
+    }
+
+    /// Records a write.
+    pub(super) fn write(
+        &mut self,
+        token: Token,
+        key: &[u8],
+        stored: Option<Stored>,
+        at: LogPosition,
+    ) {
+        let (entry, bytes) = self.entry(token, key);
+        *bytes -= entry.bytes();
+        (entry.stored, entry.written_at) = (stored, at);
+        *bytes += entry.bytes();
+        self.written.push_back((at, token));
+    }
+
+    /// Pins a key `count` times. `stored` is the result of reading it, and is ignored if the key is
+    /// already resident.
+    pub(super) fn pin(&mut self, token: Token, key: &[u8], stored: Option<Stored>, count: u32) {
+        let is_known = self.find(token, key).is_some();
+        let (entry, bytes) = self.entry(token, key);
+        entry.pin_count += count;
+        if !is_known {
+            *bytes -= entry.bytes();
+            entry.stored = stored;
+            *bytes += entry.bytes();
+        }
+    }
+
+    /// Releases one pin of a key. If the key no longer needs to be resident, removes and returns
+    /// its entry.
+    pub(super) fn unpin(&mut self, token: Token, key: &[u8], is_read: bool) -> Option<Entry> {
+        let settled = self.settled;
+        let (entry, _) = self.entry(token, key);
+        entry.pin_count = entry.pin_count.checked_sub(1).expect("the key is pinned");
+        let may_leave = entry.pin_count == 0 && entry.written_at <= settled && !is_read;
+        may_leave.then(|| self.remove(token, key))
+    }
+
+    fn remove(&mut self, token: Token, key: &[u8]) -> Entry {
+        let entries = self.by_token.get_mut(&token).expect("the key is resident");
+        let at = entries.iter().position(|entry| *entry.key == *key).expect("the key is resident");
+        let entry = entries.swap_remove(at);
+        if entries.is_empty() {
+            self.by_token.remove(&token);
+        }
+        self.bytes -= entry.bytes();
+        entry
+    }
+
+    /// Records that the tree has all writes up to `through`. Removes the entries that no longer
+    /// need to be resident and passes them to `take`, except for keys for which `is_read` reports
+    /// an in-flight read.
+    pub(super) fn settle(
+        &mut self,
+        through: LogPosition,
+        is_read: impl Fn(Token, &[u8]) -> bool,
+        mut take: impl FnMut(Token, Entry),
+    ) {
+        self.settled = through;
+        while let Some((_, token)) = self.written.front().copied().filter(|(at, _)| *at <= through)
+        {
+            self.written.pop_front();
+            let Some(entries) = self.by_token.get(&token) else { continue };
+            let may_leave = |it: &&Entry| {
+                it.pin_count == 0 && it.written_at <= through && !is_read(token, &it.key)
+            };
+            let leaving: SmallVec<[Box<[u8]>; 1]> =
+                entries.iter().filter(may_leave).map(|it| it.key.clone()).collect();
+            for key in leaving {
+                take(token, self.remove(token, &key));
+            }
+        }
+    }
+
+    /// Returns the records with versions up to `version`.
+    pub(super) fn up_to(&self, version: Version) -> Vec<(Token, Box<[u8]>, RecordMeta)> {
+        let all =
+            self.by_token.iter().flat_map(|(token, it)| it.iter().map(move |it| (*token, it)));
+        let known = all.filter_map(|(token, entry)| {
+            let known = entry.stored.as_ref()?.known(entry.key.len());
+            Some((token, entry.key.clone(), known))
+        });
+        known.filter(|(_, _, known)| known.version <= version).collect()
+    }
+
+    /// Marks all resident keys as deleted by a write at position `at`.
+    pub(super) fn clear(&mut self, at: LogPosition) {
+        self.written.clear();
+        self.bytes = 0;
+        for (token, entries) in &mut self.by_token {
+            for entry in entries.iter_mut() {
+                (entry.stored, entry.written_at) = (None, at);
+                self.bytes += entry.bytes();
+            }
+            self.written.push_back((at, *token));
+        }
+    }
+
+    /// Removes a key that was resident only because of an in-flight read.
+    pub(super) fn drop_read(&mut self, token: Token, key: &[u8]) {
+        let settled = self.settled;
+        if self.find(token, key).is_some_and(|it| it.pin_count == 0 && it.written_at <= settled) {
+            self.remove(token, key);
+        }
+    }
+}

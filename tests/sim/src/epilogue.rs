@@ -1,0 +1,81 @@
+//! The epilogue of a run, long after the last fault: tombstones are garbage-collected everywhere,
+//! slots migrate away from nodes and back, one node is rolled back to an earlier copy of its disks,
+//! and finally all machines fail simultaneously.
+//!
+//! Obsolete records stay in a store's files until their space is needed. Only a sequence like this
+//! one reveals whether a store, or a peer that backfills from it, mistakes such a record for
+//! current state.
+
+use std::time::Duration;
+
+use gridkv_cluster::replication::Level;
+use gridkv_cluster::topology::Change;
+
+use super::history::{Class, Kind};
+use super::properties;
+use super::world::World;
+
+/// Time limit for slot migration.
+const MOVED_MAX: Duration = Duration::from_secs(60);
+/// Time allowed for nodes to delete the data of slots that they no longer own.
+const REMOVED: Duration = Duration::from_secs(2);
+/// Maximum number of attempts to delete a key.
+const TRY_COUNT: usize = 5;
+
+impl World {
+    pub(super) fn run_epilogue(&mut self) {
+        if !self.options.has_epilogue {
+            return;
+        }
+        self.report.count("afterlives");
+        let usual = self.options.replica_count;
+        let node = self.trouble.rng.usize(..self.options.node_count);
+        let copy = self.copy_of(node).filter(|_| self.may_lose(node));
+        // Wait first, because peers do not track a node's most recent writes.
+        self.run_for(Duration::from_secs(2));
+        let members: Vec<usize> = self.running().map(|(node, _)| node).collect();
+        let can_be_deleted = |key: &usize| self.clients.classes[*key] != Class::Counter;
+        let keys = (0..self.options.key_count).step_by(2).filter(can_be_deleted);
+        for key in keys.collect::<Vec<_>>() {
+            let uses_consensus = self.clients.classes[key].uses_consensus();
+            let level = if uses_consensus { Level::Linearizable } else { Level::Quorum };
+            self.attempt((&members, TRY_COUNT), key, Kind::Delete, level);
+        }
+        properties::tombstones_are_collected(self);
+        let is_more = usize::from(usual) < self.options.node_count;
+        if let Some(copy) = copy.filter(|_| is_more) {
+            // Other nodes backfill slots while this one holds its data from before the deletions.
+            self.set_back(copy);
+            self.run_for(Duration::from_millis(500));
+            self.change_replication_factor(usual + 1);
+            self.heal();
+        }
+        if usual > 1 {
+            self.change_replication_factor(usual - 1);
+        }
+        self.change_replication_factor(usual);
+        self.heal();
+        self.back_up();
+        for node in 0..self.options.node_count {
+            self.stop(node, true);
+            self.start_later(node, 500);
+        }
+        self.heal();
+    }
+
+    /// Changes the replication factor and waits for rebalancing to complete.
+    fn change_replication_factor(&mut self, count: u8) {
+        let is_done = |world: &Self| {
+            let mut topologies = world.running().map(|(_, process)| process.topology());
+            topologies
+                .all(|it| it.is_some_and(|it| it.replica_count == count && it.moving_count() == 0))
+        };
+        let end = self.now + MOVED_MAX;
+        while !is_done(self) {
+            assert!(self.now < end, "slots do not get {count} copies: {:?}", self.epochs());
+            self.ask_any(Change::Replicas(count, 0), None);
+            self.run_until(Duration::from_secs(2), is_done);
+        }
+        self.run_for(REMOVED);
+    }
+}

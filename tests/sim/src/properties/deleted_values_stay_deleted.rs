@@ -1,0 +1,11 @@
+//! After a delete is acknowledged, no quorum read sees an earlier write, whether or not the delete
+//! found a value.
+
+use super::later_writes_win;
+use crate::history::Kind;
+use crate::world::World;
+
+pub(super) fn deleted_values_stay_deleted(world: &mut World) {
+    let checked = later_writes_win::check(world, Kind::Delete);
+    world.report.add("checked: deletions", checked);
+}

@@ -1,0 +1,22 @@
+//! A write that starts on any node after the reply to a flush has a higher version than the flush.
+//! Otherwise the flush would remove it.
+
+use crate::world::World;
+
+pub(super) fn flush_preserves_later_writes(world: &mut World) {
+    // A clock that is wrong by more than the maximum drift produces lower versions, and concludes
+    // too early that other clocks no longer do.
+    if world.options.faults.wild_jump.is_some() {
+        return;
+    }
+    let mut checked = 0;
+    for (replied, epoch) in world.watch.flushes.iter().filter_map(|it| it.done()) {
+        let cleared = world.watch.topologies[&epoch.0].cleared();
+        for write in world.ledger.operations.iter().filter(|it| it.invoked > replied) {
+            let Some(version) = write.written() else { continue };
+            checked += 1;
+            assert!(version > cleared, "it is removed by a flush that was over: {write:?}");
+        }
+    }
+    world.report.add("checked: writes after flushes", checked);
+}

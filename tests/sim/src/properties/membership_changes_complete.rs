@@ -1,0 +1,25 @@
+//! After the last fault, all leaving members have left, all other nodes are members, and every slot
+//! has all of its replicas on the right nodes.
+
+use crate::world::World;
+
+pub(super) fn membership_changes_complete(world: &World) -> Result<(), String> {
+    if let Some(departure) = &world.departure {
+        return Err(format!("a change has not ended: {departure:?}"));
+    }
+    for (node, process) in world.running() {
+        let Some(topology) = process.topology().filter(|_| process.own().is_some()) else {
+            return Err(format!("n{node} is no member"));
+        };
+        let members = topology.members.len();
+        let copies = usize::from(topology.replica_count).min(members);
+        let is_whole = topology.slots.iter().all(|run| run.present.len() == copies);
+        if members != world.options.node_count {
+            return Err(format!("n{node} knows {members} members"));
+        }
+        if topology.moving_count() > 0 || !is_whole {
+            return Err(format!("n{node} waits for {} slots to move", topology.moving_count()));
+        }
+    }
+    Ok(())
+}

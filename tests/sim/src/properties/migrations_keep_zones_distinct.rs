@@ -1,0 +1,37 @@
+//! If a slot's replicas are in distinct zones, they remain so at every step of a migration,
+//! provided that there are enough zones.
+
+use std::collections::BTreeSet;
+
+use gridkv_cluster::NodeId;
+use gridkv_cluster::topology::Topology;
+
+use super::watch::Watch;
+
+pub(super) fn migrations_keep_zones_distinct(watch: &Watch, topology: &Topology) {
+    let Some(before) = watch.topologies.get(&(topology.epoch - 1)) else { return };
+    let zone_count = |nodes: &[u16]| {
+        let members = nodes.iter().filter_map(|node| topology.by_node(NodeId(*node)));
+        members.map(|member| &member.zone).collect::<BTreeSet<_>>().len()
+    };
+    let members = topology.members.iter().map(|member| member.node);
+    let staying: Vec<u16> = members.filter(|node| !topology.leaving.contains(node)).collect();
+    let count = usize::from(topology.replica_count);
+    if zone_count(&staying) < count {
+        return;
+    }
+    for run in topology.slots.iter().filter(|run| run.since == topology.epoch) {
+        // A migration that started while a zone was missing completes first (seed 0x52889).
+        let earlier = before.slots.iter().find(|earlier| earlier.last >= run.last);
+        if earlier.is_none_or(|earlier| earlier.next != run.next)
+            && run.next.len() == count
+            && run.present.len() == count
+            && zone_count(&run.present) == count
+        {
+            assert!(
+                zone_count(&run.next) == count,
+                "a move puts two copies into one zone: {run:?}"
+            );
+        }
+    }
+}

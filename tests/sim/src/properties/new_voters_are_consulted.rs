@@ -1,0 +1,14 @@
+//! No topology is installed until a majority of its own voters has been asked to accept it.
+
+use gridkv_cluster::topology::Topology;
+
+use super::watch::Watch;
+use crate::world::node_of;
+
+pub(super) fn new_voters_are_consulted(watch: &Watch, topology: &Topology) {
+    let voters = || topology.voters().filter_map(|node| topology.by_node(node));
+    let asked = voters().filter(|it| watch.voted.contains(&(topology.epoch, node_of(it.id()))));
+    // A sole voter sends the request to itself, bypassing the network.
+    let is_enough = asked.count().max(1) * 2 > voters().count();
+    assert!(is_enough, "a topology is decided without its voters: epoch {}", topology.epoch);
+}

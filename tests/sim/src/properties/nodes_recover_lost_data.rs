@@ -1,0 +1,15 @@
+//! A member that has lost its store or the tail of its WAL resumes serving all of its replicas
+//! without operator intervention.
+
+use gridkv_cluster::replication::ReplicaState;
+
+use crate::world::World;
+
+pub(super) fn nodes_recover_lost_data(world: &World) -> Result<(), String> {
+    for (node, process) in world.running() {
+        if process.own().is_some() && process.replica_state() != ReplicaState::Serving {
+            return Err(format!("n{node} is {:?}", process.replica_state()));
+        }
+    }
+    Ok(())
+}

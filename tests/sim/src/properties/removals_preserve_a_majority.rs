@@ -1,0 +1,17 @@
+//! Removing a member never abandons a majority of a slot's replicas, unless the operator accepts
+//! the data loss.
+
+use gridkv_cluster::topology::Topology;
+
+use super::watch::Watch;
+
+pub(super) fn removals_preserve_a_majority(watch: &Watch, topology: &Topology) {
+    let Some(before) = watch.topologies.get(&(topology.epoch - 1)) else { return };
+    let Some(removed) = topology.gone.iter().find(|node| !before.gone.contains(node)) else {
+        return;
+    };
+    for run in before.slots.iter().filter(|run| run.present.contains(removed)) {
+        let gone_count = run.present.iter().filter(|node| topology.gone.contains(node)).count();
+        assert!(gone_count * 2 <= run.present.len(), "most copies are given up: {run:?}");
+    }
+}

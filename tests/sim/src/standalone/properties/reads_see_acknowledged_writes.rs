@@ -1,0 +1,33 @@
+//! A read sees every write that was acknowledged or read before it, and no write that was rejected
+//! or removed.
+
+use crate::standalone::history::{Action, Entry, History, Verdict};
+
+pub(super) fn check(history: &History, read: &Entry) -> bool {
+    for (key, list) in read.values() {
+        let earlier = history.entries[..read.number]
+            .iter()
+            .rev()
+            .filter(|it| it.precedes(read) && matches!(it.action, Action::Read(_)));
+        let last_read = earlier.flat_map(Entry::values).find(|(its, _)| *its == key);
+        for write in history.surviving_writes(key, read).filter(|it| !list.contains(&it.number)) {
+            assert!(!write.precedes(read), "an acknowledged write is lost: {write:?} {read:?}");
+            let was_read = last_read.is_some_and(|(_, list)| list.contains(&write.number));
+            assert!(!was_read, "a write that was read is lost: {write:?} {read:?}");
+        }
+        let removal = history
+            .removals(key, read)
+            .filter(|it| it.action == Action::Remove && it.precedes(read))
+            .last();
+        for (index, write) in list.iter().map(|number| &history.entries[*number]).enumerate() {
+            assert!(
+                write.verdict != Verdict::Refused,
+                "a refused write is there: {write:?} {read:?}"
+            );
+            assert!(!list[..index].contains(&write.number), "a write was made twice: {read:?}");
+            let is_removed = removal.is_some_and(|removal| write.precedes(removal));
+            assert!(!is_removed, "a removed value is back: {write:?} {removal:?} {read:?}");
+        }
+    }
+    read.values().next().is_some()
+}

@@ -1,0 +1,189 @@
+//! A model of the values that one client's keys may have in a cluster with failing nodes.
+//!
+//! A client has one outstanding request at a time. The reply determines the outcome of a write:
+//!
+//! | reply | the write |
+//! |---|---|
+//! | OK | was applied: the key holds it or a later write |
+//! | `NOQUORUM`, `LOADING` | was not applied and never will be |
+//! | anything else, or none | may have been applied, or may be applied later |
+//!
+//! A write with an unknown outcome is settled by a later applied write, which is newer regardless
+//! of which node accepted it. It is also settled by a linearizable read that finds it or a later
+//! write, because such reads never go back in time. Quorum reads can go back in time, because a
+//! later read may query a replica that an earlier one did not.
+
+use crate::durability::mark::Mark;
+
+/// The outcome of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteOutcome {
+    /// The write was applied.
+    Done,
+    /// The write was not applied and never will be.
+    Refused,
+    /// The write may or may not have been applied.
+    Unknown,
+}
+
+/// A write to a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Write {
+    /// The write's sequence number within its client.
+    pub sequence: u64,
+    /// Set if the write deletes the key.
+    pub is_deletion: bool,
+}
+
+/// The possible values of one key.
+#[derive(Clone, Debug)]
+struct KeyState {
+    /// The newest write that is known to have been applied.
+    settled: Write,
+    /// Later writes with an unknown outcome, oldest first.
+    open: Vec<Write>,
+}
+
+/// The writes of one client, with their outcomes.
+#[derive(Clone, Debug)]
+pub struct KeyModel {
+    client: u16,
+    sequence: u64,
+    pages: Vec<KeyState>,
+    /// Number of applied writes.
+    pub done_count: u64,
+    /// Number of writes with an unknown outcome.
+    pub unknown_count: u64,
+    /// Number of rejected writes.
+    pub refused_count: u64,
+}
+
+impl KeyModel {
+    /// Creates the model of a client that has written nothing yet.
+    #[must_use]
+    pub fn new(client: u16, key_count: usize) -> Self {
+        let nothing = Write { sequence: 0, is_deletion: true };
+        let pages = vec![KeyState { settled: nothing, open: Vec::new() }; key_count];
+        Self { client, sequence: 0, pages, done_count: 0, unknown_count: 0, refused_count: 0 }
+    }
+
+    /// Returns the number of keys.
+    #[must_use]
+    pub fn key_count(&self) -> usize {
+        self.pages.len()
+    }
+
+    /// Returns the name of a key.
+    #[must_use]
+    pub fn key_name(&self, key: usize) -> String {
+        format!("book:{}:{key}", self.client)
+    }
+
+    /// Starts a write. Returns the write and its value, which is `None` for a deletion.
+    pub fn begin(&mut self, is_deletion: bool, filler_len: usize) -> (Write, Option<Vec<u8>>) {
+        self.sequence += 1;
+        let mark = Mark { client: self.client, sequence: self.sequence, filler_len };
+        let value = (!is_deletion).then(|| mark.value());
+        (Write { sequence: self.sequence, is_deletion }, value)
+    }
+
+    /// Records the outcome of a write.
+    pub fn end(&mut self, key: usize, write: Write, write_outcome: WriteOutcome) {
+        let page = &mut self.pages[key];
+        match write_outcome {
+            WriteOutcome::Done => {
+                *page = KeyState { settled: write, open: Vec::new() };
+                self.done_count += 1;
+            }
+            WriteOutcome::Refused => self.refused_count += 1,
+            WriteOutcome::Unknown => {
+                page.open.push(write);
+                self.unknown_count += 1;
+            }
+        }
+    }
+
+    /// Returns `true` if the key may exist (with `is_there`) or may be absent (without it).
+    #[must_use]
+    pub fn allows(&self, key: usize, is_there: bool) -> bool {
+        let page = &self.pages[key];
+        page.open.iter().chain([&page.settled]).any(|write| write.is_deletion != is_there)
+    }
+
+    /// Checks that a read returned a possible value for the key. With `settles`, also settles the
+    /// write that was found.
+    ///
+    /// # Errors
+    ///
+    /// Returns a description of the mismatch if the key cannot have this value.
+    pub fn check(&mut self, key: usize, value: Option<&[u8]>, settles: bool) -> Result<(), String> {
+        let name = self.key_name(key);
+        let mark = value.map(Mark::read).transpose();
+        let mark = mark.map_err(|wrong| format!("{name} holds {wrong}"))?;
+        let page = &mut self.pages[key];
+        let is_it = |write: &Write| match mark {
+            None => write.is_deletion,
+            Some(mark) => {
+                mark.client == self.client && mark.sequence == write.sequence && !write.is_deletion
+            }
+        };
+        if is_it(&page.settled) {
+            return Ok(());
+        }
+        let Some(index) = page.open.iter().position(is_it) else {
+            let found = mark.map_or_else(|| "nothing".to_owned(), |mark| mark.to_string());
+            return Err(format!("{name} holds {found}, but it must be one of {page:?}"));
+        };
+        if settles {
+            page.settled = page.open[index];
+            page.open.drain(..=index);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn value(sequence: u64) -> Vec<u8> {
+        Mark { client: 7, sequence, filler_len: 3 }.value()
+    }
+
+    /// An applied write must be visible, and a write with an unknown outcome may be.
+    #[test]
+    fn model_requires_applied_and_allows_unknown_writes() {
+        let mut key_model = KeyModel::new(7, 1);
+        key_model.check(0, None, true).unwrap();
+        let (first, bytes) = key_model.begin(false, 3);
+        assert_eq!(bytes, Some(value(1)));
+        key_model.end(0, first, WriteOutcome::Done);
+        let (second, _) = key_model.begin(false, 3);
+        key_model.end(0, second, WriteOutcome::Refused);
+        let (third, _) = key_model.begin(false, 3);
+        key_model.end(0, third, WriteOutcome::Unknown);
+        key_model.check(0, Some(&value(1)), true).unwrap();
+        key_model.check(0, None, true).unwrap_err();
+        key_model.check(0, Some(&value(2)), true).unwrap_err();
+        key_model.check(0, Some(&value(3)), false).unwrap();
+        key_model.check(0, Some(&value(1)), false).unwrap();
+        key_model.check(0, Some(&value(3)), true).unwrap();
+        key_model.check(0, Some(&value(1)), true).unwrap_err();
+        assert_eq!(
+            (key_model.done_count, key_model.unknown_count, key_model.refused_count),
+            (1, 1, 1)
+        );
+    }
+
+    #[test]
+    fn applied_deletion_settles_unknown_writes() {
+        let mut key_model = KeyModel::new(7, 1);
+        let (first, _) = key_model.begin(false, 3);
+        key_model.end(0, first, WriteOutcome::Unknown);
+        let (second, bytes) = key_model.begin(true, 3);
+        assert_eq!(bytes, None);
+        key_model.end(0, second, WriteOutcome::Done);
+        key_model.check(0, None, true).unwrap();
+        key_model.check(0, Some(&value(1)), false).unwrap_err();
+    }
+}

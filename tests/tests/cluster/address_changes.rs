@@ -1,0 +1,92 @@
+//! Members that are killed together and restart at different addresses, like deleted pods or
+//! containers that get their addresses in start order.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use gridkv_tests::client::text;
+use gridkv_tests::cluster::load::{Load, Options};
+use gridkv_tests::cluster::{Cluster, Member, Spec, free_address};
+use gridkv_tests::process::say;
+use gridkv_tests::seed;
+use gridkv_tests::until;
+use rustix::process::Signal;
+
+/// Gives a stopped node a new address, and the addresses of all nodes as seeds.
+fn reconfigure(member: &mut Member, address: SocketAddr, all: &[SocketAddr]) {
+    let is_of = |option: &str| ["--cluster", "--join", "--bootstrap"].contains(&option);
+    while let Some(at) = member.arguments.iter().position(|it| is_of(it)) {
+        member.arguments.drain(at..at + 2);
+    }
+    let all: Vec<String> = all.iter().map(ToString::to_string).collect();
+    let options = ["--cluster".to_owned(), address.to_string(), "--join".to_owned(), all.join(",")];
+    member.arguments.extend(options);
+    member.address = address;
+}
+
+/// Kills all nodes and restarts them at these addresses.
+fn restart_at(cluster: &mut Cluster, addresses: &[SocketAddr]) {
+    for member in &mut cluster.members {
+        member.program().signal(Signal::KILL);
+    }
+    for (member, address) in cluster.members.iter_mut().zip(addresses) {
+        member.wait();
+        reconfigure(member, *address, addresses);
+        member.launch();
+    }
+    cluster.members.iter_mut().for_each(Member::wait_until_ready);
+}
+
+/// Returns the members' cluster addresses and client addresses, as reported by one node.
+fn reported_addresses(member: &mut Member) -> [BTreeSet<String>; 2] {
+    let status = member.status();
+    let members = status["members"].as_array().expect("members").iter();
+    let addresses = members.map(|it| it["address"].as_str().expect("a text").to_owned()).collect();
+    let nodes = text(&member.connect().ask("CLUSTER NODES"));
+    let client = |line: &str| {
+        let (address, _) = line.split_once('@').expect("a port for nodes");
+        address.rsplit_once(' ').expect("an identity").1.to_owned()
+    };
+    [addresses, nodes.lines().map(client).collect()]
+}
+
+fn survives_moves(spec: &Spec, seed: u64) {
+    let mut cluster = Cluster::start(3, spec);
+    let options = Options { endpoints: vec![cluster.endpoints(); 4], key_count: 60, seed };
+    let load = Load::start(&options);
+    load.wait_for_streak("the load runs", 100);
+    let elsewhere: Vec<SocketAddr> = (0..3).map(|_| free_address()).collect();
+    let turned = [elsewhere[1], elsewhere[2], elsewhere[0]];
+    for addresses in [&elsewhere[..], &turned[..]] {
+        restart_at(&mut cluster, addresses);
+        let started = Instant::now();
+        load.wait_for_streak("they serve where they are", 30);
+        say(&format!("{:.2?} after their start all clients are served", started.elapsed()));
+        cluster.wait_until_healthy();
+        let clients = cluster.members.iter_mut().map(|it| it.program().address.to_string());
+        let clients: BTreeSet<String> = clients.collect();
+        for member in &mut cluster.members {
+            let expected = addresses.iter().map(ToString::to_string).collect();
+            let expected = [expected, clients.clone()];
+            until("all addresses are known", || reported_addresses(member) == expected);
+        }
+    }
+    let mut accounts = load.stop().expect("no write is lost");
+    for member in &mut cluster.members {
+        for account in &mut accounts {
+            let mut connection = member.connect_at("quorum");
+            account.verify(&mut connection, false).expect("no write is lost");
+        }
+    }
+}
+
+#[test]
+fn cluster_restarts_at_new_addresses() {
+    survives_moves(&Spec::file(), seed(0xad));
+}
+
+#[test]
+fn cluster_with_secret_restarts_at_new_addresses() {
+    survives_moves(&Spec::file().with("--cluster-secret correct-horse"), seed(0xae));
+}

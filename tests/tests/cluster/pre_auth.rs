@@ -1,0 +1,180 @@
+//! Unauthenticated connections and impersonation attempts must not disturb members or clients.
+
+use std::net::UdpSocket;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant, SystemTime};
+
+use gridkv_cluster::WallTime;
+use gridkv_cluster::identity::{DatagramSeal, Identity, Local, Security, Trust};
+use gridkv_cluster::swim::{self, Input, Swim, SwimOutput};
+use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
+use gridkv_tests::DEADLINE;
+use gridkv_tests::client::{Client, bulk, ok};
+use gridkv_tests::cluster::Member;
+use gridkv_tests::crowd::Crowd;
+use gridkv_tests::program::page;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::security::with_trusted_keys;
+
+const PASSWORD: &str = "secret";
+
+/// Number of unauthenticated connections to each port of a node.
+const FLOOD_CONNECTION_COUNT: usize = 2_000;
+
+fn wall() -> WallTime {
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("it is later");
+    WallTime::EPOCH + since
+}
+
+/// Returns a member's local identity, including its secret key.
+fn local(member: &Member) -> Local {
+    let text = std::fs::read_to_string(member.data.join("identity.key")).expect("it has a key");
+    let digit = |at: usize| u8::from_str_radix(&text[2 * at..2 * at + 2], 16).expect("digits");
+    let identity = Identity::from_secret(std::array::from_fn(digit));
+    let security = Security::Sign(Trust::Keys(vec![identity.public()]));
+    Local { identity, security, cluster: "gridkv".to_owned() }
+}
+
+/// Checks that a client can authenticate, write and read.
+fn is_served(member: &mut Member, round: usize) {
+    let mut client: Client = member.connect();
+    assert_eq!(client.ask(&format!("AUTH {PASSWORD}")), ok());
+    assert_eq!(client.ask(&format!("SET key {round}")), ok());
+    assert_eq!(client.ask("GET key"), bulk(round.to_string()));
+}
+
+/// Idle, slow and partial unauthenticated connections flood all ports of two members while the
+/// third one restarts.
+#[test]
+fn unauthenticated_flood_does_not_disturb_the_cluster() {
+    let mut cluster = with_trusted_keys("sign");
+    for member in &mut cluster.members {
+        member.kill();
+        let more = ["--password", PASSWORD, "--admin-auth", "false", "--max-clients", "1000"];
+        member.arguments.extend(more.map(str::to_owned));
+    }
+    cluster.start_all();
+    for member in &mut cluster.members {
+        // A node that has just started briefly tells clients to retry.
+        gridkv_tests::until("it is ready", || member.program().page("/readyz").0 == 200);
+    }
+    let preamble = Preamble::new(CONTROL, false).encode();
+    let mut crowds = Vec::new();
+    for member in &mut cluster.members[..2] {
+        let (clients, admin) = (member.program().address, member.program().admin);
+        crowds.push(Crowd::gather(
+            clients,
+            FLOOD_CONNECTION_COUNT,
+            b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$9000\r\n",
+        ));
+        crowds.push(Crowd::gather(member.address, FLOOD_CONNECTION_COUNT, &preamble));
+        crowds.push(Crowd::gather(
+            admin,
+            FLOOD_CONNECTION_COUNT,
+            b"GET /metrics HTTP/1.1\r\nHost: gridkv",
+        ));
+    }
+    let deadline = Instant::now() + 3 * DEADLINE;
+    let (mut round, mut is_restarted) = (0, false);
+    while !is_restarted || crowds.iter().any(|it| it.connected_count() < FLOOD_CONNECTION_COUNT) {
+        assert!(Instant::now() < deadline, "the flood connects and the member returns");
+        round += 1;
+        for member in &mut cluster.members[..2] {
+            is_served(member, round);
+            let admin = member.program().admin;
+            assert_eq!(page(admin, "/healthz"), (200, "ok\n".to_owned()));
+            assert_eq!(page(admin, "/readyz"), (200, "ready\n".to_owned()));
+        }
+        if round == 20 {
+            cluster.members[2].kill();
+            cluster.members[2].start();
+            // If the flood comes from the same IP address, only health probes are guaranteed a
+            // connection to the admin port.
+            cluster.wait_for_state(2, 0, "alive");
+            let mut client = cluster.members[2].connect();
+            assert_eq!(client.ask(&format!("AUTH {PASSWORD}")), ok());
+            gridkv_tests::until("the member is back", || client.ask("SET key 20") == ok());
+            is_restarted = true;
+        }
+    }
+    drop(crowds);
+    let turned_away = "gridkv_cluster_strangers_turned_away_total";
+    assert!(cluster.members[0].metric(turned_away) > 0);
+}
+
+/// An attacker with one member's key claims to be another member that was started earlier.
+#[test]
+fn impersonation_does_not_stop_another_member() {
+    let mut cluster = with_trusted_keys("sign");
+    let (liar, victim) = (local(&cluster.members[2]), cluster.members[0].address);
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    socket.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
+    let own = swim::Own {
+        id: local(&cluster.members[0]).identity.id(),
+        address: socket.local_addr().unwrap(),
+        run: 1,
+        cluster: xxh3_64(b"gridkv"),
+    };
+    let now = gridkv_cluster::Instant::ZERO;
+    let mut swim = Swim::new(swim::Config::lan(), own, 1, now);
+    let mut seal = DatagramSeal::new(wall().as_millis());
+    let refused = "gridkv_cluster_datagrams_refused_total";
+    let before = cluster.members[0].metric(refused);
+    for _ in 0..10 {
+        swim.handle(now, Input::DuplicateIdentity(victim));
+        while let Some(output) = swim.poll_output() {
+            if let SwimOutput::Datagram { to, bytes } = output {
+                socket.send_to(&seal.seal(&liar, wall(), &bytes), to).unwrap();
+            }
+        }
+        swim = Swim::new(swim::Config::lan(), own, 1, now);
+    }
+    gridkv_tests::until("the lies have arrived", || {
+        cluster.members[0].metric(refused) >= before + 10
+    });
+    // No node sends a follow-up query, so the attacker has no chance to confirm the claim.
+    assert!(socket.recv_from(&mut [0; 2_048]).is_err());
+    assert_eq!(cluster.members[0].connect().ask("SET key value"), ok());
+}
+
+/// A third party sends forged datagrams in the names of all members. Within 50 ms, it sends more
+/// than a node verifies in a second.
+#[test]
+fn forged_datagrams_cause_no_false_deaths() {
+    let mut cluster = with_trusted_keys("sign");
+    let forge = |member: &Member| {
+        let run = wall().as_millis();
+        let mut forged = DatagramSeal::new(run).seal(&local(member), wall(), b"lies");
+        *forged.last_mut().unwrap() ^= 1;
+        forged
+    };
+    let forged: Vec<Vec<u8>> = cluster.members.iter().map(forge).collect();
+    let addresses: Vec<_> = cluster.members.iter().map(|member| member.address).collect();
+    let is_over = AtomicBool::new(false);
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+            let begun_at = Instant::now();
+            while !is_over.load(Ordering::Acquire) && begun_at.elapsed() < DEADLINE {
+                for forged in forged.iter().cycle().take(30) {
+                    for address in &addresses {
+                        // A full socket drops some datagrams, as a network would.
+                        let _ = socket.send_to(forged, address);
+                    }
+                }
+                thread::sleep(Duration::from_millis(2));
+            }
+        });
+        let refused = "gridkv_cluster_datagrams_refused_total";
+        let is_flooded = |member: &mut Member| member.metric(refused) > 30_000;
+        gridkv_tests::until("a flood of forged datagrams", || {
+            cluster.members.iter_mut().all(is_flooded)
+        });
+        is_over.store(true, Ordering::Release);
+    });
+    for member in &mut cluster.members {
+        assert_eq!(member.count_in_log(&["is unreachable: dead"]), 0);
+    }
+}

@@ -1,0 +1,287 @@
+//! Nodes that have lost some or all of their acknowledged writes. They recover the data from their
+//! peers, and only count towards quorums again once nothing can be missing.
+
+use std::path::Path;
+use std::process::Command;
+
+use gridkv_core::resp::Value;
+use gridkv_tests::client::{bulk, ok, text};
+use gridkv_tests::cluster::{Cluster, Spec};
+use gridkv_tests::data::log_files;
+use gridkv_tests::program::{command, run};
+use gridkv_tests::until;
+
+const KEY_COUNT: usize = 200;
+
+fn file(durability: &str) -> Spec {
+    let arguments = "--storage file --segment 1MiB --cache 1MiB --durability";
+    Spec::default().with(&format!("{arguments} {durability}"))
+}
+
+fn write_keys(cluster: &mut Cluster) {
+    let mut client = cluster.members[0].connect_at("all");
+    for number in 0..KEY_COUNT {
+        assert_eq!(client.ask(&format!("SET key:{number} value")), ok());
+    }
+}
+
+fn is_ready(cluster: &mut Cluster, member: usize) -> bool {
+    cluster.members[member].program().page("/readyz").0 == 200
+}
+
+/// Checks that all keys are readable on all nodes at all consistency levels.
+fn assert_all_there(cluster: &mut Cluster) {
+    for member in &mut cluster.members {
+        for level in ["one", "quorum", "all", "linearizable"] {
+            let mut client = member.connect_at(level);
+            for number in (0..KEY_COUNT).step_by(7) {
+                assert_eq!(client.ask(&format!("GET key:{number}")), bulk("value"), "{level}");
+            }
+            assert_eq!(client.ask("DBSIZE"), Value::Integer(KEY_COUNT as i64), "{level}");
+        }
+    }
+}
+
+/// Performs a rolling restart, waiting for `/readyz` after each node as an orchestrator would.
+fn rolling_restart(spec: &Spec, end: impl Fn(&mut Cluster, usize)) {
+    let mut cluster = Cluster::start(3, spec);
+    write_keys(&mut cluster);
+    for member in 0..3 {
+        end(&mut cluster, member);
+        cluster.members[member].start();
+        until("it has what it had", || is_ready(&mut cluster, member));
+        cluster.wait_until_healthy();
+    }
+    assert_all_there(&mut cluster);
+}
+
+#[test]
+fn rolling_restart_in_memory_loses_nothing() {
+    rolling_restart(&Spec::memory(), |cluster, member| {
+        assert!(cluster.members[member].terminate().success());
+    });
+}
+
+#[test]
+fn rolling_kill_before_log_sync_loses_nothing() {
+    rolling_restart(&file("none"), |cluster, member| cluster.members[member].kill());
+}
+
+#[test]
+fn rolling_kill_before_lsm_sync_loses_nothing() {
+    let spec = Spec::default().with("--storage lsm --cache 4MiB --durability none");
+    rolling_restart(&spec, |cluster, member| cluster.members[member].kill());
+}
+
+/// Of three replicas, the two that acknowledged a write may be this node, which lost it, and just
+/// one other.
+#[test]
+fn erased_node_counts_only_after_catching_up() {
+    let mut cluster = Cluster::start(3, &Spec::memory());
+    write_keys(&mut cluster);
+    cluster.members[1].kill();
+    cluster.members[2].kill();
+    cluster.members[2].start();
+    cluster.members[2].wait_for_status("behind", |status| status["standing"] == "behind");
+    until("it says why it is not ready", || {
+        let (code, text) = cluster.members[2].program().page("/readyz");
+        code == 503 && text.contains("may have lost acknowledged writes")
+    });
+    for level in ["one", "quorum", "linearizable"] {
+        match cluster.members[2].connect_at(level).ask("GET key:1") {
+            Value::Error(error) => assert!(error.starts_with(b"NOQUORUM"), "{level}"),
+            found => assert_eq!(found, bulk("value"), "{level}"),
+        }
+    }
+    cluster.members[1].start();
+    for member in 0..3 {
+        until("all are heard", || is_ready(&mut cluster, member));
+    }
+    cluster.wait_until_healthy();
+    assert_all_there(&mut cluster);
+}
+
+#[test]
+fn cleanly_stopped_node_needs_no_recovery() {
+    let mut cluster = Cluster::start(3, &file("interval:1s"));
+    let mut client = cluster.members[0].connect_at("all");
+    assert_eq!(client.ask("SET key value"), ok());
+    cluster.members[2].terminate();
+    cluster.members[2].start();
+    cluster.wait_until_healthy();
+    assert_eq!(cluster.members[2].metric("gridkv_cluster_fetched_total"), 0, "it had everything");
+    let mut client = cluster.members[2].connect_at("one");
+    assert_eq!(client.ask("GET key"), bulk("value"));
+}
+
+/// Writes that reached no disk are lost. The rest survive, and the cluster recovers without
+/// intervention.
+#[test]
+fn cluster_returns_after_killing_all_nodes() {
+    for spec in [file("none"), Spec::memory()] {
+        let mut cluster = Cluster::start(3, &spec);
+        write_keys(&mut cluster);
+        cluster.members.iter_mut().for_each(|member| member.kill());
+        cluster.members.iter_mut().for_each(|member| member.start());
+        for member in 0..3 {
+            until("it has come back", || is_ready(&mut cluster, member));
+        }
+        cluster.wait_until_healthy();
+        let found = cluster.members[0].connect_at("all").ask("DBSIZE");
+        for member in &mut cluster.members {
+            for level in ["one", "quorum", "linearizable"] {
+                let mut client = member.connect_at(level);
+                assert_eq!(client.ask("DBSIZE"), found, "all tell the same");
+                assert_eq!(client.ask("SET new value"), ok());
+                assert_eq!(client.ask("GET new"), bulk("value"));
+                assert_eq!(client.ask("DEL new"), Value::Integer(1));
+            }
+        }
+    }
+}
+
+/// No other node has this node's data, so it has nothing to wait for.
+#[test]
+fn killed_sole_replica_serves_after_restart() {
+    let mut cluster = Cluster::start(1, &file("none").with("--replicas 1"));
+    let mut client = cluster.members[0].connect();
+    assert_eq!(client.ask("SET key value"), ok());
+    cluster.members[0].kill();
+    cluster.members[0].start();
+    until("it serves", || is_ready(&mut cluster, 0));
+    let mut client = cluster.members[0].connect();
+    for level in ["one", "quorum", "linearizable"] {
+        assert_eq!(client.ask(&format!("GRIDKV CONSISTENCY {level}")), ok());
+        assert_eq!(client.ask("SET key other"), ok(), "{level}");
+        assert_eq!(client.ask("GET key"), bulk("other"), "{level}");
+    }
+}
+
+fn copy(from: &Path, to: &Path) {
+    let _ = std::fs::remove_dir_all(to);
+    let status = Command::new("cp").arg("-a").args([from, to]).status().expect("there is cp");
+    assert!(status.success());
+}
+
+/// Simulates a machine that is restored from a snapshot. The node is one of the two that had the
+/// newer values, so its replicas must not count towards a quorum even briefly.
+#[test]
+fn rolled_back_directory_is_noticed_before_counting() {
+    let mut cluster = Cluster::start(3, &file("commit").with("--log info,gridkv=debug"));
+    write_keys(&mut cluster);
+    cluster.members[1].terminate();
+    let (data, older) =
+        (cluster.members[1].data.clone(), cluster.members[1].data.with_extension("old"));
+    copy(&data, &older);
+    cluster.members[1].start();
+    cluster.wait_until_healthy();
+    cluster.members[2].terminate();
+    let mut client = cluster.members[0].connect_at("quorum");
+    // Peers may be reported alive before the links to them have been reopened.
+    until("two of three serve", || client.ask("SET key:0 newer") == ok());
+    for number in 0..KEY_COUNT {
+        assert_eq!(client.ask(&format!("SET key:{number} newer")), ok());
+    }
+    // The first report only contains the version that the store was opened with.
+    for _ in 0..2 {
+        cluster.members[1].wait_for_log(&["sending the durable watermark to peers"]);
+    }
+    cluster.members[1].terminate();
+    copy(&older, &data);
+    cluster.members[2].start();
+    cluster.members[1].start();
+    let mut client = cluster.members[1].connect_at("quorum");
+    for number in 0..KEY_COUNT {
+        match client.ask(&format!("GET key:{number}")) {
+            Value::Error(_) => {}
+            found => assert_eq!(found, bulk("newer")),
+        }
+    }
+    cluster.members[1].wait_for_log(&["this node is missing acknowledged writes"]);
+    for member in 0..3 {
+        until("it has what it had", || is_ready(&mut cluster, member));
+    }
+    cluster.wait_until_healthy();
+    assert_eq!(cluster.members[1].connect_at("one").ask("GET key:7"), bulk("newer"));
+    cluster.members[1].terminate();
+    cluster.members[1].start();
+    cluster.wait_until_healthy();
+    assert_eq!(
+        cluster.members[1].count_in_log(&["is missing acknowledged writes"]),
+        0,
+        "it has found out once"
+    );
+}
+
+/// Flips a bit in the last record of a key, in every WAL file that contains one.
+fn damage(data: &Path, key: &str) {
+    let mut count = 0;
+    for path in log_files(data) {
+        let mut bytes = std::fs::read(&path).expect("it can be read");
+        if let Some(offset) = bytes.windows(key.len()).rposition(|it| it == key.as_bytes()) {
+            bytes[offset] ^= 1;
+            std::fs::write(&path, bytes).expect("it can be written");
+            count += 1;
+        }
+    }
+    assert!(count > 0, "there is a record");
+}
+
+/// The damaged node is one of the two with the newer value, and the other one is down. The
+/// remaining replicas do not form a majority, whatever the third node holds.
+#[test]
+fn damaged_node_counts_only_after_repair() {
+    let mut cluster = Cluster::start(3, &file("commit"));
+    write_keys(&mut cluster);
+    cluster.members[2].terminate();
+    let mut client = cluster.members[0].connect_at("quorum");
+    for number in 0..KEY_COUNT {
+        assert_eq!(client.ask(&format!("SET key:{number} newer")), ok());
+    }
+    cluster.members[0].terminate();
+    // Kill the node: after a clean shutdown it would leave an index and not read its files at the
+    // next start.
+    cluster.members[1].kill();
+    damage(&cluster.members[1].data, "key:7");
+    cluster.members[2].start();
+    cluster.members[1].start();
+    cluster.members[1].wait_for_log(&["this node is missing acknowledged writes"]);
+    let answer = cluster.members[2].connect_at("quorum").ask("GET key:7");
+    assert!(matches!(answer, Value::Error(_)), "{answer:?}");
+    cluster.members[0].start();
+    cluster.wait_until_healthy();
+    until("it has what it had", || is_ready(&mut cluster, 1));
+    assert_eq!(cluster.members[1].connect_at("one").ask("GET key:7"), bulk("newer"));
+}
+
+/// Otherwise its snapshot would look like a complete snapshot of an empty store.
+#[test]
+fn snapshot_of_recovering_node_claims_no_slots() {
+    let mut cluster = Cluster::start(3, &file("none"));
+    write_keys(&mut cluster);
+    cluster.members[1].kill();
+    cluster.members[2].kill();
+    cluster.members[2].start();
+    cluster.members[2].wait_for_status("behind", |status| status["standing"] == "behind");
+    let path = text(&cluster.members[2].connect().ask("GRIDKV SNAPSHOT lacking"));
+    let place = tempfile::tempdir().unwrap();
+    let data = place.path().join("restored").display().to_string();
+    let refused = run(command(&["restore", "--from", &path, "--data", &data]));
+    assert!(refused.err.contains("16384 of 16384 slots are in no snapshot"), "{refused:?}");
+}
+
+/// A flush that finds no keys is skipped, so the deletions that it relies on must be durable by
+/// then.
+#[test]
+fn flush_of_empty_store_survives_a_crash() {
+    let mut cluster = Cluster::start(1, &file("interval:1h").with("--replicas 1"));
+    let mut client = cluster.members[0].connect();
+    assert_eq!(client.ask("SET key value"), ok());
+    assert_eq!(client.ask("SAVE"), ok());
+    assert_eq!(client.ask("DEL key"), Value::Integer(1));
+    assert_eq!(client.ask("FLUSHALL"), ok());
+    cluster.members[0].kill();
+    cluster.members[0].start();
+    until("it is ready", || is_ready(&mut cluster, 0));
+    assert_eq!(cluster.members[0].connect().ask("GET key"), Value::Null);
+}

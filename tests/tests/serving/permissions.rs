@@ -1,0 +1,263 @@
+//! Tests that permissions are enforced on every path that a request can take. The table of requests
+//! covers all commands.
+
+use std::collections::BTreeSet;
+
+use gridkv_core::resp::Value;
+use gridkv_tests::client::{Client, ok, text};
+use gridkv_tests::node::{Node, SHAPES, builder};
+use gridkv_tests::redis::Redis;
+
+const TABLE: &str = include_str!("../../tables/rights.txt");
+
+/// The users of the table, with their rules.
+const USERS: [(char, &str); 3] =
+    [('r', "%R~k* &* +@all"), ('w', "%W~k* &* +@all"), ('d', "~k* &* +@all -@dangerous")];
+
+/// Commands that any client may send, regardless of its permissions.
+const FOR_ALL: [&str; 4] = ["AUTH", "HELLO", "QUIT", "RESET"];
+
+/// A line of the table.
+struct Line {
+    is_own: bool,
+    /// The letters of the users that may send the request.
+    allowed: &'static str,
+    request: &'static str,
+    /// The ACL categories of the command in Redis.
+    categories: BTreeSet<String>,
+}
+
+impl Line {
+    fn all() -> Vec<Self> {
+        let lines = TABLE.lines().filter(|line| !line.starts_with('#'));
+        let parse = |line: &'static str| {
+            let (request, categories) =
+                line[5..].split_once(" | ").unwrap_or_else(|| (&line[5..], ""));
+            let categories = categories.split_whitespace().map(str::to_owned).collect();
+            Self { is_own: line.starts_with('+'), allowed: &line[1..4], request, categories }
+        };
+        lines.map(parse).collect()
+    }
+
+    fn words(&self) -> Vec<&'static str> {
+        self.request.split(' ').collect()
+    }
+
+    /// Returns the name of the command as used in ACL rules, such as `config|set`.
+    fn command(&self, containers: &BTreeSet<String>) -> String {
+        let words = self.words();
+        let name = words[0].to_lowercase();
+        if containers.contains(&name) && words[1] != "HELP" {
+            return format!("{name}|{}", words[1].to_lowercase());
+        }
+        name
+    }
+}
+
+fn node() -> Node {
+    Node::open(builder(SHAPES[1]).change_log(1 << 20))
+}
+
+/// Returns the names of all commands, and the names of the commands that have subcommands.
+fn commands(client: &mut Client) -> (BTreeSet<String>, BTreeSet<String>) {
+    let Value::Array(infos) = client.ask("COMMAND") else { panic!("an array") };
+    let (mut all, mut containers) = (BTreeSet::new(), BTreeSet::new());
+    for info in infos {
+        let Value::Array(info) = info else { panic!("an array") };
+        let Value::Array(inner) = &info[9] else { panic!("subcommands") };
+        if !inner.is_empty() {
+            containers.insert(text(&info[0]));
+        }
+        all.insert(text(&info[0]));
+        for info in inner {
+            let Value::Array(info) = info else { panic!("an array") };
+            all.insert(text(&info[0]));
+        }
+    }
+    (all, containers)
+}
+
+fn set_user(client: &mut Client, name: &str, rules: &str) {
+    assert_eq!(client.ask(&format!("ACL SETUSER {name} reset on nopass {rules}")), ok());
+}
+
+fn is_denied(reply: &Value) -> bool {
+    matches!(reply, Value::Error(text) if text.starts_with(b"NOPERM "))
+}
+
+/// Returns the letters of the users that may send a request, and the ACL categories of its command.
+fn found(client: &mut Client, line: &Line, command: &str) -> (String, BTreeSet<String>) {
+    let may = |(user, _): &(char, &str)| {
+        let reply = client.ask(&format!("ACL DRYRUN {user} {}", line.request));
+        let denied = matches!(&reply, Value::Bulk(text) if text.starts_with(b"User "))
+            || text(&reply).contains("permissions");
+        assert!(denied || reply == ok(), "{}: {reply:?}", line.request);
+        if denied { '.' } else { *user }
+    };
+    let letters = USERS.iter().map(may).collect();
+    let Value::Array(infos) = client.ask(&format!("COMMAND INFO {command}")) else {
+        panic!("an array")
+    };
+    let Value::Array(info) = &infos[0] else { panic!("{command} is unknown") };
+    let Value::Array(categories) = &info[6] else { panic!("categories") };
+    (letters, categories.iter().map(text).collect())
+}
+
+#[test]
+fn command_permissions_match_redis() {
+    let node = node();
+    let mut client = node.connect();
+    let (all, containers) = commands(&mut client);
+    let covered = Line::all().iter().map(|line| line.command(&containers)).collect();
+    assert_eq!(all, covered, "the table has a line for each command");
+    let redis = Redis::start();
+    // Older versions have other categories.
+    let mut theirs = redis.as_ref().and_then(|redis| {
+        let mut client = Client::connect(redis.address);
+        text(&client.ask("INFO server")).contains("redis_version:8.").then_some(client)
+    });
+    for client in [Some(&mut client), theirs.as_mut()].into_iter().flatten() {
+        USERS.iter().for_each(|(user, rules)| set_user(client, &user.to_string(), rules));
+    }
+    for line in Line::all() {
+        let command = line.command(&containers);
+        let (letters, mut categories) = found(&mut client, &line, &command);
+        assert_eq!(letters, line.allowed, "{}", line.request);
+        if line.is_own {
+            continue;
+        }
+        // These categories do not exist in Redis.
+        categories.retain(|name| !["@server", "@cluster"].contains(&name.as_str()));
+        assert_eq!(categories, line.categories, "{command}");
+        if let Some(theirs) = &mut theirs {
+            let expected = (line.allowed.to_owned(), line.categories.clone());
+            assert_eq!(found(theirs, &line, &command), expected, "Redis: {}", line.request);
+        }
+    }
+    node.stop();
+}
+
+/// Queues a request in a transaction, revokes permissions, and executes the transaction. Returns
+/// `None` if the request cannot be queued.
+fn run_queued(
+    admin: &mut Client,
+    client: &mut Client,
+    words: &[&str],
+    rules: &str,
+) -> Option<Value> {
+    set_user(admin, "it", "~* +@all");
+    assert_eq!(client.ask("MULTI"), ok());
+    if client.call(words) != Value::Simple(b"QUEUED".to_vec()) {
+        let _ = client.ask("DISCARD");
+        return None;
+    }
+    set_user(admin, "it", rules);
+    let Value::Array(mut replies) = client.ask("EXEC") else { panic!("{words:?}: an array") };
+    Some(replies.remove(0))
+}
+
+/// Sends a request from a script and returns the reply.
+fn run_scripted(client: &mut Client, words: &[&str], by_digest: bool) -> Value {
+    let script = "return redis.call(unpack(ARGV))";
+    let digest = text(&client.call(&["SCRIPT", "LOAD", script]));
+    let begin = if by_digest { ["EVALSHA", &digest] } else { ["EVAL", script] };
+    client.call(&[&begin[..], &["4", "k", "k1", "k2", "k3"], words].concat())
+}
+
+#[test]
+fn revoked_command_is_refused_on_every_path() {
+    let node = node();
+    let (mut admin, mut client) = (node.connect(), node.connect());
+    let (_, containers) = commands(&mut admin);
+    set_user(&mut admin, "it", "~* +@all");
+    assert_eq!(client.ask("AUTH it x"), ok());
+    let (mut queued_count, mut scripted_count) = (0, 0);
+    for line in Line::all() {
+        let (words, command) = (line.words(), line.command(&containers));
+        if FOR_ALL.contains(&words[0]) {
+            continue;
+        }
+        let rules = format!("~* +@all -{command}");
+        // These commands are needed to run the transaction, so they cannot be revoked here.
+        if !["acl", "multi", "exec", "discard"].contains(&command.as_str())
+            && let Some(reply) = run_queued(&mut admin, &mut client, &words, &rules)
+        {
+            assert!(is_denied(&reply), "queued {}: {reply:?}", line.request);
+            queued_count += 1;
+        }
+        set_user(&mut admin, "it", &rules);
+        let reply = client.call(&words);
+        assert!(is_denied(&reply), "{}: {reply:?}", line.request);
+        if command != "gridkv" && command != "gridkv|with" {
+            let reply = client.call(&[&["GRIDKV", "WITH", "one"], &words[..]].concat());
+            let is_refused = matches!(&reply, Value::Error(_));
+            assert!(is_refused, "at a level {}: {reply:?}", line.request);
+        }
+        if ["script", "script|load", "eval", "evalsha"].contains(&command.as_str()) {
+            continue;
+        }
+        for by_digest in [false, true] {
+            let Value::Error(error) = run_scripted(&mut client, &words, by_digest) else {
+                panic!("{} ran in a script", line.request)
+            };
+            let error = String::from_utf8(error).unwrap();
+            let is_unavailable = error.starts_with("ERR This command is not allowed from script");
+            let denied = error.starts_with("ERR ACL failure in script: User it has no permissions");
+            assert!(denied || is_unavailable, "scripted {}: {error}", line.request);
+            scripted_count += usize::from(denied);
+        }
+    }
+    assert!(queued_count > 100 && scripted_count > 100, "{queued_count}, {scripted_count}");
+    node.stop();
+}
+
+#[test]
+fn key_permissions_are_enforced_on_every_path() {
+    let node = node();
+    let (mut admin, mut client) = (node.connect(), node.connect());
+    set_user(&mut admin, "it", "~* +@all");
+    assert_eq!(client.ask("AUTH it x"), ok());
+    let lines = Line::all().into_iter().filter(|line| line.allowed[..2] != *"rw");
+    for line in lines.filter(|line| line.request.contains(" k")) {
+        let words = line.words();
+        for (user, rules) in &USERS[..2] {
+            let is_allowed = line.allowed.contains(*user);
+            let queued = run_queued(&mut admin, &mut client, &words, rules);
+            set_user(&mut admin, "it", rules);
+            let mut replies = vec![client.call(&words)];
+            replies.push(client.call(&[&["GRIDKV", "WITH", "one"], &words[..]].concat()));
+            replies.extend(queued);
+            for reply in replies {
+                let is_unknown =
+                    matches!(&reply, Value::Error(text) if text.starts_with(b"NOSCRIPT"));
+                let is_as_expected = is_denied(&reply) != is_allowed || is_unknown;
+                assert!(is_as_expected, "{user} {}: {reply:?}", line.request);
+            }
+        }
+    }
+    // A script may access its keys in any way, so its user needs all permissions on them.
+    set_user(&mut admin, "it", "%R~k* +@all");
+    assert!(is_denied(&run_scripted(&mut client, &["GET", "k"], false)));
+    assert!(is_denied(&run_scripted(&mut client, &["GET", "k"], true)));
+    let read = client.call(&["EVAL_RO", "return redis.call('EXISTS', KEYS[1])", "1", "k"]);
+    assert!(matches!(read, Value::Integer(_)), "{read:?}");
+    node.stop();
+}
+
+#[test]
+fn read_only_scripts_write_nothing() {
+    let node = node();
+    let mut client = node.connect();
+    let script = "return redis.call('SET', KEYS[1], 'w')";
+    let digest = text(&client.call(&["SCRIPT", "LOAD", script]));
+    let refusal = "ERR Write commands are not allowed from read-only scripts";
+    for words in [["EVAL_RO", script], ["EVALSHA_RO", &digest]] {
+        let reply = client.call(&[&words[..], &["1", "k"]].concat());
+        assert!(
+            matches!(&reply, Value::Error(it) if text(&Value::Bulk(it.clone())).starts_with(refusal))
+        );
+    }
+    assert_eq!(client.ask("EXISTS k"), Value::Integer(0));
+    assert_eq!(client.call(&["EVALSHA", &digest, "1", "k"]), ok());
+    node.stop();
+}

@@ -1,0 +1,174 @@
+//! Tests of unauthenticated clients and unauthenticated requests to the admin port.
+
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use gridkv_core::resp::Value;
+use gridkv_tests::DEADLINE;
+use gridkv_tests::client::{Client, encode, ok};
+use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::program::{Program, command, run};
+
+use crate::users::own_address;
+
+/// Returns the status code of the response to a request with these headers.
+fn status(admin: SocketAddr, line: &str, headers: &str) -> String {
+    let mut stream = TcpStream::connect(admin).expect("the admin port is open");
+    stream.set_read_timeout(Some(DEADLINE)).expect("a time");
+    write!(stream, "{line} HTTP/1.1\r\n{headers}\r\n").expect("it reads");
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).expect("it answers");
+    answer.split(' ').nth(1).unwrap_or_default().to_owned()
+}
+
+#[test]
+fn admin_port_requires_the_client_password() {
+    let program = Program::start(&["--password", "secret"]);
+    for probe in ["GET /healthz", "GET /readyz"] {
+        assert_eq!(status(program.admin, probe, ""), "200");
+    }
+    for request in ["GET /metrics", "GET /", "POST /drain", "POST /healthz"] {
+        assert_eq!(status(program.admin, request, ""), "401", "{request}");
+    }
+    let admin = program.admin.to_string();
+    let refused = run(command(&["status", "--admin", &admin]));
+    assert!(refused.err.contains("GRIDKV_PASSWORD"), "{refused:?}");
+    let mut allowed = command(&["status", "--admin", &admin]);
+    allowed.env("GRIDKV_PASSWORD", "secret");
+    assert!(run(allowed).status.success());
+    // A password can be set at run time.
+    let program = Program::start(&[]);
+    assert_eq!(status(program.admin, "GET /metrics", ""), "200");
+    assert_eq!(program.connect().ask("CONFIG SET requirepass word"), ok());
+    assert_eq!(status(program.admin, "GET /metrics", ""), "401");
+}
+
+#[test]
+fn cross_site_admin_requests_are_refused() {
+    let program = Program::start(&[]);
+    let admin = program.admin;
+    for foreign in [
+        "Host: 127.0.0.1\r\nOrigin: https://example.com\r\n",
+        "Host: 127.0.0.1\r\nOrigin: null\r\n",
+        // DNS rebinding: the site's name resolves to this machine.
+        "Host: example.com:7381\r\n",
+        "Host: example.com:7381\r\nOrigin: http://example.com:7381\r\n",
+    ] {
+        assert_eq!(status(admin, "POST /drain", foreign), "403", "{foreign}");
+        assert_eq!(status(admin, "GET /status", foreign), "403", "{foreign}");
+        assert_eq!(status(admin, "GET /healthz", foreign), "200", "{foreign}");
+    }
+    for site in ["cross-site", "same-site"] {
+        let header = format!("Sec-Fetch-Site: {site}\r\n");
+        assert_eq!(status(admin, "POST /drain", &header), "403", "{site}");
+        assert_eq!(status(admin, "GET /", &header), "200", "a link leads to the status page");
+    }
+    for own in ["", "Host: gridkv-0:7381\r\n", "Host: localhost\r\nOrigin: http://localhost\r\n"] {
+        assert_eq!(status(admin, "GET /metrics", own), "200", "{own}");
+    }
+}
+
+#[test]
+fn admin_action_is_logged_with_its_user() {
+    let mut program = Program::start(&["--password", "secret"]);
+    // `default:secret`
+    let credentials = "Authorization: Basic ZGVmYXVsdDpzZWNyZXQ=\r\n";
+    status(program.admin, "POST /repair", credentials);
+    gridkv_tests::until("the order is logged", || {
+        program.read_log();
+        program.lines.iter().any(|line| line.contains("default at 127.0.0.1 requested repair"))
+    });
+}
+
+#[test]
+fn open_admin_port_answers_local_clients_only() {
+    let Some(ip) = own_address() else {
+        return gridkv_tests::process::say("no address but loopback: protected mode is not tried");
+    };
+    let mut program = Program::launch_on(command(&[]), ip, &[]);
+    program.wait_until_ready().unwrap();
+    let (near, far) = ("GET /healthz", "GET /status");
+    assert_eq!(
+        (status(program.admin, near, ""), status(program.admin, far, "")),
+        ("200".into(), "403".into())
+    );
+    assert_eq!(status(program.admin, "POST /drain", ""), "403");
+    let mut program = Program::launch_on(command(&[]), ip, &["--protected-mode", "no"]);
+    program.wait_until_ready().unwrap();
+    assert_eq!(status(program.admin, far, ""), "200");
+}
+
+/// Sending an occasional byte does not keep a connection to the admin port open.
+#[test]
+fn slow_request_to_admin_port_is_cut_off() {
+    let program = Program::start(&[]);
+    let mut slow = TcpStream::connect(program.admin).unwrap();
+    slow.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+    let mut sent = 0;
+    gridkv_tests::until("it is cut off", || {
+        let is_sent = slow.write_all(b"G").is_ok();
+        sent += usize::from(is_sent);
+        !is_sent || matches!(slow.read(&mut [0; 64]), Ok(0))
+    });
+    assert!(sent > 1, "it may take its time");
+}
+
+/// Input buffered for unauthenticated connections is accounted separately from that of
+/// authenticated clients.
+#[test]
+fn unauthenticated_input_disconnects_no_authenticated_client() {
+    let options = with(builder(SHAPES[0]), "input_limit", "4MiB");
+    let node = Node::open(with(options, "password", "secret"));
+    let login = || {
+        let mut client = node.connect();
+        assert_eq!(client.ask("AUTH secret"), ok());
+        client
+    };
+    let mut clients: Vec<Client> = (0..4).map(|_| login()).collect();
+    let value = "v".repeat(500_000);
+    let request = encode(&["SET", "key", &value]);
+    let (first, second) = request.split_at(request.len() / 2);
+    clients.iter_mut().for_each(|client| client.send_raw(first));
+    // The largest request allowed before authentication has ten arguments of the maximum length.
+    let mut part = b"*10\r\n".to_vec();
+    for _ in 0..9 {
+        part.extend(b"$16384\r\n");
+        part.extend([b'x'; 16_384]);
+        part.extend(b"\r\n");
+    }
+    let mut unauthenticated: Vec<Client> = (0..60).map(|_| node.connect()).collect();
+    for connection in &mut unauthenticated {
+        // The connection may be closed during the write.
+        let _ = connection.stream().write_all(&part);
+    }
+    let cut = unauthenticated.iter_mut().find_map(|connection| {
+        connection.stream().set_read_timeout(Some(Duration::from_millis(50))).ok()?;
+        connection.try_reply_bytes().ok()
+    });
+    let cut = String::from_utf8(cut.expect("some of them are cut off")).unwrap();
+    assert!(cut.contains("unauthenticated clients"), "{cut}");
+    for client in &mut clients {
+        client.send_raw(second);
+        assert_eq!(client.reply(), ok());
+    }
+    node.stop();
+}
+
+#[test]
+fn unauthenticated_connections_cannot_exhaust_max_clients() {
+    let options = with(builder(SHAPES[1]), "max_clients", "40");
+    let node = Node::open(with(options, "password", "secret"));
+    let mut clients = Vec::new();
+    let mut unauthenticated = Vec::new();
+    for _ in 0..30 {
+        unauthenticated.extend((0..5).map(|_| node.connect()));
+        let mut client = node.connect();
+        assert_eq!(client.ask("AUTH secret"), ok());
+        clients.push(client);
+    }
+    for client in &mut clients {
+        assert_eq!(client.ask("PING"), Value::Simple(b"PONG".to_vec()));
+    }
+    node.stop();
+}
