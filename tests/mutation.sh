@@ -4,7 +4,7 @@
 #   tests/mutation.sh [FILE...]
 #
 # Each FILE is a path from the repository root, and all must be in one package. The default is the files of
-# cluster/src/replication that determine the replies to clients. Needs cargo-mutants (cargo install
+# cluster/src/quorum that determine the replies to clients. Needs cargo-mutants (cargo install
 # cargo-mutants --locked), and takes a few seconds per mutant.
 #
 # - The script runs the package's unit tests whose names contain TESTS (default: replication), except the slow ones:
@@ -22,8 +22,8 @@ cd "$(dirname "$0")/.."
 files=("$@")
 if [ ${#files[@]} -eq 0 ]; then
     files=(
-        cluster/src/replication/{replica,round,read,write,op,unconfirmed,catch_up}.rs
-        cluster/src/replication/coordinator/{changes,plain,settle,views,feeding,clocks,skew}.rs
+        cluster/src/quorum/{replica,round,read,write,op,unconfirmed,catch_up}.rs
+        cluster/src/quorum/coordinator/{changes,plain,settle,views,feeding,clocks,skew}.rs
     )
 fi
 known=$PWD/tests/mutation.survivors

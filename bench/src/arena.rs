@@ -10,12 +10,12 @@
 
 use std::time::Instant;
 
+use crate::drivers::{self, Preparation};
 use crate::options::{MeasureOptions, ServerOptions, TargetName};
 use crate::proc::ServerProcess;
 use crate::report::{Rival, RunMetrics};
 use crate::server::{Running, Side, Values};
 use crate::sweep::knob;
-use crate::target::{self, Preparation};
 use crate::workload::Workload;
 use crate::{interrupt, live, text};
 
@@ -163,7 +163,7 @@ impl Arena {
         (measure.rate, measure.workload.run_number) = (rate.or(measure.rate), run_number);
         // An embedded engine is reopened, and therefore reloaded, for every run.
         measure.load &= workload.key_count > 0 && !servers.loaded.contains(&name);
-        let mut target = target::open(&name, workload, &measure).map_err(text)?;
+        let mut target = drivers::open(&name, workload, &measure).map_err(text)?;
         let preparation = target.prepare().map_err(text)?;
         if measure.load && matches!(name, TargetName::Remote(_)) {
             servers.loaded.push(name.clone());

@@ -7,7 +7,7 @@
 //! | [`pace`] | the intended start time of each request |
 //! | [`record`] | latency histograms and error counts |
 //! | [`timeline`], [`progress`], [`live`] | time series, the progress line and the Prometheus exporter |
-//! | [`target`] | drivers for the supported stores |
+//! | [`drivers`] | drivers for the supported stores |
 //! | [`server`] | starting and stopping server processes |
 //! | [`interrupt`] | graceful interruption by signals |
 //! | [`proc`] | server and machine statistics from `/proc` |
@@ -35,6 +35,7 @@
 pub mod arena;
 pub mod cluster;
 mod compare;
+pub mod drivers;
 pub mod interrupt;
 pub mod keys;
 pub mod live;
@@ -50,7 +51,6 @@ pub mod server;
 pub mod statistics;
 pub mod summary;
 pub mod sweep;
-pub mod target;
 pub mod threshold;
 pub mod timeline;
 pub mod transport;
@@ -179,7 +179,7 @@ fn export(address: Option<std::net::SocketAddr>) -> Result<(), String> {
 fn serve_as_agent(options: &AgentOptions) -> Result<(), String> {
     export(options.prometheus)?;
     // The agent keeps running even if standard output is closed.
-    target::agent::serve(options.listen, |address| {
+    drivers::agent::serve(options.listen, |address| {
         drop(report::print(&format!("listening at {address}\n")));
     })
 }

@@ -224,8 +224,8 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::drivers::{Measurement, RemoteTarget, Target};
     use crate::options::parse_measure;
-    use crate::target::{Measurement, RemoteTarget, Target};
 
     /// Measures one run against a responder.
     fn measure(stall: Option<Stall>, line: &str) -> Measurement {

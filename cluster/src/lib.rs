@@ -38,8 +38,8 @@ pub mod member;
 pub mod model;
 pub mod mutation;
 pub mod probe;
+pub mod quorum;
 pub mod receipts;
-pub mod replication;
 pub mod state;
 #[cfg(feature = "membership")]
 pub mod swim;

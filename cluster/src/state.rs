@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use crate::model::NodeId;
-use crate::replication::ReplicaState;
+use crate::quorum::ReplicaState;
 use crate::topology::Topology;
 use crate::topology::placement::Placement;
 

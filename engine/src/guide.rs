@@ -60,12 +60,12 @@ macro_rules! links {
 [`Token`]: gridkv_cluster::Token
 [agreement]: gridkv_cluster::topology::agreement
 [anti-entropy]: gridkv_cluster::anti_entropy
-[replication]: gridkv_cluster::replication
+[replication]: gridkv_cluster::quorum
 [slots]: gridkv_cluster::topology::slots
 [token]: gridkv_cluster::token
 [`FileStorage`]: gridkv_storage::file::FileStorage
 [`MemoryStorage`]: gridkv_storage::MemoryStorage
-[`Replicated`]: gridkv_storage::replicated::Replicated
+[`Replicated`]: gridkv_storage::replica::Replicated
 [`Retention`]: gridkv_storage::Retention
 [`Storage`]: gridkv_storage::Storage
 [`Tombstones::Keep`]: gridkv_storage::Tombstones::Keep

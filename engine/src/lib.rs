@@ -101,8 +101,8 @@ mod runtime;
 #[cfg(feature = "node")]
 mod server;
 
-pub use gridkv_cluster::replication::Level as Consistency;
-pub use gridkv_cluster::replication::Why as NotAppliedReason;
+pub use gridkv_cluster::quorum::Level as Consistency;
+pub use gridkv_cluster::quorum::Why as NotAppliedReason;
 pub use gridkv_cluster::topology::Refusal as ChangeRefusal;
 pub use gridkv_cluster::topology::endpoint::{Endpoint, ParseError};
 pub use gridkv_cluster::{
@@ -149,8 +149,8 @@ pub use crate::error::{OpenError, ShutdownError};
 pub use crate::peers::identity_files;
 pub use crate::runtime::tasks::Stopping;
 pub use gridkv_core::error::{Error, OnceRefusal, Outcome};
+pub use gridkv_core::scan::Cursor;
 pub use gridkv_core::shard::{
     Condition, Current, Expiry, FieldMap, KEY_BYTES_MAX, SetOptions, SetOutcome, Shard, ShardHash,
     Update, Versioned,
 };
-pub use gridkv_core::walk::Cursor;

@@ -51,7 +51,7 @@ mod lsm;
 pub mod memory;
 pub mod read_index;
 pub mod registry;
-pub mod replicated;
+pub mod replica;
 pub mod sync_log;
 #[cfg(feature = "memory")]
 mod table;

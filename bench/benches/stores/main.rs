@@ -49,10 +49,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Parser, ValueEnum};
+use gridkv_bench::drivers::{EmbeddedTarget, Failure, Target};
 use gridkv_bench::interrupt;
 use gridkv_bench::options::{EngineSetting, MeasureOptions, TargetName};
 use gridkv_bench::report::{RunMetrics, Setting, print_failure, write_json};
-use gridkv_bench::target::{EmbeddedTarget, Failure, Target};
 use gridkv_bench::workload::Workload;
 use report::{Report, Run};
 use store::{Durability, StoreOptions, StoreTarget};

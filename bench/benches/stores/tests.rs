@@ -9,8 +9,8 @@ use std::path::Path;
 
 use clap::Parser;
 use gridkv::Engine;
+use gridkv_bench::drivers::{EmbeddedTarget, Target};
 use gridkv_bench::options::{Cli, Command, MeasureOptions};
-use gridkv_bench::target::{EmbeddedTarget, Target};
 use store::{Durability, Op, OpenFn, Session, StoreOptions, StoreTarget, open_fjall, open_redb};
 
 const STORES: [(&str, OpenFn); 2] = [("redb", open_redb), ("fjall", open_fjall)];

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use crate::target::Readiness;
+use crate::drivers::Readiness;
 
 /// Polling interval.
 const INTERVAL: Duration = Duration::from_millis(50);

@@ -21,8 +21,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use crate::drivers::{Failure, Measurement, Preparation, RemoteTarget, Target};
 use crate::options::{ClusterOptions, MeasureOptions, TargetName};
-use crate::target::{Failure, Measurement, Preparation, RemoteTarget, Target};
 use crate::workload::Workload;
 use effects::Effect;
 use faults::{Event, Faults};

@@ -29,9 +29,9 @@ pub use target::{TargetName, join, without_password, without_passwords};
 pub use transport::{TransportOptions, TransportTarget};
 pub use workload::{DistributionName, TimeRange, WorkloadOptions};
 
+use crate::drivers::WorkloadProfile;
 use crate::proc::parse_cpu_list;
 use crate::server::{CommandTemplate, TargetTemplate};
-use crate::target::WorkloadProfile;
 
 /// A load generator and benchmark harness for key-value stores.
 #[derive(Clone, Debug, Parser)]

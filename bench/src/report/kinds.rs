@@ -6,13 +6,13 @@ use super::html::Page;
 use super::{Report, RunMetrics, Setting, pages};
 use crate::cluster::InjectedFault;
 use crate::cluster::effects::Effect;
+use crate::drivers::Preparation;
 use crate::rounds::knee::Bound;
 use crate::rounds::{Row, rate_ratio};
 use crate::server::Values;
 use crate::statistics::{Estimate, Ratio};
 use crate::summary::{Metric, Summary};
 use crate::sweep::Knob;
-use crate::target::Preparation;
 use crate::tune::{IdleMachine, Loss, Trial};
 
 /// The report of `run`.

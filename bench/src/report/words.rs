@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use super::units::{bytes, count, digits, or_absent, percent, time};
 use super::{KnobReport, OperationShare, RunMetrics, Setting, WorkloadReport};
+use crate::drivers::Preparation;
 use crate::record::Errors;
 use crate::server::Values;
-use crate::target::Preparation;
 
 /// The name and the value of a fact.
 pub(super) type Fact = (String, String);

@@ -12,12 +12,12 @@ use serde::Serialize;
 
 use self::knee::{Bound, Knee, Outcome, Point};
 use crate::arena::Arena;
+use crate::drivers::Preparation;
 use crate::interrupt;
 use crate::report::RunMetrics;
 use crate::server::Values;
 use crate::statistics::{Estimate, Ratio, Verdict};
 use crate::summary::{Metric, Summary};
-use crate::target::Preparation;
 
 /// The first search starts at this fraction of the closed-loop throughput, with the following
 /// relative uncertainty.

@@ -5,9 +5,9 @@ use std::time::Duration;
 use fastrand::Rng;
 
 use super::*;
+use crate::drivers::Measurement;
 use crate::record::{Recorder, RequestOutcome};
 use crate::report::tests::measurement;
-use crate::target::Measurement;
 use crate::workload::Operation;
 
 const BOUND: Bound = Bound { percentile: 99.0, latency_us: 2000.0 };

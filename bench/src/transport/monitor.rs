@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 
-use crate::target::PASSWORD_VARIABLE;
+use crate::drivers::PASSWORD_VARIABLE;
 use crate::{interrupt, report};
 
 /// The name prefix of the per-peer metrics.

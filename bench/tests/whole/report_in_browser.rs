@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 use clap::Parser as _;
 use gridkv_bench::cluster::{InjectedFault, effects};
+use gridkv_bench::drivers::{Measurement, Preparation};
 use gridkv_bench::options::{Cli, Command};
 use gridkv_bench::record::{Recorder, RequestOutcome, Sample};
 use gridkv_bench::report::html::{
     Axis, Mark, Page, Plot, Scale, Section, Series, SeriesStyle, Table, render,
 };
 use gridkv_bench::report::{ClusterReport, Code, Report as _, RunMetrics, Setting};
-use gridkv_bench::target::{Measurement, Preparation};
 use gridkv_bench::timeline::Timeline;
 use gridkv_bench::workload::Operation;
 

@@ -59,7 +59,7 @@ pub use self::stats::{Compared, Stats};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{Archive, Mutation};
 use crate::probe;
-use crate::replication::{Quorums, View, Why};
+use crate::quorum::{Quorums, View, Why};
 use crate::time::{Instant, Now};
 use crate::token::{ShardRange, Token};
 use crate::topology::slots::Filled;

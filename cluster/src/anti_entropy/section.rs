@@ -5,7 +5,7 @@ use smallvec::SmallVec;
 
 use super::digest::Stretch;
 use crate::model::{NodeId, Timestamp};
-use crate::replication::{Quorums, View};
+use crate::quorum::{Quorums, View};
 use crate::time::Instant;
 use crate::token::{ShardRange, Token};
 use crate::wire::message::Reason;

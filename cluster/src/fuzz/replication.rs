@@ -10,7 +10,7 @@ use super::Source;
 use crate::hlc::HybridClock;
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
-use crate::replication::{
+use crate::quorum::{
     Applied, Archive, Computed, Config, Context, Coordinator, CoordinatorOutput, Level, LogSlice,
     OpId, Quorums, Records, Replica, ReplicaState, Unready, View, Work,
 };
@@ -302,14 +302,8 @@ impl Rig {
         };
         let token = Slot::of(key).first();
         // A new operation may request a computation immediately.
-        let op = self.coordinator.begin(
-            self.now,
-            crate::replication::ClientId(0),
-            token,
-            key,
-            level,
-            work,
-        );
+        let op =
+            self.coordinator.begin(self.now, crate::quorum::ClientId(0), token, key, level, work);
         self.keys.insert(op, key);
         self.begun += 1;
     }

@@ -37,7 +37,7 @@ use std::time::Duration;
 use self::addresses::AddressBook;
 use crate::identity::Sender;
 use crate::model::MemberId;
-use crate::replication::ReplicaState;
+use crate::quorum::ReplicaState;
 use crate::state::{ClusterState, Survey};
 use crate::swim::{self, Swim, SwimOutput};
 use crate::time::{Instant, Now};

@@ -154,7 +154,7 @@ impl Reply {
 }
 
 /// Permission for a node to serve linearizable reads from its local replica: see
-/// [`Grants`](crate::replication::Grants).
+/// [`Grants`](crate::quorum::Grants).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// The lease holder; 0 if the replica has restarted and does not know the holder.

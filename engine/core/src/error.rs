@@ -1,6 +1,6 @@
 //! Errors of key operations. Each variant documents whether the operation took effect.
 
-use gridkv_cluster::replication::Why;
+use gridkv_cluster::quorum::Why;
 use gridkv_cluster::topology::Refusal;
 use gridkv_storage::ReadError;
 

@@ -4,7 +4,7 @@
 //! A job whose value is on disk waits for the read and is then restarted from the beginning. Its
 //! result is returned once its writes are durable.
 
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Token, Version};
 
 use crate::equivalent::{Equivalent, Words};

@@ -41,6 +41,7 @@ pub mod commands;
 mod commit_queue;
 pub mod core_forwarding;
 pub mod disk_queue;
+pub mod dispatch;
 pub mod equivalent;
 pub mod error;
 pub mod glob;
@@ -50,11 +51,11 @@ pub mod machine;
 pub mod pubsub;
 #[cfg(feature = "commands")]
 pub mod rdb;
-pub mod replication;
 pub mod replies;
 pub mod reply_to;
 pub mod request;
 pub mod resp;
+pub mod scan;
 #[cfg(feature = "commands")]
 pub mod scripts;
 pub mod shard;
@@ -62,4 +63,3 @@ pub mod shards;
 pub mod transaction;
 pub mod views;
 pub mod wait;
-pub mod walk;

@@ -1,7 +1,7 @@
 //! A single-key request that was copied out of the input buffer because it has to wait.
 
 use gridkv_cluster::Token;
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 use smallvec::SmallVec;
 
 use crate::account::{Account, ChargeGuard};

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use futures_lite::future::block_on;
 use gridkv_cluster::Version;
 use gridkv_core::error::{Error, Outcome};
+use gridkv_core::scan::Cursor;
 use gridkv_core::shard::{Current, Expiry, SetOptions, SetOutcome, Shard, Update, Versioned};
-use gridkv_core::walk::Cursor;
 use gridkv_storage::{LogStats, Stats};
 
 use crate::api::changes::{BlockingChanges, ChangeCursor};

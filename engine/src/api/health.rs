@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_core::disk_queue::Stuck;
+use gridkv_core::dispatch::readiness::Unready;
 use gridkv_core::error::Error;
-use gridkv_core::replication::readiness::Unready;
 use gridkv_core::shard::Shard;
 
 use crate::api::handle::Handle;

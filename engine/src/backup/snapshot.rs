@@ -38,10 +38,10 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use futures_lite::future::block_on;
-use gridkv_cluster::replication::Why;
+use gridkv_cluster::quorum::Why;
 use gridkv_cluster::{Slot, Timestamp, Version, WallTime};
+use gridkv_core::dispatch::readiness::Unready;
 use gridkv_core::error::Error;
-use gridkv_core::replication::readiness::Unready;
 use gridkv_core::shard::Shard;
 use gridkv_core::shards::{Shards, roll_logs};
 use gridkv_storage::directory::{Contents, DirectoryError, NameError, Part, SnapshotName};

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Anyone can connect, so both steps limit
-//! [unauthenticated connections](crate::runtime::sockets::strangers). Member addresses have reserved
+//! [unauthenticated connections](crate::runtime::sockets::pre_auth). Member addresses have reserved
 //! slots, so a member can reconnect while all other slots are occupied.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -26,8 +26,8 @@ use super::control::{BATCH_COUNT_MAX, Control, ControlContext, LISTENER};
 use super::host;
 use super::link::{Link, LinkState};
 use super::links::{Links, close, random};
-use super::peers::rules;
-use crate::runtime::sockets::strangers::{Origin, UnidentifiedPeers};
+use crate::peers::link_metrics::rules;
+use crate::runtime::sockets::pre_auth::{Origin, UnidentifiedPeers};
 
 /// Minimum interval between log messages about rejected connections.
 const LOG_INTERVAL: Duration = Duration::from_millis(500);

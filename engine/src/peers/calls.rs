@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::model::{NodeId, Timestamp, Version};
-use gridkv_cluster::replication::ReplicaState;
+use gridkv_cluster::quorum::ReplicaState;
 use gridkv_cluster::state::Survey;
 use gridkv_cluster::topology::Change;
 use gridkv_cluster::topology::consensus::{Failure, ReplyTo};

@@ -18,11 +18,11 @@ use gridkv_cluster::wire::frame::{FrameReader, FrameWriter, Kind, Seal};
 use gridkv_cluster::wire::message::{self, PeerRequest, Reply};
 use gridkv_cluster::wire::preamble::CONTROL;
 use gridkv_cluster::{Instant, NodeId};
-use gridkv_core::replication::Place;
+use gridkv_core::dispatch::Place;
 use gridkv_net::ring::ConnectionId;
 
 use super::batches::Batches;
-use super::peers::Traffic;
+use crate::peers::link_metrics::Traffic;
 use crate::runtime::sockets::tls::Secure;
 
 /// Initial and maximum backoff between connection attempts.

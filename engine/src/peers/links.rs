@@ -27,15 +27,15 @@ use gridkv_cluster::wire::frame::{BODY_BYTES_MAX, Kind, Seal};
 use gridkv_cluster::wire::message::{self, DecodeError, Message, PeerRequest, Reply, ReplyKind};
 use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
 use gridkv_cluster::{Instant, NodeId, ShardRange, Token, WallTime};
-use gridkv_core::replication::Place;
+use gridkv_core::dispatch::Place;
 use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{ConnectionId, DataRing};
 
 use super::link::{Link, LinkState, Target, WAITING_BYTES_MAX};
 use super::link_log::LinkLog;
-use super::peers::{ClusterMetrics, Traffic, rules};
 use super::transport::Carrier;
-use crate::runtime::sockets::strangers::UnidentifiedPeers;
+use crate::peers::link_metrics::{ClusterMetrics, Traffic, rules};
+use crate::runtime::sockets::pre_auth::UnidentifiedPeers;
 
 /// Time allowed for sending the rejection reason to a peer before closing.
 const REJECTION_LINGER: Duration = Duration::from_millis(100);

@@ -7,7 +7,7 @@
 //!        +------------- cluster state -------------------+
 //! ```
 //!
-//! - [`replicas`]: executes the outputs of [`gridkv_core::replication`]
+//! - [`replicas`]: executes the outputs of [`gridkv_core::dispatch`]
 //! - [`links`], [`link`], [`batches`], [`traffic`]: peer connections and their frames
 //! - [`transport`]: the underlying transport; [`link_log`]: logging of link failures; [`peers`]:
 //!   link metrics
@@ -38,9 +38,9 @@ pub(crate) mod host;
 pub mod identity_files;
 pub(crate) mod link;
 mod link_log;
+mod link_metrics;
 pub(crate) mod links;
 pub(crate) mod operations;
-mod peers;
 mod pubsub;
 pub(crate) mod redis_view;
 pub(crate) mod repair;
@@ -59,7 +59,7 @@ mod transport;
 pub(crate) mod trust;
 
 use gridkv_cluster::Instant;
-use gridkv_cluster::replication::{Config, Quorums};
+use gridkv_cluster::quorum::{Config, Quorums};
 use gridkv_core::pubsub::announcer::Announcer;
 use gridkv_core::pubsub::directory::Directory;
 use gridkv_net::ring::{ConnectionId, Received};

@@ -4,8 +4,8 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::Token;
+use gridkv_core::dispatch::ReplicationSetup;
 use gridkv_core::error::Error;
-use gridkv_core::replication::ReplicationSetup;
 use gridkv_storage::KeyRange;
 
 use super::host::PeerHost;

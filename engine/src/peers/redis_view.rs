@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use gridkv_cluster::Token;
 use gridkv_cluster::model::NodeId;
-use gridkv_cluster::replication::Quorums;
+use gridkv_cluster::quorum::Quorums;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_cluster::topology::Topology;
@@ -141,7 +141,7 @@ pub(crate) async fn leaders(handle: &Handle) -> Result<Leaders, Error> {
         let replication = core.state().core.replication.as_ref()?;
         Some(Leaders::new(replication.state()?, replication.heard()))
     };
-    let why = gridkv_cluster::replication::Why::NoCluster;
+    let why = gridkv_cluster::quorum::Why::NoCluster;
     handle.on_core(CONTROL_CORE, find).await?.ok_or(Error::NotApplied { why })
 }
 
@@ -325,7 +325,7 @@ fn long_id(member: &MemberStatus) -> String {
 
 #[cfg(test)]
 mod tests {
-    use gridkv_cluster::replication::ReplicaState;
+    use gridkv_cluster::quorum::ReplicaState;
     use gridkv_cluster::topology::{Change, Member};
     use gridkv_cluster::wire::VERSION;
 

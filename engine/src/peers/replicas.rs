@@ -1,7 +1,7 @@
 //! Executes the outputs of a core's replication state machine.
 
 use gridkv_cluster::{NodeId, Now};
-use gridkv_core::replication::{Replication, ReplicationOutput};
+use gridkv_core::dispatch::{Replication, ReplicationOutput};
 use gridkv_core::shards::Shards;
 
 use super::control;

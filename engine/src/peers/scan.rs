@@ -1,13 +1,13 @@
 //! Scans and counts of keys that are replicated on several nodes; see [`ReplicatedStep`].
 
 use gridkv_cluster::Token;
-use gridkv_cluster::replication::Why;
+use gridkv_cluster::quorum::Why;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::call::{Call, CallReply};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_core::error::Error;
-use gridkv_core::walk::ScanStep;
-use gridkv_core::walk::replicated::{Candidate, ReplicatedStep};
+use gridkv_core::scan::ScanStep;
+use gridkv_core::scan::replicated::{Candidate, ReplicatedStep};
 use gridkv_storage::KeyRange;
 
 use crate::api::handle::Handle;

@@ -13,7 +13,7 @@ use gridkv_cluster::topology::Member;
 use gridkv_cluster::topology::consensus::{self, Consensus, Forming, Own};
 use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::{Instant, Now, TokenKey, WallTime, member};
-use gridkv_core::replication;
+use gridkv_core::dispatch;
 use gridkv_net::ring::DataRing;
 use gridkv_net::transport::{Datagrams, Registry};
 use gridkv_storage::directory::{Directory, TOPOLOGY};
@@ -248,8 +248,8 @@ impl ClusterNode {
     }
 
     /// Returns the replication settings of a core.
-    pub(crate) fn replication(options: &ClusterConfig) -> replication::ReplicationSetup {
-        replication::ReplicationSetup {
+    pub(crate) fn replication(options: &ClusterConfig) -> dispatch::ReplicationSetup {
+        dispatch::ReplicationSetup {
             config: coordinator_config(options),
             sync_log_bytes: options.sync_log_bytes,
             seed: number(&random()),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use gridkv_cluster::Instant;
 use gridkv_cluster::anti_entropy::Compared;
 use gridkv_cluster::model::NodeId;
-use gridkv_cluster::replication::ReplicaState;
+use gridkv_cluster::quorum::ReplicaState;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::swim::{self, State};
 use gridkv_cluster::topology::Member;
@@ -15,9 +15,9 @@ use gridkv_core::error::Error;
 use serde::Serialize;
 
 use super::host::PeerHost;
-use super::peers::{ClusterMetrics, PeerMetrics, Traffic};
 use super::redis_view::Leaders;
 use crate::api::handle::Handle;
+use crate::peers::link_metrics::{ClusterMetrics, PeerMetrics, Traffic};
 use crate::runtime::node::CONTROL_CORE;
 
 /// This node's view of one member.

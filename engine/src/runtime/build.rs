@@ -30,8 +30,8 @@ use crate::runtime::routing::Routing;
 use crate::runtime::state::CoreState;
 use crate::runtime::tasks::Tasks;
 use crate::telemetry::counters::Counters;
+use crate::telemetry::loop_timings::LoopTimings;
 use crate::telemetry::rates::Rates;
-use crate::telemetry::turns::LoopTimings;
 use crate::telemetry::waits::Queues;
 
 /// Builds everything that a core owns. Must run on the core's thread.

@@ -24,7 +24,7 @@ use super::routing;
 use super::state::CoreState;
 use crate::config::Idle;
 use crate::runtime::spin::{self, AdaptiveSpin};
-use crate::telemetry::turns::{Phase, Stopwatch};
+use crate::telemetry::loop_timings::{Phase, Stopwatch};
 
 /// Interval at which timers are checked.
 const TICK: Duration = Duration::from_millis(100);

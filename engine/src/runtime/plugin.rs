@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 
 use gridkv_cluster::{Now, Token, TokenKey, WallTime};
 use gridkv_core::core_forwarding::ReplyBatch;
+use gridkv_core::dispatch::ReplicationSetup;
 use gridkv_core::error::Error;
-use gridkv_core::replication::ReplicationSetup;
 use gridkv_net::ring::DataRing;
 use gridkv_storage::KeyRange;
 

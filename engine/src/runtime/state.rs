@@ -4,8 +4,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
+use gridkv_core::dispatch::Lookups;
 use gridkv_core::machine::{Core, QueueLengths};
-use gridkv_core::replication::Lookups;
 use gridkv_storage::disk::IoPort;
 use gridkv_storage::{LogStats, Stats};
 
@@ -14,8 +14,8 @@ use super::tasks::{ShardAccess, Tasks};
 use crate::config::Config;
 use crate::runtime::node::Node;
 use crate::telemetry::counters::Counters;
+use crate::telemetry::loop_timings::{Longest, LoopTimings};
 use crate::telemetry::rates::{PerSecond, Rates};
-use crate::telemetry::turns::{Longest, LoopTimings};
 use crate::telemetry::waits::Queues;
 
 /// The state of one core that exists with every plugin.

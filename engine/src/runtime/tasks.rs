@@ -20,7 +20,7 @@ use gridkv_core::shard::Shard;
 use gridkv_net::ring::Doorbell;
 
 use super::executor::{self, Priority};
-use crate::telemetry::turns::{LoopTimings, Phase};
+use crate::telemetry::loop_timings::{LoopTimings, Phase};
 
 /// The reply of a task, as a sequence of buffers.
 pub(crate) type Pieces = Vec<Vec<u8>>;

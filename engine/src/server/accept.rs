@@ -4,7 +4,7 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering;
 
 use crossbeam_channel::TrySendError;
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 use gridkv_core::acl::DEFAULT;
 use gridkv_core::resp::Protocol;
 

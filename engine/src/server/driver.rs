@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use gridkv_cluster::{Instant, Now};
 use gridkv_core::account::{ClientMemory, Unread};
+use gridkv_core::dispatch::Lookups;
 use gridkv_core::machine::CoreOutput;
 use gridkv_core::pubsub::router::Delivery;
-use gridkv_core::replication::Lookups;
 use gridkv_core::scripts::cache::ScriptCache;
 use gridkv_net::ring::DataRing;
 

@@ -23,12 +23,12 @@ mod input;
 mod metrics;
 mod options;
 pub(crate) mod plugin;
+mod pre_auth;
 mod rewrite;
 pub(crate) mod secure;
 pub(crate) mod session;
 mod shared;
 mod state;
-mod strangers;
 mod unread;
 pub(crate) mod users;
 
@@ -48,7 +48,7 @@ use self::demand::Demand;
 use self::input::{append, rest_of};
 use self::session::{Pause, Phase, Session};
 use crate::peers::LinkEvent;
-use crate::runtime::sockets::strangers::UnidentifiedPeers;
+use crate::runtime::sockets::pre_auth::UnidentifiedPeers;
 use crate::runtime::state::CoreState;
 use crate::server::state::ServerState;
 use crate::telemetry::requests::latencies::HeldRequests;
@@ -118,7 +118,7 @@ impl Server {
             accepted: VecDeque::new(),
             handshakes: VecDeque::new(),
             input_bytes: 0,
-            unauthenticated: strangers::none(),
+            unauthenticated: pre_auth::none(),
             pre_auth_bytes: 0,
             unread,
             was_full: false,

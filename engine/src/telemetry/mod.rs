@@ -2,6 +2,7 @@
 
 pub(crate) mod counters;
 pub(crate) mod error_counts;
+pub(crate) mod loop_timings;
 pub(crate) mod metrics;
 #[cfg(feature = "otlp")]
 pub(crate) mod otlp;
@@ -9,5 +10,4 @@ pub(crate) mod rates;
 #[cfg(feature = "node")]
 pub(crate) mod requests;
 pub(crate) mod spikes;
-pub(crate) mod turns;
 pub(crate) mod waits;

@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use futures_lite::future::block_on;
 use gridkv_cluster::NodeId;
-use gridkv_core::replication::traces::{Span, SpanPart};
+use gridkv_core::dispatch::traces::{Span, SpanPart};
 use opentelemetry::trace::{
     SpanContext, SpanId, SpanKind, Status, TraceFlags, TraceId, TraceState,
 };

@@ -16,7 +16,7 @@ mod loom;
 #[cfg(test)]
 mod tests;
 
-use gridkv_cluster::replication::LogSlice;
+use gridkv_cluster::quorum::LogSlice;
 use rkyv::util::AlignedVec;
 
 pub use self::ring::{Read, Sequence, SyncLog, SyncReader};

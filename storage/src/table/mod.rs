@@ -25,10 +25,10 @@ mod directory;
 pub(crate) mod heap;
 #[expect(unsafe_code, reason = "reads and writes items in raw memory")]
 pub(crate) mod item;
+mod scan;
 mod segment;
 mod sweep;
 pub(crate) mod trie;
-mod walk;
 
 #[cfg(test)]
 mod tests;

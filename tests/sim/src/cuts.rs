@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 use gridkv_cluster::topology::Change;
 use gridkv_storage::Eviction;
 

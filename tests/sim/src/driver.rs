@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use gridkv_cluster::anti_entropy::{Compared, Stats};
-use gridkv_cluster::replication::{Archive, Config, Coordinator, Level, ReplicaState};
+use gridkv_cluster::quorum::{Archive, Config, Coordinator, Level, ReplicaState};
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::state::Survey;
 use gridkv_cluster::topology::collection::Settled;
@@ -21,11 +21,11 @@ use gridkv_cluster::{
 use gridkv_core::clock::ManualClock;
 use gridkv_core::commands::table::command_of;
 use gridkv_core::core_forwarding;
+use gridkv_core::dispatch::{Place, Replication, ReplicationOutput, ReplicationSetup};
 use gridkv_core::equivalent::{self, Words};
 use gridkv_core::error::Error;
 use gridkv_core::job::{Access, Job};
 use gridkv_core::machine::{self, CoreOutput};
-use gridkv_core::replication::{Place, Replication, ReplicationOutput, ReplicationSetup};
 use gridkv_core::reply_to::{LinkId, ReplyPart, ReplySlot, ReplyTo};
 use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{Protocol, Value};

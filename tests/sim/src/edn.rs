@@ -24,7 +24,7 @@
 
 use std::fmt::Write as _;
 
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 
 use super::history::{Before, Class, Ending, Kind, Operation, number};
 use super::properties;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::replication::{Level, ReplicaState};
+use gridkv_cluster::quorum::{Level, ReplicaState};
 use gridkv_cluster::topology::Change;
 
 use super::clients::key_of;

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 use gridkv_cluster::topology::Change;
 
 use super::history::{Class, Kind};

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use gridkv_cluster::hash::Fields;
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{Instant, ValueType, Version, WallTime};
 use gridkv_core::error::Outcome;
 

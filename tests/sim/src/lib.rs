@@ -64,6 +64,7 @@ mod rest;
 mod roll_back;
 mod rot;
 pub mod scale;
+mod scans;
 #[cfg(test)]
 mod seeds;
 mod shared_reads;
@@ -75,7 +76,6 @@ pub mod swim;
 mod trace;
 mod trouble;
 mod turns;
-mod walks;
 mod world;
 
 use std::io::Write;

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use gridkv_cluster::member::{self, Member};
-use gridkv_cluster::replication::{Config, Quorums};
+use gridkv_cluster::quorum::{Config, Quorums};
 use gridkv_cluster::swim::{self, Swim};
 use gridkv_cluster::topology::consensus::{Consensus, Forming, Own};
 use gridkv_cluster::{Now, WallTime};

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use gridkv_cluster::replication::ReplicaState;
+use gridkv_cluster::quorum::ReplicaState;
 use gridkv_cluster::{Instant, NodeId};
 use gridkv_storage::Durability;
 use gridkv_storage::disk::SimulatedDisk;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use gridkv_cluster::Instant;
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::state::Survey;
 use gridkv_cluster::topology::collection::Settled;

@@ -10,7 +10,7 @@ use super::changes::Departure;
 use super::history::Kind;
 use super::loss_tracker::MAJORITY_MAX;
 use super::world::World;
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 
 /// Maximum number of attempts for each operation.
 const TRY_COUNT: usize = 20;
@@ -49,7 +49,7 @@ impl World {
             let process = world.nodes[node].process.as_ref();
             process.is_some_and(|it| {
                 it.own().is_some()
-                    && it.replica_state() == gridkv_cluster::replication::ReplicaState::Serving
+                    && it.replica_state() == gridkv_cluster::quorum::ReplicaState::Serving
             })
         };
         let do_serve = |world: &Self| chosen.iter().all(|node| serves(world, *node));

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 
 use super::event::Event;
 use super::process::Port;

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 use gridkv_storage::Durability;
 
 pub use super::mail::Options as Mail;

@@ -18,7 +18,7 @@ use std::time::Duration;
 use gridkv_cluster::anti_entropy::{Compared, Stats};
 use gridkv_cluster::identity::Sender;
 use gridkv_cluster::member::{self, Member, MemberOutput};
-use gridkv_cluster::replication::{Config, Level, Missed, ReplicaState};
+use gridkv_cluster::quorum::{Config, Level, Missed, ReplicaState};
 use gridkv_cluster::state::{ClusterState, Survey};
 use gridkv_cluster::topology::consensus::{ReplyTo, Request, Tag};
 use gridkv_cluster::topology::placement::Placement;

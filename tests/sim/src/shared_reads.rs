@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use gridkv_cluster::replication::{Level, ReplicaState};
+use gridkv_cluster::quorum::{Level, ReplicaState};
 use gridkv_cluster::{Token, WallTime};
 use gridkv_core::machine::Core;
 use gridkv_core::shard::Key;

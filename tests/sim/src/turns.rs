@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::replication::ReplicaState;
+use gridkv_cluster::quorum::ReplicaState;
 use gridkv_storage::disk::SimulatedDisk;
 
 use super::event::Event;

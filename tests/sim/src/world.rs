@@ -40,7 +40,7 @@ use super::report::Report;
 use super::stream::stream;
 use super::trace::Trace;
 use super::trouble::{Heal, Trouble};
-use super::walks::Walks;
+use crate::scans::Walks;
 
 /// Wall clock time at the start of a run, in milliseconds since the Unix epoch.
 pub(super) const WALL_START: u64 = 1_700_000_000_000;

@@ -11,10 +11,10 @@ use std::hint::black_box;
 use std::path::PathBuf;
 
 use clap::ValueEnum;
+use gridkv_bench::drivers::callers::{Calls, OwnedRequest, call};
+use gridkv_bench::drivers::{Failure, Measurement, Preparation, Target};
 use gridkv_bench::options::{CallStyle, MeasureOptions};
 use gridkv_bench::record::RequestOutcome;
-use gridkv_bench::target::callers::{Calls, OwnedRequest, call};
-use gridkv_bench::target::{Failure, Measurement, Preparation, Target};
 use gridkv_bench::workload::{Generator, Operation, Workload};
 
 pub(crate) use fjall_store::open as open_fjall;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use gridkv_cluster::replication::Why;
+use gridkv_cluster::quorum::Why;
 use gridkv_cluster::wire::message::Reason;
 
 use crate::error::{Error, OnceRefusal};

@@ -2,7 +2,7 @@
 //! disk. Its reply is then held until the write-ahead log is durable.
 
 use gridkv_cluster::Token;
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 
 use super::branches::lock;
 use super::{Core, CoreOutput};
@@ -12,10 +12,10 @@ use crate::commands::failure::Failure;
 use crate::commit_queue::HeldReplies;
 use crate::core_forwarding::{ReplyBatch, RequestBatch};
 use crate::disk_queue::{DiskQueue, QueueId, Waiting};
+use crate::dispatch::QueuedRequest;
 use crate::error::Error;
 use crate::job::{Access, Job};
 use crate::locks::{Gated, Locks};
-use crate::replication::QueuedRequest;
 use crate::reply_to::{ReplyPart, ReplySlot, ReplyTo};
 use crate::request::{Request, RequestHeader};
 use crate::shard::{Key, Shard};

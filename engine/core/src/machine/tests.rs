@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 use gridkv_cluster::{ShardRange, Token, TokenKey, Version, WallTime};
 use gridkv_storage::disk::{Faults, SharedSpace, SimulatedDisk};
 use gridkv_storage::file::{self, FileStorage};

@@ -38,7 +38,7 @@ use gridkv_cluster::token::hash_tag;
 use gridkv_cluster::{
     HybridClock, NodeId, ShardRange, Token, TokenKey, ValueType, Version, WallTime,
 };
-use gridkv_storage::replicated::Replicated;
+use gridkv_storage::replica::Replicated;
 use gridkv_storage::{Durability, Eviction, LogPosition, LogStats, Record, Stats, Storage, Ticket};
 use rkyv::util::AlignedVec;
 use smallvec::SmallVec;

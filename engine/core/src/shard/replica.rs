@@ -1,10 +1,10 @@
 //! A shard in its role as a replica, serving local and remote coordinators.
 
 use gridkv_cluster::anti_entropy::Stretch;
-use gridkv_cluster::replication::Context;
+use gridkv_cluster::quorum::Context;
 use gridkv_cluster::wire::message::PeerRequest;
 use gridkv_cluster::{HybridClock, Mutation, Token, Version};
-use gridkv_storage::replicated::Response;
+use gridkv_storage::replica::Response;
 use gridkv_storage::{LogPosition, ReadError};
 
 use super::Shard;

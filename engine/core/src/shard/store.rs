@@ -662,7 +662,7 @@ impl Shard {
     }
 
     /// Makes changes visible to followers. See
-    /// [`Replicated::publish_changes`](gridkv_storage::replicated::Replicated::publish_changes).
+    /// [`Replicated::publish_changes`](gridkv_storage::replica::Replicated::publish_changes).
     pub fn publish_changes(&mut self) -> bool {
         self.replicated.publish_changes()
     }

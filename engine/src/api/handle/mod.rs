@@ -12,7 +12,7 @@ mod work;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use gridkv_cluster::replication::{Level, Level as Consistency};
+use gridkv_cluster::quorum::{Level, Level as Consistency};
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::{ShardRange, Token, Version};
 use gridkv_core::commands::failure::Failure;
@@ -392,7 +392,7 @@ impl Handle {
         });
         cluster_state
             .await?
-            .ok_or(Error::NotApplied { why: gridkv_cluster::replication::Why::NoCluster })
+            .ok_or(Error::NotApplied { why: gridkv_cluster::quorum::Why::NoCluster })
     }
 
     pub(crate) fn node(&self) -> &Arc<Node> {

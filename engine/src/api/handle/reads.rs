@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use gridkv_cluster::WallTime;
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 use gridkv_core::error::Error;
 use gridkv_core::job::Access;
 use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard, Versioned};

@@ -15,8 +15,8 @@ use futures_lite::future::block_on;
 use gridkv_cluster::Token;
 use gridkv_core::error::Error;
 use gridkv_core::job::{self, JobResult};
+use gridkv_core::scan::{self, Cursor, STEP_SLOTS};
 use gridkv_core::shards::Shards;
-use gridkv_core::walk::{self, Cursor, STEP_SLOTS};
 use gridkv_storage::KeyRange;
 
 use crate::api::handle::Handle;
@@ -305,7 +305,7 @@ pub(crate) async fn step_own(
     budget: usize,
     is_wanted: impl Fn(&[u8]) -> bool + Send + 'static,
 ) -> TokenStep {
-    let work = move |shards: &mut Shards| walk::by_token(shards, from, budget, &is_wanted);
+    let work = move |shards: &mut Shards| scan::by_token(shards, from, budget, &is_wanted);
     let found = start_step(handle, handle.node().layout.core_of(from), work).await?;
     handle.wait_for(found).await.map_err(|_| Error::Interrupted)?
 }

@@ -6,8 +6,8 @@
 
 use gridkv_cluster::ShardRange;
 use gridkv_core::error::Error;
+use gridkv_core::scan;
 use gridkv_core::shards::Shards;
-use gridkv_core::walk;
 use gridkv_storage::KeyRange;
 
 use super::start_step;
@@ -38,12 +38,12 @@ pub(crate) async fn step_own(
     for shard in 0..layout.shard_count {
         let first = ShardRange::new(shard, layout.shard_count).first();
         let range = range.clone();
-        let work = move |shards: &mut Shards| walk::by_key(shards, first, &range, budget);
+        let work = move |shards: &mut Shards| scan::by_key(shards, first, &range, budget);
         answers.push(start_step(handle, layout.core_of(first), work).await?);
     }
     let mut steps = Vec::with_capacity(answers.len());
     for answer in answers {
         steps.push(handle.wait_for(answer).await.map_err(|_| Error::Interrupted)??);
     }
-    Ok(steps.into_iter().collect::<Option<_>>().map(walk::merge))
+    Ok(steps.into_iter().collect::<Option<_>>().map(scan::merge))
 }

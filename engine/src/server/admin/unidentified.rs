@@ -1,7 +1,7 @@
 //! Admin port connections that have not sent a complete request, or are waiting for the response to
 //! a probe.
 //!
-//! They count as [unauthenticated](crate::runtime::sockets::strangers), and do not share slots with
+//! They count as [unauthenticated](crate::runtime::sockets::pre_auth), and do not share slots with
 //! the connections being served. A health probe, which arrives in one piece, has reserved slots, so
 //! it is answered even while slow clients occupy all others.
 
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use rustix::net::RecvFlags;
 
 use super::PROBES;
-use crate::runtime::sockets::strangers::{Origin, Rules, UnidentifiedPeers};
+use crate::runtime::sockets::pre_auth::{Origin, Rules, UnidentifiedPeers};
 
 const RULES: Rules = Rules {
     count_max: 256,

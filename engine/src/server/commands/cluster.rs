@@ -7,7 +7,7 @@
 //! Commands on the keys of a slot see only the live keys stored on this node, whether or not it is
 //! in a cluster.
 
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::{Slot, Token};
 use gridkv_core::commands::failure::Failure;

@@ -25,7 +25,7 @@ use std::cell::RefCell;
 use std::pin::Pin;
 use std::rc::Rc;
 
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{is_word, text};
 use gridkv_core::reply_to::ReplySlot;

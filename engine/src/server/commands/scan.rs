@@ -10,9 +10,9 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::is_word;
 use gridkv_core::commands::strings::len_integer;
 use gridkv_core::error::Error;
+use gridkv_core::scan::STEP_SLOTS;
+use gridkv_core::scan::listing::{Listing, NextStep};
 use gridkv_core::shards::Shards;
-use gridkv_core::walk::STEP_SLOTS;
-use gridkv_core::walk::listing::{Listing, NextStep};
 
 use super::TaskCall;
 use super::reads::type_of;

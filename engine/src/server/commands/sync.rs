@@ -18,9 +18,9 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{is_word, text};
 use gridkv_core::error::Error;
 use gridkv_core::rdb::Writer;
+use gridkv_core::scan::Cursor;
 use gridkv_core::shard::{Key, Versioned};
 use gridkv_core::shards::{Shards, for_all};
-use gridkv_core::walk::Cursor;
 
 use super::reads::get_any;
 use super::{SessionCall, TaskCall};

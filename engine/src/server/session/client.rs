@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 use gridkv_core::account::Owner;
 use gridkv_core::acl::User;
 use gridkv_core::resp::Protocol;

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::Token;
-use gridkv_cluster::replication::Why;
+use gridkv_cluster::quorum::Why;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::table::place_of;
 use gridkv_core::commands::{Command, Each, Flag, Run, text};

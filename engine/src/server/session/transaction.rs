@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::Token;
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 use gridkv_core::account::ChargeGuard;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::key_transaction::words_of;

@@ -1,7 +1,7 @@
 use super::*;
 use crate::history::{Before, Operation};
 use gridkv_cluster::Version;
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 
 fn operation(kind: Kind, value: &str, from: u64, to: Option<u64>, ending: Ending) -> Operation {
     Operation {

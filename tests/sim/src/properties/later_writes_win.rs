@@ -8,7 +8,7 @@ use super::{is_kept, must_intersect, operations_on, reach};
 use crate::history::{Ending, Kind, Operation};
 use crate::world::World;
 use gridkv_cluster::Instant;
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 
 pub(super) fn later_writes_win(world: &mut World) {
     let checked = check(world, Kind::Write);

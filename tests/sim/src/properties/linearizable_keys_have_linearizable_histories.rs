@@ -8,7 +8,7 @@ use super::{is_kept, operations_on};
 use crate::history::{Class, Ending, Kind, Operation};
 use crate::linear::{self, Verdict};
 use crate::world::World;
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 
 pub(super) fn linearizable_keys_have_linearizable_histories(world: &mut World) {
     // A node with a wrong clock may expire keys at any time if it holds their only replicas.

@@ -1,6 +1,6 @@
 //! The data that a process holds stays within its limits, and little remains once the clients stop.
 
-use gridkv_cluster::replication::PROMISE_COUNT_MAX;
+use gridkv_cluster::quorum::PROMISE_COUNT_MAX;
 
 use crate::process::OP_COUNT_MAX;
 use crate::world::World;

@@ -35,7 +35,7 @@ pub mod version_identifies_one_value;
 pub(super) mod watch;
 
 use gridkv_cluster::Version;
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 
 pub(super) use self::linearizable_keys_have_linearizable_histories::flushes;
 pub(super) use self::quorums_count_only_valid_replies::quorums_count_only_valid_replies;

@@ -1,7 +1,7 @@
 //! A member that has lost its store or the tail of its WAL resumes serving all of its replicas
 //! without operator intervention.
 
-use gridkv_cluster::replication::ReplicaState;
+use gridkv_cluster::quorum::ReplicaState;
 
 use crate::world::World;
 

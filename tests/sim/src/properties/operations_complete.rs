@@ -1,7 +1,7 @@
 //! After the last fault and with no new operations, all operations complete, and every missed write
 //! is delivered to each peer that can accept it.
 
-use gridkv_cluster::replication::ReplicaState;
+use gridkv_cluster::quorum::ReplicaState;
 
 use crate::world::World;
 

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 use gridkv_cluster::wire::message::PeerRequestKind;
 
 use super::tap::Asked;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::Version;
-use gridkv_cluster::replication::ReplicaState;
+use gridkv_cluster::quorum::ReplicaState;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_storage::Accepted;
 

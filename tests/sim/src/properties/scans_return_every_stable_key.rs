@@ -4,7 +4,7 @@
 use super::{cleared, is_kept, operations_on};
 use crate::clients::key_of;
 use crate::history::{Kind, Operation};
-use crate::walks::Walk;
+use crate::scans::Walk;
 use crate::world::World;
 
 pub(super) fn scans_return_every_stable_key(world: &mut World) {

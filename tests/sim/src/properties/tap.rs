@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use gridkv_cluster::replication::op_of;
+use gridkv_cluster::quorum::op_of;
 use gridkv_cluster::wire::message::{
     self, Message, PeerRequest, PeerRequestKind, Reply, ReplyKind, RequestId,
 };

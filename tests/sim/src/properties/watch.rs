@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 use gridkv_cluster::topology::consensus::Failure;
 use gridkv_cluster::topology::placement::Placement;
 use gridkv_cluster::topology::{Epoch, Topology};

@@ -6,7 +6,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
 
-use gridkv_cluster::replication::Level;
+use gridkv_cluster::quorum::Level;
 use gridkv_core::commands::Command;
 use gridkv_core::commands::table::command_of;
 use gridkv_core::error::Error;
@@ -18,10 +18,10 @@ use gridkv_core::request::RequestHeader;
 use gridkv_core::resp::{
     Arguments, Limits, Parser, Protocol, Reply, Step, Value, encode_command, parse_reply,
 };
+use gridkv_core::scan;
+use gridkv_core::scan::listing::{Listing, NextStep};
 use gridkv_core::transaction::{Transaction, Watch};
 use gridkv_core::wait::DurablePoint;
-use gridkv_core::walk;
-use gridkv_core::walk::listing::{Listing, NextStep};
 
 use super::SharedNode;
 use super::node::{Envelope, Node, Socket};
@@ -142,7 +142,7 @@ impl Connection {
         let mut listing = Listing::parse(&self.parse(line).words(), usize::MAX).expect(line);
         while let Some(NextStep { from, budget, pattern }) = listing.poll_step(Some) {
             let (job, answer) = job::step(move |shards| {
-                walk::by_token(shards, from, budget, |key| pattern.matches(key))
+                scan::by_token(shards, from, budget, |key| pattern.matches(key))
             });
             let core = self.node().options.layout.core_of(from);
             listing.on_step(self.call(core, job, answer).await?, budget).expect(line);

@@ -7,10 +7,10 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_core::error::Error;
 use gridkv_core::job::{self, JobHeader, ReplicationHooks};
 use gridkv_core::resp::Value;
+use gridkv_core::scan;
 use gridkv_core::shard::{Key, Shard};
 use gridkv_core::shards::{Shards, roll_logs};
 use gridkv_core::transaction::Watch;
-use gridkv_core::walk;
 use gridkv_storage::KeyRange;
 use gridkv_storage::file::{Window, read_copies};
 
@@ -367,11 +367,11 @@ impl Connection {
             for first in (0..shard_count).map(|it| ShardRange::new(it, shard_count).first()) {
                 let range = range.clone();
                 let (job, answer) =
-                    job::step(move |shards| walk::by_key(shards, first, &range, budget));
+                    job::step(move |shards| scan::by_key(shards, first, &range, budget));
                 let step = self.call(self.core_of(first), job, answer).await?;
                 steps.push(step.expect("shards keep the order of keys"));
             }
-            let (keys, next) = walk::merge(steps);
+            let (keys, next) = scan::merge(steps);
             all.extend(keys);
             let Some(next) = next else { break };
             range.first = next;

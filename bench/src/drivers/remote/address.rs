@@ -1,0 +1,344 @@
+//! Parses the address of a target.
+//!
+//! ```text
+//! resp://[USER:PASSWORD@]HOST:PORT[,HOST:PORT...][?OPTION&OPTION...]
+//! resps://...                the same over TLS
+//! unix://PATH[,PATH...]      the same over Unix-domain sockets
+//! memcached://HOST:PORT      the memcached text protocol
+//! ```
+//!
+//! | option | meaning |
+//! |---|---|
+//! | `resp=3` | send `HELLO 3` on each new connection |
+//! | `consistency=LEVEL` | send `GRIDKV CONSISTENCY LEVEL` on each new connection |
+//! | `slots=yes`, `slots=no` | route each request to the primary of its slot. Default: yes for Redis and Valkey clusters |
+//! | `wait=N` | follow each write with `WAIT N`; the write completes once N replicas have it |
+//! | `peers=HOST:PORT,...` | add the CPU time of these servers to the target's |
+//! | `ca=FILE` | `resps`: trust the certificates in this PEM file instead of the system's |
+//! | `insecure=yes` | `resps`: trust any certificate |
+//!
+//! Connections are spread over all endpoints. The password can also be given in the
+//! `GRIDKV_BENCH_PASSWORD` environment variable. Reports never include it.
+
+use std::io;
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use gridkv_core::resp::encode_command;
+use socket2::{SockAddr, Socket, Type};
+
+use super::tls::{Tls, Trust};
+use crate::drivers::Failure;
+
+/// The environment variable that supplies the password if the address has none.
+pub const PASSWORD_VARIABLE: &str = "GRIDKV_BENCH_PASSWORD";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Protocol {
+    Resp,
+    Memcached,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Endpoint {
+    pub(super) address: SockAddr,
+    /// The host as given, which must match the name in a certificate.
+    pub(super) host: String,
+}
+
+impl Endpoint {
+    /// Resolves `HOST:PORT` to an endpoint.
+    pub(super) fn at(server: &str) -> Result<Self, Failure> {
+        let host = server.rsplit_once(':').map_or(server, |it| it.0);
+        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+        Ok(Self { address: resolve(server)?.into(), host })
+    }
+
+    fn at_path(path: &str) -> io::Result<Self> {
+        Ok(Self { address: SockAddr::unix(path)?, host: String::new() })
+    }
+
+    /// Opens a blocking connection.
+    pub(super) fn connect(&self, time_max: Duration) -> io::Result<Socket> {
+        let socket = Socket::new(self.address.domain(), Type::STREAM, None)?;
+        socket.connect_timeout(&self.address, time_max)?;
+        Ok(socket)
+    }
+
+    /// Returns the path if the endpoint is a Unix-domain socket.
+    pub(super) fn path(&self) -> Option<&Path> {
+        self.address.as_pathname()
+    }
+
+    /// Formats the address for messages.
+    pub(super) fn name(&self) -> String {
+        let path = self.path().map(|path| path.display().to_string());
+        path.or_else(|| Some(self.address.as_socket()?.to_string())).unwrap_or_default()
+    }
+}
+
+/// The servers of a target and the connection options.
+#[derive(Clone, Debug)]
+pub(super) struct Address {
+    pub(super) protocol: Protocol,
+    pub(super) endpoints: Vec<Endpoint>,
+    pub(super) tls: Option<Tls>,
+    /// Additional servers whose CPU time is counted.
+    pub(super) peers: Vec<SocketAddr>,
+    /// Number of replicas that a write waits for.
+    pub(super) wait: Option<u32>,
+    /// The commands sent first on each new connection.
+    pub(super) greeting: Vec<Vec<u8>>,
+    pub(super) readiness: Readiness,
+    /// Enables routing by slot. `None` decides by the type of server.
+    pub(super) follows_slots: Option<bool>,
+    /// The endpoint index of each slot; empty unless requests are routed by slot.
+    pub(super) owners: Vec<u16>,
+}
+
+/// The set of servers that accept clients. Initially all do.
+#[derive(Clone, Debug, Default)]
+pub struct Readiness(Arc<AtomicU32>);
+
+impl Readiness {
+    /// Marks server `number` (0 to 31) as ready or not. Connections to a server that is not ready
+    /// close once their replies have arrived, and are replaced by connections to other servers.
+    pub fn set(&self, number: usize, is_ready: bool) {
+        assert!(number < 32, "at most 32 servers can be tracked");
+        let bit = 1 << number;
+        if is_ready {
+            self.0.fetch_and(!bit, Ordering::Relaxed);
+        } else {
+            self.0.fetch_or(bit, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn is_set(&self, number: usize) -> bool {
+        number >= 32 || self.0.load(Ordering::Relaxed) & (1 << number) == 0
+    }
+}
+
+/// The query options of a target URL.
+#[derive(Default)]
+struct UrlOptions {
+    is_resp3: bool,
+    consistency: Option<String>,
+    wait: Option<u32>,
+    peers: Vec<SocketAddr>,
+    ca: Option<String>,
+    is_insecure: bool,
+    follows_slots: Option<bool>,
+}
+
+impl Address {
+    /// Parses `url`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the URL is invalid or a host name cannot be resolved.
+    pub(super) fn parse(url: &str) -> Result<Self, Failure> {
+        let wrong = |why: &str| resolve_failure(url, why);
+        let (scheme, rest) = url.split_once("://").ok_or_else(|| wrong("the URL has no scheme"))?;
+        let (servers, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (user, servers) = match servers.rsplit_once('@') {
+            Some((user, servers)) => (Some(user), servers),
+            None => (None, servers),
+        };
+        let url_options = UrlOptions::parse(url, query)?;
+        let mut endpoints = Vec::new();
+        for server in servers.split(',') {
+            if scheme == "unix" {
+                endpoints.push(Endpoint::at_path(server).map_err(|why| wrong(&why.to_string()))?);
+                continue;
+            }
+            endpoints.push(Endpoint::at(server)?);
+        }
+        let is_tls = scheme == "resps";
+        if !is_tls && (url_options.ca.is_some() || url_options.is_insecure) {
+            return Err(wrong("ca= and insecure= are options of resps://"));
+        }
+        if scheme == "memcached" && (user.is_some() || !query.is_empty()) {
+            return Err(wrong("memcached:// takes no options"));
+        }
+        let trust = match (url_options.is_insecure, &url_options.ca) {
+            (true, _) => Trust::AnyCertificate,
+            (false, Some(file)) => Trust::File(file.clone()),
+            (false, None) => Trust::System,
+        };
+        Ok(Self {
+            protocol: if scheme == "memcached" { Protocol::Memcached } else { Protocol::Resp },
+            endpoints,
+            tls: is_tls.then(|| Tls::new(&trust)).transpose().map_err(|why| wrong(&why))?,
+            greeting: greeting(user, &url_options),
+            peers: url_options.peers,
+            wait: url_options.wait,
+            readiness: Readiness::default(),
+            follows_slots: url_options.follows_slots,
+            owners: Vec::new(),
+        })
+    }
+
+    /// Returns the number of servers that a connection can fail over between, including its current
+    /// one.
+    pub(super) fn alternative_count(&self) -> usize {
+        if self.owners.is_empty() { self.endpoints.len() } else { 1 }
+    }
+
+    /// Finds the endpoint for an address reported by a cluster, which may omit the host.
+    pub(super) fn endpoint_at(&self, host: &str, port: u16) -> Option<usize> {
+        self.endpoints.iter().position(|it| {
+            (host.is_empty() || it.host == host)
+                && it.address.as_socket().is_some_and(|it| it.port() == port)
+        })
+    }
+
+    /// Formats the server addresses for messages.
+    pub(super) fn name(&self) -> String {
+        let names: Vec<String> = self.endpoints.iter().map(Endpoint::name).collect();
+        names.join(",")
+    }
+}
+
+impl UrlOptions {
+    fn parse(url: &str, query: &str) -> Result<Self, Failure> {
+        let mut url_options = Self::default();
+        for option in query.split('&').filter(|it| !it.is_empty()) {
+            let wrong = || {
+                let known =
+                    "expected resp=3, consistency=, slots=, wait=, peers=, ca= or insecure=yes";
+                resolve_failure(url, &format!("invalid target option `{option}`: {known}"))
+            };
+            let (name, value) = option.split_once('=').ok_or_else(wrong)?;
+            match (name, value) {
+                ("peers", _) => {
+                    for peer in value.split(',') {
+                        url_options.peers.push(resolve(peer)?);
+                    }
+                }
+                ("wait", _) => url_options.wait = Some(value.parse().map_err(|_| wrong())?),
+                ("consistency", _) => url_options.consistency = Some(value.to_owned()),
+                ("resp", "2") => url_options.is_resp3 = false,
+                ("resp", "3") => url_options.is_resp3 = true,
+                ("slots", "yes" | "no") => url_options.follows_slots = Some(value == "yes"),
+                ("ca", _) => url_options.ca = Some(value.to_owned()),
+                ("insecure", "yes") => url_options.is_insecure = true,
+                _ => return Err(wrong()),
+            }
+        }
+        Ok(url_options)
+    }
+}
+
+/// Builds the commands that are sent first on each new connection.
+fn greeting(user: Option<&str>, url_options: &UrlOptions) -> Vec<Vec<u8>> {
+    let (user, password) = match user {
+        Some(user) => user.split_once(':').unwrap_or(("", user)),
+        None => ("", ""),
+    };
+    let from_environment = || std::env::var(PASSWORD_VARIABLE).unwrap_or_default();
+    let password = if password.is_empty() { from_environment() } else { password.to_owned() };
+    let mut commands: Vec<Vec<&[u8]>> = Vec::new();
+    let name = if user.is_empty() { "default" } else { user };
+    if url_options.is_resp3 {
+        let mut hello: Vec<&[u8]> = vec![b"HELLO", b"3"];
+        if !password.is_empty() {
+            hello.extend([&b"AUTH"[..], name.as_bytes(), password.as_bytes()]);
+        }
+        commands.push(hello);
+    } else if !password.is_empty() {
+        let words: &[&[u8]] = if user.is_empty() {
+            &[b"AUTH", password.as_bytes()]
+        } else {
+            &[b"AUTH", user.as_bytes(), password.as_bytes()]
+        };
+        commands.push(words.to_vec());
+    }
+    if let Some(level) = &url_options.consistency {
+        commands.push(vec![b"GRIDKV", b"CONSISTENCY", level.as_bytes()]);
+    }
+    let encode = |words: Vec<&[u8]>| {
+        let mut bytes = Vec::new();
+        encode_command(&mut bytes, &words);
+        bytes
+    };
+    commands.into_iter().map(encode).collect()
+}
+
+fn resolve(host_and_port: &str) -> Result<SocketAddr, Failure> {
+    let failed = |source| Failure::Resolve { target: host_and_port.to_owned(), source };
+    let mut found = host_and_port.to_socket_addrs().map_err(failed)?;
+    found.next().ok_or_else(|| resolve_failure(host_and_port, "the name resolves to no address"))
+}
+
+fn resolve_failure(target: &str, why: &str) -> Failure {
+    Failure::Resolve {
+        target: crate::options::without_password(target),
+        source: io::Error::other(why.to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn greetings(url: &str) -> Vec<String> {
+        let commands = Address::parse(url).unwrap().greeting;
+        let words = |bytes: Vec<u8>| {
+            let text = String::from_utf8(bytes).unwrap();
+            let lines: Vec<&str> =
+                text.split("\r\n").filter(|it| !it.starts_with(['*', '$'])).collect();
+            lines.join(" ").trim_end().to_owned()
+        };
+        commands.into_iter().map(words).collect()
+    }
+
+    #[test]
+    fn address_options_are_parsed_or_refused() {
+        let address =
+            Address::parse("resp://127.0.0.1:1,[::1]:4?wait=1&peers=127.0.0.1:2,127.0.0.1:3")
+                .unwrap();
+        assert_eq!(address.name(), "127.0.0.1:1,[::1]:4");
+        assert_eq!(address.endpoints[1].host, "::1");
+        assert_eq!((address.wait, address.peers.len()), (Some(1), 2));
+        assert!(address.tls.is_none());
+        let address = Address::parse("unix:///run/a.sock,/run/b.sock?resp=3").unwrap();
+        assert_eq!(
+            (address.name().as_str(), address.greeting.len()),
+            ("/run/a.sock,/run/b.sock", 1)
+        );
+        for url in [
+            "resp://127.0.0.1:1?x=1",
+            "resp://127.0.0.1:1?wait",
+            "resp://127.0.0.1:1?wait=x",
+            "resp://127.0.0.1:1?insecure=yes",
+            "resps://127.0.0.1:1?ca=/nowhere",
+            "resp://127.0.0.1:1,127.0.0.1",
+            "unix:///run/a.sock?ca=/nowhere",
+            "memcached://127.0.0.1:1?resp=3",
+        ] {
+            assert!(Address::parse(url).is_err(), "{url}");
+        }
+    }
+
+    #[test]
+    fn greeting_reflects_the_address_options() {
+        let none: [&str; 0] = [];
+        assert_eq!(greetings("resp://127.0.0.1:1"), none);
+        assert_eq!(greetings("resp://:secret@127.0.0.1:1"), ["AUTH secret"]);
+        assert_eq!(greetings("resp://me:s:e@127.0.0.1:1"), ["AUTH me s:e"]);
+        assert_eq!(
+            greetings("resp://me:secret@127.0.0.1:1?resp=3&consistency=all"),
+            ["HELLO 3 AUTH me secret", "GRIDKV CONSISTENCY all"]
+        );
+        assert_eq!(greetings("resp://secret@127.0.0.1:1?resp=3"), ["HELLO 3 AUTH default secret"]);
+    }
+
+    #[test]
+    fn errors_do_not_contain_passwords() {
+        let failure = Address::parse("resp://me:secret@127.0.0.1:1?x=1").unwrap_err().to_string();
+        assert!(!failure.contains("secret"), "{failure}");
+    }
+}

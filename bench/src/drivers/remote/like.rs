@@ -1,0 +1,252 @@
+//! Derives workload options by sampling a running server (`--like`).
+//!
+//! The sample uses only `INFO`, `DBSIZE`, `SCAN` and `STRLEN`, so no value leaves the server. It
+//! cannot reveal the key distribution, which must be set with `--distribution`. A multi-key command
+//! counts as a single-key command.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::{Duration, Instant};
+
+use gridkv_core::resp::Value;
+
+use super::discovery::discover;
+use super::probe::Probe;
+use crate::drivers::Failure;
+
+/// Sampling stops after this many keys or this much time, in total over all primaries.
+const SAMPLE_COUNT: usize = 10_000;
+const SAMPLE_TIME: Duration = Duration::from_secs(3);
+
+/// The sampled sizes are reduced to at most this many, each the mean of an equally large group.
+const SIZE_COUNT: usize = 20;
+
+/// The key count is reduced if the data set would exceed this many bytes.
+const PAYLOAD_BYTES_MAX: f64 = (1_u64 << 30) as f64;
+
+/// Maps groups of server commands to a workload operation and, if needed, its command template.
+/// Each data type has its own keys, and the templates keep their values from growing without bound.
+const OPERATIONS: [(&str, &str, &str); 16] = [
+    ("get mget getex getrange", "get", ""),
+    ("set setex psetex setnx mset msetnx getset setrange append", "set", ""),
+    ("del unlink getdel", "del", ""),
+    ("exists type strlen", "exists", ""),
+    ("incr incrby decr decrby incrbyfloat", "counter", "INCR counter:{key}"),
+    ("expire pexpire expireat pexpireat persist", "expire", "EXPIRE {key} 86400"),
+    ("ttl pttl", "ttl", "TTL {key}"),
+    ("hget hmget hgetall hexists hvals hkeys hlen", "hget", "HGET hash:{key} field"),
+    ("hset hmset hsetnx hdel hincrby", "hset", "HSET hash:{key} field {value}"),
+    ("sismember smembers scard", "sismember", "SISMEMBER set:{key} member"),
+    ("sadd srem", "sadd", "SADD set:{key} member"),
+    ("zscore zrange zrangebyscore zrevrange zcard zrank", "zscore", "ZSCORE sorted:{key} member"),
+    ("zadd zrem zincrby", "zadd", "ZADD sorted:{key} 1 member"),
+    ("lrange llen lindex", "lrange", "LRANGE list:{key} 0 9"),
+    ("lpop rpop ltrim", "rpop", "RPOP list:{key}"),
+    ("lpush rpush", "lpush", "LPUSH list:{key} x"),
+];
+
+/// Connection and administration commands, which are not part of a workload.
+const OVERHEAD: &str = "acl auth client cluster command config dbsize exec gridkv hello info latency memory multi ping \
+    psync quit replconf scan select slowlog";
+
+/// A workload profile sampled from a server.
+#[derive(Debug, Default)]
+pub struct WorkloadProfile {
+    /// Call counts by command since the server started.
+    calls: BTreeMap<String, f64>,
+    client_count: u64,
+    key_count: u64,
+    key_sizes: Vec<usize>,
+    value_sizes: Vec<usize>,
+}
+
+impl WorkloadProfile {
+    /// Samples the server at `url`, or all primaries of its cluster.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a server is unreachable or rejects a command.
+    pub fn sample(url: &str) -> Result<Self, Failure> {
+        let (address, _) = discover(url)?;
+        let mut profile = Self::default();
+        for (index, endpoint) in address.endpoints.iter().enumerate() {
+            let added = profile.add(&mut Probe::open(&address, index)?, address.endpoints.len());
+            added.map_err(|error| Failure::Refused {
+                target: endpoint.name(),
+                text: error.to_string(),
+            })?;
+        }
+        Ok(profile)
+    }
+
+    fn add(&mut self, probe: &mut Probe, server_count: usize) -> io::Result<()> {
+        for (name, stats) in probe.info("INFO commandstats")? {
+            let name = name.trim_start_matches("cmdstat_").split('|').next().unwrap_or_default();
+            let calls =
+                stats.split(',').find_map(|it| it.strip_prefix("calls=")?.parse::<u64>().ok());
+            // Skip `STRLEN`, because the calls of an earlier sample would look like workload.
+            if name != "strlen" && !OVERHEAD.split(' ').any(|it| it == name) {
+                *self.calls.entry(name.escape_debug().to_string()).or_default() +=
+                    calls.unwrap_or(0) as f64;
+            }
+        }
+        let clients = probe
+            .info("INFO clients")?
+            .get("connected_clients")
+            .and_then(|it| it.parse::<u64>().ok());
+        self.client_count =
+            self.client_count.saturating_add(clients.unwrap_or(0).saturating_sub(1));
+        if let Value::Integer(count) = probe.call("DBSIZE")? {
+            self.key_count = self.key_count.saturating_add(count.unsigned_abs());
+        }
+        // Keep the sample from affecting the server's eviction order. Older servers do not support
+        // this.
+        let _ = probe.call("CLIENT NO-TOUCH ON");
+        let share = u32::try_from(server_count).unwrap_or(u32::MAX);
+        let (deadline, wanted) = (
+            Instant::now() + SAMPLE_TIME / share,
+            self.key_sizes.len() + SAMPLE_COUNT / server_count,
+        );
+        let mut cursor = 0;
+        while Instant::now() < deadline && self.key_sizes.len() < wanted {
+            cursor = self.add_page(probe, cursor)?;
+            if cursor == 0 {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Samples the sizes of one `SCAN` page and returns the next cursor. A scan runs in hash order,
+    /// so its first pages are an unbiased sample.
+    fn add_page(&mut self, probe: &mut Probe, cursor: u128) -> io::Result<u128> {
+        let unknown = || io::Error::other("unexpected reply to SCAN");
+        let Value::Array(page) = probe.call(&format!("SCAN {cursor} COUNT 200 TYPE string"))?
+        else {
+            return Err(unknown());
+        };
+        let [Value::Bulk(next), Value::Array(keys)] = &page[..] else { return Err(unknown()) };
+        let keys = keys
+            .iter()
+            .filter_map(|it| if let Value::Bulk(key) = it { Some(&key[..]) } else { None });
+        let strlen_commands: Vec<Vec<&[u8]>> = keys.map(|key| vec![b"STRLEN", key]).collect();
+        for (strlen_command, reply) in strlen_commands.iter().zip(probe.call_all(&strlen_commands)?)
+        {
+            if let Value::Integer(len @ 1..=0x2000_0000) = reply {
+                self.key_sizes.push(strlen_command[1].len());
+                self.value_sizes.push(len as usize);
+            }
+        }
+        String::from_utf8_lossy(next).parse().map_err(|_| unknown())
+    }
+
+    /// Returns the derived command-line arguments, grouped with the names of the options that
+    /// override them.
+    #[must_use]
+    pub fn arguments(&self) -> Vec<(&'static [&'static str], Vec<String>)> {
+        let mut arguments: Vec<(&[&str], Vec<String>)> = Vec::new();
+        let mix = self.mix();
+        if !mix.is_empty() {
+            let weights: Vec<String> =
+                mix.iter().map(|(name, _, calls)| format!("{name}={calls}")).collect();
+            let own = mix
+                .iter()
+                .filter(|it| !it.1.is_empty())
+                .map(|it| format!("--command={}={}", it.0, it.1));
+            arguments.push((
+                &["mix", "reads", "workload"],
+                own.chain([format!("--mix={}", weights.join(","))]).collect(),
+            ));
+        }
+        if self.client_count > 0 {
+            arguments.push((
+                &["connections"],
+                vec![format!("--connections={}", self.client_count.min(10_000))],
+            ));
+        }
+        if !self.key_sizes.is_empty() {
+            let mean = |sizes: &[usize]| sizes.iter().sum::<usize>() as f64 / sizes.len() as f64;
+            let fitting =
+                (PAYLOAD_BYTES_MAX / (mean(&self.key_sizes) + mean(&self.value_sizes))) as u64;
+            let key_count = self.key_count.min(fitting).max(1);
+            // A key needs space for `key:` and its digits.
+            let shortest = 4 + key_count.to_string().len();
+            let key_sizes: Vec<usize> =
+                self.key_sizes.iter().map(|it| (*it).clamp(shortest, 64 << 10)).collect();
+            arguments.push((&["keys"], vec![format!("--keys={key_count}")]));
+            arguments.push((&["key_size"], vec![format!("--key-size={}", weighted(key_sizes))]));
+            arguments.push((
+                &["value_size"],
+                vec![format!("--value-size={}", weighted(self.value_sizes.clone()))],
+            ));
+        }
+        arguments
+    }
+
+    /// Returns the operations that correspond to the server's commands, with their templates and
+    /// call counts.
+    fn mix(&self) -> Vec<(&'static str, &'static str, f64)> {
+        let calls = |names: &str| names.split(' ').filter_map(|it| self.calls.get(it)).sum::<f64>();
+        let all: f64 = self.calls.values().sum();
+        let operations =
+            OPERATIONS.iter().map(|(names, name, command)| (*name, *command, calls(names)));
+        operations.filter(|it| it.2 > all / 1000.0).collect()
+    }
+
+    /// Describes the sample and the commands that the workload omits.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let all: f64 = self.calls.values().sum();
+        let is_known =
+            |name: &str| OPERATIONS.iter().any(|it| it.0.split(' ').any(|it| it == name));
+        let others =
+            self.calls.iter().filter(|(name, calls)| !is_known(name) && **calls > all / 100.0);
+        let others: Vec<String> =
+            others.map(|(name, calls)| format!("{name} {:.0} %", calls / all * 100.0)).collect();
+        let left_out = if others.is_empty() {
+            String::new()
+        } else {
+            format!("; omitted: {}", others.join(", "))
+        };
+        format!(
+            "{all:.0} calls since the server started, {} of {} keys sampled{left_out}",
+            self.key_sizes.len(),
+            self.key_count
+        )
+    }
+}
+
+/// Formats sizes in the syntax of `--value-size`, preserving their mean.
+fn weighted(mut sizes: Vec<usize>) -> String {
+    sizes.sort_unstable();
+    let mut counts = BTreeMap::<usize, usize>::new();
+    for share in sizes.chunks(sizes.len().div_ceil(SIZE_COUNT)) {
+        *counts.entry(share.iter().sum::<usize>() / share.len()).or_default() += share.len();
+    }
+    if let Some((size, _)) = counts.first_key_value().filter(|_| counts.len() == 1) {
+        return size.to_string();
+    }
+    counts.iter().map(|(size, count)| format!("{size}:{count}")).collect::<Vec<_>>().join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sample_becomes_options_and_names_its_gaps() {
+        let calls = [("get", 600.0), ("mget", 100.0), ("hset", 100.0), ("xadd", 200.0)];
+        let profile = WorkloadProfile {
+            calls: calls.map(|(name, calls)| (name.to_owned(), calls)).into(),
+            client_count: 7,
+            key_count: 1 << 40,
+            key_sizes: vec![3; 100],
+            value_sizes: [vec![100; 90], vec![5_000; 10]].concat(),
+        };
+        let arguments: Vec<String> = profile.arguments().into_iter().flat_map(|it| it.1).collect();
+        let expected = "--command=hset=HSET hash:{key} field {value} --mix=get=700,hset=100 --connections=7 \
+                        --keys=1810694 --key-size=11 --value-size=100:90,5000:10";
+        assert_eq!(arguments.join(" "), expected);
+        assert!(profile.describe().ends_with("omitted: xadd 20 %"));
+    }
+}

@@ -1,0 +1,438 @@
+//! Benchmark reports, in human-readable and machine-readable formats.
+//!
+//! JSON field names include their unit. A value that could not be measured is `null`, never zero.
+
+mod csv;
+pub mod hgrm;
+pub mod html;
+mod kinds;
+mod markdown;
+mod notes;
+mod pages;
+mod publish;
+mod tables;
+mod text;
+pub(crate) mod units;
+pub(crate) mod words;
+
+use std::collections::BTreeSet;
+use std::time::{Duration, SystemTime};
+
+use serde::Serialize;
+
+use crate::drivers::Measurement;
+use crate::options::{CallStyle, MeasureOptions, TargetName};
+use crate::pace::{Arrivals, Pace};
+use crate::proc::Machine;
+use crate::record::{Errors, Latencies, LatencySummary};
+use crate::timeline::TimelinePoint;
+use crate::workload::{Operation, Workload};
+
+pub use kinds::{
+    BaselineReport, ClusterReport, CompareReport, Comparison, KnobReport, RunReport, SweepReport,
+    TuneReport,
+};
+pub use notes::Code;
+pub use publish::{Report, print, print_failure, publish, write_json};
+
+/// The version of the JSON schema, which `bench/README.md` describes. It changes when a field is
+/// removed or changes its meaning.
+pub const SCHEMA: &str = "gridkv-bench/3";
+
+/// The experimental setup of a run: command, date, machine, workload and load.
+#[derive(Clone, Debug, Serialize)]
+pub struct Setting {
+    /// [`SCHEMA`].
+    pub schema: &'static str,
+    /// The command line.
+    pub command: String,
+    /// Start of the run, in UTC.
+    pub date: String,
+    /// The machine.
+    pub machine: Machine,
+    /// The workload.
+    pub workload: WorkloadReport,
+    /// The load parameters.
+    pub load: LoadReport,
+}
+
+impl Setting {
+    /// Like [`Setting::observe`], with the workload built from `options`.
+    pub(crate) fn of(
+        command: String,
+        options: &MeasureOptions,
+        targets: &[TargetName],
+    ) -> Result<Self, String> {
+        Ok(Self::observe(
+            command,
+            &options.workload.workload()?,
+            options,
+            &targets.iter().collect::<Vec<_>>(),
+        ))
+    }
+
+    /// Describes a run that starts now on this machine.
+    #[must_use]
+    pub fn observe(
+        command: String,
+        workload: &Workload,
+        options: &MeasureOptions,
+        targets: &[&TargetName],
+    ) -> Self {
+        Self {
+            schema: SCHEMA,
+            command,
+            date: humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
+            machine: Machine::observe(),
+            workload: WorkloadReport::new(workload),
+            load: LoadReport::new(options, targets),
+        }
+    }
+}
+
+/// The description of a [`Workload`] in a report.
+#[derive(Clone, Debug, Serialize)]
+pub struct WorkloadReport {
+    /// The preset's name, if any.
+    pub name: Option<&'static str>,
+    /// A description of the server or files from which the workload was derived.
+    pub origin: Option<String>,
+    /// True if keys and sizes come from replayed files.
+    pub is_replayed: bool,
+    /// Number of keys.
+    pub keys: u64,
+    /// Key sizes, in the syntax of `--key-size`.
+    pub key_bytes: String,
+    /// Value sizes, in the syntax of `--value-size`.
+    pub value_bytes: String,
+    /// True if every value consists of freshly generated random bytes.
+    pub distinct: bool,
+    /// The operations; their shares add up to 1.
+    pub mix: Vec<OperationShare>,
+    /// The distribution of requests over keys.
+    pub distribution: String,
+    /// The minimum and maximum rows per scan, if the mix includes scans.
+    pub scan_rows: Option<(u32, u32)>,
+    /// The minimum and maximum time to live of written keys.
+    pub ttl_seconds: Option<(f64, f64)>,
+    /// The random seed.
+    pub seed: u64,
+}
+
+/// One operation of a mix.
+#[derive(Clone, Debug, Serialize)]
+pub struct OperationShare {
+    /// The operation's name.
+    pub operation: String,
+    /// The command template, for a user-defined operation.
+    pub command: Option<String>,
+    /// The fraction of requests, from 0 to 1.
+    pub share: f64,
+}
+
+impl WorkloadReport {
+    fn new(workload: &Workload) -> Self {
+        let mix = workload.mix.parts().iter().map(|&(operation, share)| OperationShare {
+            operation: workload.name_of(operation).to_owned(),
+            command: match operation {
+                Operation::Command(index) if workload.trace.is_none() => {
+                    Some(workload.commands[usize::from(index)].text.clone())
+                }
+                _ => None,
+            },
+            share,
+        });
+        let seconds = |time: (Duration, Duration)| (time.0.as_secs_f64(), time.1.as_secs_f64());
+        Self {
+            name: workload.name,
+            origin: workload.origin.clone(),
+            is_replayed: workload.trace.is_some(),
+            keys: workload.key_count,
+            key_bytes: workload.key_sizes.to_string(),
+            value_bytes: workload.value_sizes.to_string(),
+            distinct: workload.is_distinct,
+            mix: mix.collect(),
+            distribution: workload.distribution.to_string(),
+            scan_rows: workload.mix.has(Operation::Scan).then_some(workload.scan_rows),
+            ttl_seconds: workload.time_to_live.map(seconds),
+            seed: workload.seed,
+        }
+    }
+}
+
+/// The load parameters. Options that apply to none of the targets are `None`.
+#[derive(Clone, Debug, Serialize)]
+#[expect(missing_docs, reason = "the fields mirror the command-line options")]
+pub struct LoadReport {
+    pub pace: &'static str,
+    pub offered_rate: Option<f64>,
+    pub arrivals: Option<&'static str>,
+    pub connections: Option<usize>,
+    pub pipeline: Option<usize>,
+    pub threads: Option<usize>,
+    pub calls: Option<&'static str>,
+    pub batch: Option<usize>,
+    pub agents: usize,
+    pub duration_seconds: Option<f64>,
+    pub warmup_seconds: f64,
+    pub errors_max: f64,
+}
+
+impl LoadReport {
+    /// Clears the parameter that `knob` varies between points.
+    pub(crate) fn vary(&mut self, knob: &str) {
+        match knob {
+            "connections" => self.connections = None,
+            "pipeline" => self.pipeline = None,
+            "threads" => self.threads = None,
+            "batch" => self.batch = None,
+            "rate" => self.search(),
+            _ => {}
+        }
+    }
+
+    /// Marks the load as an open loop with a varying rate.
+    pub(crate) fn search(&mut self) {
+        (self.pace, self.offered_rate) = ("open", None);
+    }
+
+    fn new(options: &MeasureOptions, targets: &[&TargetName]) -> Self {
+        let any = |is: fn(&TargetName) -> bool| targets.iter().any(|&it| is(it));
+        let is_called = any(|it| *it != TargetName::InCore);
+        let (pace, offered_rate, arrivals) = match options.pace() {
+            Pace::Closed => ("closed", None, None),
+            Pace::Open { rate, arrivals: Arrivals::Fixed } => ("open", Some(rate), Some("fixed")),
+            Pace::Open { rate, arrivals: Arrivals::Poisson } => {
+                ("open", Some(rate), Some("poisson"))
+            }
+        };
+        Self {
+            pace,
+            offered_rate,
+            arrivals,
+            connections: any(|it| matches!(it, TargetName::Remote(_)))
+                .then(|| options.connections.max(options.threads)),
+            pipeline: is_called.then_some(options.pipeline),
+            threads: is_called.then_some(options.threads),
+            calls: any(|it| *it == TargetName::Embedded).then_some(match options.engine.calls {
+                CallStyle::Blocking => "blocking",
+                CallStyle::Async => "async",
+                CallStyle::Batch => "batch",
+            }),
+            batch: any(|it| *it == TargetName::InCore).then_some(options.engine.batch),
+            agents: options.agents.len(),
+            duration_seconds: options.requests.is_none().then_some(options.duration.as_secs_f64()),
+            warmup_seconds: options.warmup.as_secs_f64(),
+            errors_max: options.errors_max,
+        }
+    }
+}
+
+/// The results of one measurement.
+#[derive(Clone, Debug, Serialize)]
+pub struct RunMetrics {
+    /// The reason why the measurement stopped early, if it did.
+    pub partial: Option<String>,
+    /// Duration of the measurement.
+    pub seconds: f64,
+    /// The offered load of an open loop, in requests per second.
+    pub offered_rate: Option<f64>,
+    /// Number of requests that started within the measurement window and succeeded.
+    pub requests: u64,
+    /// Throughput: successful replies per second that arrived within the measurement window.
+    pub rate: Option<f64>,
+    /// The latency at the bound's percentile, if a bound was given.
+    pub bounded_us: Option<f64>,
+    /// Another target's external server that used CPU time during this measurement.
+    pub rival: Option<Rival>,
+    /// The error counts.
+    pub errors: Errors,
+    /// Number of reads that found no key.
+    pub missing_keys: u64,
+    /// Latency of all requests. In an open loop this is the response time, from the intended start.
+    pub latency: Option<LatencySummary>,
+    /// Service time in an open loop, from the actual start.
+    pub latency_service: Option<LatencySummary>,
+    /// Latencies per operation.
+    pub operations: Vec<OperationMetrics>,
+    /// Delays between intended and actual start times in an open loop.
+    pub send_delay: Option<LatencySummary>,
+    /// The server's CPU usage.
+    pub server: Option<ServerMetrics>,
+    /// The load generator's CPU usage, if it is separate from the target's.
+    pub generator: Option<GeneratorMetrics>,
+    /// The CPUs of the cores of an in-process engine.
+    pub engine_cpus: Vec<usize>,
+    /// Throughput per engine core.
+    pub rate_per_core: Option<f64>,
+    /// The sampling interval: one in this many requests was timed.
+    pub latency_stride: u64,
+    /// The latency curve: pairs of a quantile in `[0, 1)` and its latency in microseconds.
+    pub curve: Vec<(f64, f64)>,
+    /// The same curve for service times.
+    pub curve_service: Vec<(f64, f64)>,
+    /// Throughput and latency over time.
+    pub timeline: Vec<TimelinePoint>,
+    /// The full histogram, for merging and for `--hgrm` output.
+    #[serde(skip)]
+    pub latencies: Option<Latencies>,
+}
+
+/// A server that was busy while another target was measured.
+#[derive(Clone, Debug, Serialize)]
+pub struct Rival {
+    /// The server's display name.
+    pub name: String,
+    /// Mean number of CPUs that the server used.
+    pub cpus_busy: f64,
+}
+
+/// The latencies of one operation.
+#[derive(Clone, Debug, Serialize)]
+pub struct OperationMetrics {
+    /// The operation's name.
+    pub operation: String,
+    /// The latency percentiles.
+    pub latency: LatencySummary,
+    /// The latency curve, as in [`RunMetrics::curve`].
+    pub curve: Vec<(f64, f64)>,
+}
+
+/// The CPU usage of the server's processes during a measurement.
+#[derive(Clone, Debug, Serialize)]
+pub struct ServerMetrics {
+    /// The IDs of the listening processes.
+    pub process_ids: Vec<u32>,
+    /// True if the CPU time includes the callers, as it does for an in-process engine.
+    pub includes_callers: bool,
+    /// The CPUs to which the server's threads are pinned; empty if they are unpinned.
+    pub pinned_cpus: BTreeSet<usize>,
+    /// CPU time per reply, including error replies.
+    pub cpu_us_per_request: Option<f64>,
+    /// User time per reply.
+    pub user_us_per_request: Option<f64>,
+    /// System time per reply.
+    pub system_us_per_request: Option<f64>,
+    /// Mean number of CPUs in use.
+    pub cpus_busy: Option<f64>,
+    /// Mean number of threads that were runnable but waiting for a CPU.
+    pub cpus_awaited: Option<f64>,
+}
+
+/// The CPU usage of the load generator during a measurement.
+#[derive(Clone, Debug, Serialize)]
+pub struct GeneratorMetrics {
+    /// Number of load threads.
+    pub threads: usize,
+    /// The CPUs to which the load threads were pinned; empty if they were unpinned.
+    pub pinned_cpus: BTreeSet<usize>,
+    /// The fraction of time that the load threads were busy. A value near 1 in a closed loop means
+    /// that the generator is the bottleneck.
+    pub busy_share: f64,
+    /// The fraction of time that the load threads were runnable but waiting for a CPU, which
+    /// indicates interference from other processes.
+    pub starved_share: f64,
+}
+
+impl RunMetrics {
+    /// Computes the results of `measurement`.
+    #[must_use]
+    pub fn new(measurement: &Measurement) -> Self {
+        let Measurement { recorder, window, partial, server, generator, .. } = measurement;
+        let seconds = window.as_secs_f64();
+        let replies = recorder.replies();
+        let answered = replies.completed + replies.refused;
+        let all = recorder.all();
+        let per = |amount: f64, of: f64| (of > 0.0).then(|| amount / of);
+        Self {
+            partial: partial.clone(),
+            seconds,
+            requests: recorder.completed,
+            rate: per(replies.completed as f64, seconds),
+            offered_rate: None,
+            bounded_us: None,
+            rival: None,
+            errors: recorder.errors.clone(),
+            missing_keys: recorder.missing,
+            latency: all.summary(),
+            latency_service: recorder.service.as_ref().and_then(|it| it.summary()),
+            operations: operations(measurement),
+            send_delay: recorder.send_delays.summary(),
+            server: server.as_ref().map(|server| {
+                let micros = |time: Duration| time.as_secs_f64() * 1e6;
+                ServerMetrics {
+                    process_ids: server.process_ids.clone(),
+                    includes_callers: server.includes_callers,
+                    pinned_cpus: server.pinned_cpus.clone(),
+                    cpu_us_per_request: per(micros(server.cpu.total), answered as f64),
+                    user_us_per_request: per(micros(server.cpu.user), answered as f64),
+                    system_us_per_request: per(micros(server.cpu.system), answered as f64),
+                    cpus_busy: per(server.cpu.total.as_secs_f64(), seconds),
+                    cpus_awaited: per(server.cpu_wait.as_secs_f64(), seconds),
+                }
+            }),
+            generator: generator.as_ref().map(|generator| GeneratorMetrics {
+                threads: generator.threads,
+                pinned_cpus: generator.cpus.clone(),
+                busy_share: generator.busy_share,
+                starved_share: generator.starved_share,
+            }),
+            engine_cpus: measurement.engine_cpus.clone(),
+            rate_per_core: per(
+                replies.completed as f64,
+                seconds * measurement.engine_cpus.len() as f64,
+            ),
+            latency_stride: measurement.latency_stride,
+            curve: all.curve(),
+            curve_service: recorder.service.as_ref().map(|it| it.curve()).unwrap_or_default(),
+            timeline: measurement.timeline.clone(),
+            latencies: Some(all),
+        }
+    }
+
+    /// Returns the fraction of sent requests that failed.
+    #[must_use]
+    pub fn error_share(&self) -> f64 {
+        let failed = (self.errors.error_replies + self.errors.unanswered) as f64;
+        if failed > 0.0 { failed / (failed + self.requests as f64) } else { 0.0 }
+    }
+
+    /// Returns a message if more than the fraction `share` of the requests failed, which makes the
+    /// results unreliable.
+    #[must_use]
+    pub fn too_many_errors(&self, share: f64) -> Option<String> {
+        let found = self.error_share();
+        (found > share).then(|| {
+            let first = self.errors.first_error_reply.as_ref();
+            let first = first.map(|it| format!("; first error: {it}")).unwrap_or_default();
+            format!(
+                "{} of the requests failed, --errors-max is {}{first}",
+                units::percent(found),
+                units::percent(share)
+            )
+        })
+    }
+}
+
+fn operations(measurement: &Measurement) -> Vec<OperationMetrics> {
+    let latencies = measurement.recorder.by_operation();
+    let named = latencies.filter_map(|(place, latencies)| {
+        let operation = measurement.operation_names[place].clone();
+        Some(OperationMetrics {
+            operation,
+            latency: latencies.summary()?,
+            curve: latencies.curve(),
+        })
+    });
+    named.collect()
+}
+
+/// Merges the latency histograms of several runs.
+fn sum(runs: &[RunMetrics]) -> Latencies {
+    let mut sum = Latencies::new();
+    runs.iter().flat_map(|it| &it.latencies).for_each(|it| sum.add(it));
+    sum
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

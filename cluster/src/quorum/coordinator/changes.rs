@@ -1,0 +1,567 @@
+//! The coordinator's handling of read-modify-write operations: one CASPaxos round per key at a
+//! time, the queue of operations waiting for it, and the driver calls that compute a new value from
+//! the old one.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+use std::time::Duration;
+
+use smallvec::SmallVec;
+
+use super::super::expiry;
+use super::super::op::{
+    Common, Computed, Level, OpId, Outcome, Rank, ReplicaCopy, Status, Targets, Why,
+};
+use super::super::round::{Phase, Round, RoundProgress};
+use super::RETRY_DELAY;
+use super::ops::{Entry, Waiting};
+use super::settle::charge_for;
+use super::{Archive, Coordinator, CoordinatorOutput, reachable, request_of, status_of};
+use crate::hash::delta;
+use crate::model::{NodeId, Version};
+use crate::mutation::{self, Draft, Mutation};
+use crate::probe;
+use crate::quorum::thresholds::Quorum;
+use crate::time::{Now, WallTime};
+use crate::topology::replica_set::ReplicaSet;
+use crate::wire::VERSION_HASHES;
+use crate::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKind, encode_key};
+
+/// The longest pause before a retry.
+const PAUSE_MAX: Duration = Duration::from_millis(64);
+
+/// The source of the new value.
+#[derive(Clone, Debug)]
+pub(super) enum ChangeKind {
+    /// The driver computes it from the old value.
+    Driver,
+    /// No new value: the change is a linearizable read.
+    Read,
+    /// The client has supplied the new value.
+    Put(Draft),
+}
+
+/// The changes of a round while their result is computed.
+pub(super) struct Computing {
+    round: OpId,
+    left: VecDeque<OpId>,
+    /// The record after the changes computed so far.
+    record: Option<Archive>,
+    has_changed: bool,
+    /// True when a deletion among them has found nothing to delete.
+    has_deleted_nothing: bool,
+    /// The changes that have replaced the record, in order.
+    writers: SmallVec<[OpId; 2]>,
+    seen: Vec<Seen>,
+    version: Version,
+    /// Wall time at which all of them judge expiry.
+    wall: WallTime,
+}
+
+/// A read among the changes of a round.
+struct Seen {
+    op: OpId,
+    record: Option<Archive>,
+    /// Number of changes before it; `None` when it sees the record of the replicas.
+    writer_count: Option<usize>,
+}
+
+impl Computing {
+    fn put(&mut self, op: OpId, draft: &mut Draft, ballot: Version) {
+        self.record = Some(expiry::proposal(draft, ballot, self.wall));
+        self.has_changed = true;
+        self.writers.push(op);
+    }
+}
+
+impl Coordinator {
+    pub(super) fn start_change(&mut self, now: Now, id: OpId, common: Common, kind: ChangeKind) {
+        let rule = self.rule();
+        let quorum_of = |set: &ReplicaSet| Quorum::to_write(Level::Linearizable, set, rule);
+        if self.targets(id, common.token, quorum_of).is_none() {
+            return;
+        }
+        self.queue_change(now, id, common, kind);
+    }
+
+    /// Queues a change: it starts a round of its own, or waits behind the present round of its key.
+    pub(super) fn queue_change(&mut self, now: Now, id: OpId, common: Common, kind: ChangeKind) {
+        if !self.has_heard_clocks(now) {
+            return self.wait_for_clocks(now, id, common, Waiting::Change(kind));
+        }
+        if let Some(why) = self.clock_error(now) {
+            return self.done(id, Outcome::NotApplied(why));
+        }
+        if let Some((_, queue)) = self.keys.get_mut(&common.key) {
+            queue.push_back(id);
+            self.ops.put(id, Entry::Waiting(common, Waiting::Change(kind)));
+            return;
+        }
+        let key = Rc::clone(&common.key);
+        self.ops.put(id, Entry::Waiting(common, Waiting::Change(kind)));
+        self.start_round(now, key, VecDeque::from([id]));
+    }
+
+    /// Begins a round with the changes at the front of `queue`; the rest of the queue waits behind it.
+    fn start_round(&mut self, now: Now, key: Rc<[u8]>, mut queue: VecDeque<OpId>) {
+        // The number of a round comes from the sequence of the operations.
+        let round_id = self.ops.add();
+        self.ops.put(round_id, Entry::Round);
+        let mut round: Option<Round> = None;
+        while let Some(id) = queue.front().copied() {
+            let is_change = matches!(self.ops.get(id), Some(Entry::Waiting(_, Waiting::Change(_))));
+            if !is_change {
+                break;
+            }
+            queue.pop_front();
+            let Some(Entry::Waiting(common, Waiting::Change(kind))) = self.ops.take(id) else {
+                unreachable!("the operation is a change")
+            };
+            let round = round.get_or_insert_with(|| Round::new(common.clone(), Quorum::of(1)));
+            round.ops.push(id);
+            self.ops.put(id, Entry::Change(common, kind));
+        }
+        let round = round.expect("the first is a change");
+        assert_eq!(key, round.common.key);
+        self.rounds.insert(round_id, round);
+        let before = self.keys.insert(key, (round_id, queue));
+        assert!(before.is_none(), "a key has one round at a time");
+        self.try_round(now, round_id);
+    }
+
+    /// Starts the operations that waited behind a round that has ended.
+    fn advance_key(&mut self, now: Now, key: &Rc<[u8]>) {
+        let Some((_, mut queue)) = self.keys.remove(key) else { return };
+        while let Some(id) = queue.front().copied() {
+            match self.ops.take(id) {
+                Some(Entry::Waiting(common, Waiting::Change(kind))) => {
+                    self.ops.put(id, Entry::Waiting(common, Waiting::Change(kind)));
+                    return self.start_round(now, Rc::clone(key), queue);
+                }
+                Some(Entry::Waiting(common, waiting)) => {
+                    queue.pop_front();
+                    self.start(now, id, common, waiting);
+                }
+                _ => unreachable!("a queued operation is waiting"),
+            }
+        }
+    }
+
+    /// Begins the first phase of a try.
+    fn try_round(&mut self, now: Now, id: OpId) {
+        let rule = self.rule();
+        let round = self.rounds.get_mut(&id).expect("the round is open");
+        let Some(view) = &self.view else { return };
+        if round.was_removed(view.topology.cleared()) {
+            return self.fail_round(now, id, Why::Contended);
+        }
+        let set = view.placement.set(round.common.token);
+        let quorum = Quorum::to_write(Level::Linearizable, set, rule);
+        let targets = match reachable(view, set, quorum) {
+            Ok((targets, _)) => targets,
+            Err(why) => return self.fail_round(now, id, why),
+        };
+        let round = self.rounds.get_mut(&id).expect("the round is open");
+        let ballot = self.clock.tick_ballot(now.timestamp(), round.ops.len());
+        round.quorum = quorum;
+        if round.tries > 0 {
+            self.stats.retries += 1;
+        }
+        round.prepare(targets, ballot);
+        let key = Rc::new(encode_key(&round.common.key, ballot));
+        self.send_round(now, id, key);
+    }
+
+    /// Sends the present phase to the replicas that were not asked yet.
+    pub(super) fn send_round(&mut self, now: Now, id: OpId, mutation: Archive) {
+        let Some(round) = self.rounds.get_mut(&id) else { return };
+        let request = request_of(id, round.attempt);
+        let kind = match round.phase {
+            Phase::Preparing => PeerRequestKind::Prepare,
+            Phase::Accepting => PeerRequestKind::Accept,
+            Phase::Pausing | Phase::Computing | Phase::Confirming | Phase::Ended => return,
+        };
+        let mut targets = std::mem::take(&mut round.targets);
+        let ask = PeerRequest { request, epoch: targets.since(), kind };
+        let brief = self.brief_form(id, kind, &targets, &mutation);
+        self.send_to(&mut targets, ask, mutation, brief);
+        if targets.needs_retry() {
+            self.retries.add(now.at + RETRY_DELAY, id);
+        }
+        self.rounds.get_mut(&id).expect("the round is open").targets = targets;
+    }
+
+    /// The request of a round in a form that spares the bytes of a large hash.
+    fn brief_form(
+        &self,
+        id: OpId,
+        kind: PeerRequestKind,
+        targets: &Targets,
+        whole: &Archive,
+    ) -> Option<(PeerRequestKind, Archive)> {
+        let view = self.view.as_ref().filter(|view| view.topology.version >= VERSION_HASHES)?;
+        let round = &self.rounds[&id];
+        if kind == PeerRequestKind::Prepare {
+            let has_copy = view.serves && targets.status(view.own?).is_some();
+            return (has_copy && round.tries == 1)
+                .then(|| (PeerRequestKind::PrepareBrief, Rc::clone(whole)));
+        }
+        let [base, new] = [round.base_record()?, whole]
+            .map(|it| mutation::access(it).expect("a local archive is valid"));
+        Some((PeerRequestKind::AcceptDelta, delta::between(&base, &new)?))
+    }
+
+    pub(super) fn on_round_answer(
+        &mut self,
+        now: Now,
+        id: OpId,
+        attempt: u8,
+        from: NodeId,
+        reply: Reply,
+        mutation: Option<&Mutation<'_>>,
+    ) {
+        let status = match reply.kind {
+            ReplyKind::Preempted { by } => Some(self.preempted(now, by.into())),
+            ReplyKind::Refused { reason, .. } => Some(status_of(reason)),
+            _ => None,
+        };
+        let round = self.rounds.get_mut(&id).expect("the round is open");
+        if round.attempt != attempt {
+            return;
+        }
+        let progress = match reply.kind {
+            ReplyKind::Promised { is_in_order } => {
+                let rank = expiry::rank_of(mutation);
+                let record = mutation.filter(|_| round.wants(rank));
+                let record = record.map(|record| Rc::new(mutation::encode(record)));
+                let charge = charge_for(&self.account, record.as_ref());
+                round.on_promise(ReplicaCopy { from, rank, is_in_order, record, charge })
+            }
+            ReplyKind::PromisedBrief { is_in_order } => {
+                let rank = Rank { has_value: true, ..expiry::rank_of(mutation) };
+                round.on_promise(ReplicaCopy {
+                    from,
+                    rank,
+                    is_in_order,
+                    record: None,
+                    charge: None,
+                })
+            }
+            ReplyKind::BaseMissing => {
+                let Some(mutation) =
+                    round.proposed.clone().filter(|_| round.phase == Phase::Accepting)
+                else {
+                    return;
+                };
+                let ask = PeerRequest {
+                    request: reply.request,
+                    epoch: round.targets.since(),
+                    kind: PeerRequestKind::Accept,
+                };
+                let to = smallvec::smallvec![from];
+                return self.outputs.push_back(CoordinatorOutput::Send {
+                    to,
+                    ask,
+                    mutation,
+                    brief: None,
+                });
+            }
+            ReplyKind::Accepted => round.on_accepted(from),
+            _ => match status {
+                Some(status) => round.on_failure(from, status),
+                None => return,
+            },
+        };
+        if matches!(status, Some(Status::RetryPending(_))) {
+            self.retries.add(now.at + RETRY_DELAY, id);
+        }
+        self.on_round(now, id, progress);
+    }
+
+    fn on_round(&mut self, now: Now, id: OpId, progress: RoundProgress) {
+        match progress {
+            RoundProgress::Pending => {}
+            RoundProgress::Compute(record, version) => self.compute(now, id, record, version),
+            RoundProgress::ValueMissing => {
+                // This node's own replica mostly has it, and is about to answer.
+                let own = self.view.as_ref().and_then(|view| view.own);
+                if own.and_then(|own| self.rounds[&id].targets.status(own)) == Some(Status::Asked) {
+                    self.retries.add(now.at + RETRY_DELAY, id);
+                } else {
+                    self.retry_round(now, id);
+                }
+            }
+            RoundProgress::Adopt(record) => {
+                let ballot = self.rounds[&id].ballot;
+                self.propose(now, id, Draft::from(record).stamp(ballot));
+            }
+            RoundProgress::Done => self.end_round(now, id),
+            RoundProgress::Preempted => {
+                let round = self.rounds.get_mut(&id).expect("the round is open");
+                // The pause doubles and is random, so that two proposers do not collide again and again.
+                let bound = 1_u64 << round.tries.min(6);
+                let pause = Duration::from_micros(self.rng.u64(100..=1_000 * bound));
+                self.retries.add(now.at + pause.min(PAUSE_MAX), id);
+            }
+            RoundProgress::Failed(why) => self.fail_round(now, id, why),
+        }
+    }
+
+    pub(super) fn on_lost_rounds(&mut self, now: Now, node: NodeId) {
+        let asked = |round: &Round| round.targets.status(node) == Some(Status::Asked);
+        let ids: Vec<OpId> =
+            self.rounds.iter().filter(|(_, round)| asked(round)).map(|(id, _)| *id).collect();
+        for id in ids {
+            let Some(round) = self.rounds.get_mut(&id) else { continue };
+            let progress = round.on_failure(node, Status::Lost);
+            self.on_round(now, id, progress);
+        }
+    }
+
+    pub(super) fn retry_round(&mut self, now: Now, id: OpId) {
+        let round = self.rounds.get_mut(&id).expect("the round is open");
+        match round.phase {
+            Phase::Pausing => self.try_round(now, id),
+            Phase::Preparing if round.is_value_missing => {
+                probe!(true, "newest value was left out");
+                round.start_over();
+                self.try_round(now, id);
+            }
+            Phase::Preparing => {
+                let key = Rc::new(encode_key(&round.common.key, round.ballot));
+                self.send_round(now, id, key);
+            }
+            Phase::Accepting => {
+                let proposed = round.proposed.clone().expect("the second phase proposes something");
+                self.send_round(now, id, proposed);
+            }
+            Phase::Confirming => {
+                let progress = round.give_up_confirming();
+                self.on_round(now, id, progress);
+            }
+            Phase::Computing | Phase::Ended => {}
+        }
+    }
+
+    /// Restarts a round whose key has other replicas. While the driver computes a new value, the
+    /// restart waits for it.
+    pub(super) fn move_round(&mut self, now: Now, id: OpId) {
+        let round = self.rounds.get_mut(&id).expect("the round is open");
+        probe!(round.phase != Phase::Pausing, "epoch change inside a round");
+        match round.phase {
+            Phase::Computing => round.is_moved = true,
+            Phase::Pausing => {}
+            Phase::Preparing | Phase::Confirming | Phase::Accepting => {
+                round.start_over();
+                self.try_round(now, id);
+            }
+            Phase::Ended => unreachable!("an ended round is removed"),
+        }
+    }
+
+    /// Computes the new value from the old one, change by change.
+    fn compute(&mut self, now: Now, id: OpId, record: Option<Archive>, version: Version) {
+        let (wall, writers, seen) = (now.wall, SmallVec::new(), Vec::new());
+        let is_over = match self.is_over(now, record.as_ref()) {
+            Ok(is_over) => is_over,
+            Err(why) => return self.fail_round(now, id, why),
+        };
+        let round = &self.rounds[&id];
+        assert_eq!(round.phase, Phase::Computing);
+        let left = round.ops.iter().copied().collect();
+        // A reader that sees an expired record must see a tombstone that was chosen.
+        let record =
+            if is_over { Some(expiry::tombstone(&round.common.key, round.ballot)) } else { record };
+        let has_changed = is_over;
+        let computing = Computing {
+            round: id,
+            left,
+            record,
+            has_changed,
+            has_deleted_nothing: false,
+            writers,
+            seen,
+            version,
+            wall,
+        };
+        self.compute_next(now, computing);
+    }
+
+    fn compute_next(&mut self, now: Now, mut computing: Computing) {
+        let ballot = self.rounds[&computing.round].ballot;
+        while let Some(op) = computing.left.pop_front() {
+            match self.ops.get(op) {
+                Some(Entry::Change(_, ChangeKind::Read)) => {
+                    let writer_count = computing.has_changed.then_some(computing.writers.len());
+                    computing.seen.push(Seen {
+                        op,
+                        record: computing.record.clone(),
+                        writer_count,
+                    });
+                }
+                Some(Entry::Change(_, ChangeKind::Driver)) => {
+                    let record = computing.record.clone();
+                    self.outputs.push_back(CoordinatorOutput::Compute {
+                        op,
+                        record,
+                        version: ballot,
+                    });
+                    let before = self.computing.insert(op, computing);
+                    assert!(before.is_none(), "the driver is asked for one thing at a time");
+                    return;
+                }
+                Some(Entry::Change(_, ChangeKind::Put(draft))) => computing.put(op, draft, ballot),
+                _ => {}
+            }
+        }
+        self.conclude(now, computing);
+    }
+
+    /// Takes the result of [`CoordinatorOutput::Compute`] from the driver.
+    pub fn computed(&mut self, now: Now, op: OpId, computed: Computed) {
+        self.assert_drained();
+        let mut computing = self.computing.remove(&op).expect("the driver was asked");
+        // All changes of the round may have timed out in the meantime.
+        let Some(round) = self.rounds.get(&computing.round) else { return };
+        let ballot = round.ballot;
+        computing.has_deleted_nothing |= matches!(computed, Computed::KeepDeleted);
+        if let Computed::Put(mut draft) = computed {
+            assert_eq!(draft.mutation().key, &*round.common.key, "a change writes its own key");
+            computing.put(op, &mut draft, ballot);
+        }
+        self.compute_next(now, computing);
+        self.end_event();
+    }
+
+    /// Ends the computation: proposes the result, unless all replicas that promised already have it.
+    fn conclude(&mut self, now: Now, computing: Computing) {
+        assert!(computing.left.is_empty(), "every change is made");
+        let Computing {
+            round: id,
+            record,
+            has_changed,
+            has_deleted_nothing,
+            writers,
+            seen,
+            version,
+            ..
+        } = computing;
+        let round = self.rounds.get_mut(&id).expect("the round is open");
+        for Seen { op, mut record, writer_count } in seen {
+            if let Some(count) = writer_count {
+                let version = round.version_before(writers.len() - count);
+                record = record.map(|record| Draft::from(record).stamp(version));
+            }
+            // The read is answered when the round has ended.
+            self.reads.insert(op, record);
+        }
+        round.superseded.clear();
+        for (later_count, op) in writers.iter().rev().enumerate().skip(1) {
+            round.superseded.insert(*op, round.version_before(later_count));
+        }
+        let ballot = round.ballot;
+        if round.is_moved {
+            round.start_over();
+            return self.try_round(now, id);
+        }
+        if !has_changed && round.is_agreed() {
+            if has_deleted_nothing {
+                let record = record.unwrap_or_else(|| expiry::tombstone(&round.common.key, ballot));
+                let progress = round.confirm(record);
+                if matches!(progress, RoundProgress::Pending) {
+                    self.retries.add(now.at + RETRY_DELAY, id);
+                }
+                return self.on_round(now, id, progress);
+            }
+            round.phase = Phase::Ended;
+            round.ballot = version;
+            return self.end_round(now, id);
+        }
+        let record = record.expect("a round that proposes has a record");
+        // A record that was changed has the ballot already.
+        self.propose(now, id, Draft::from(record).stamp(ballot));
+    }
+
+    /// Begins the second phase.
+    fn propose(&mut self, now: Now, id: OpId, proposed: Archive) {
+        let Some(view) = &self.view else { return };
+        let round = self.rounds.get_mut(&id).expect("the round is open");
+        let targets = Targets::new(view.placement.set(round.common.token));
+        round.accept(targets, Rc::clone(&proposed));
+        self.send_round(now, id, proposed);
+    }
+
+    /// Ends a successful round, and with it all of its changes.
+    fn end_round(&mut self, now: Now, id: OpId) {
+        let round = self.rounds.remove(&id).expect("a round ends once");
+        assert_eq!(round.phase, Phase::Ended);
+        self.stats.rounds += 1;
+        self.stats.changes += round.ops.len() as u64;
+        self.ops.take(id);
+        if let Some(proposed) = &round.proposed {
+            // Not before the end of the round: the log must not spread a value that was not accepted.
+            let sequence = self.log(Rc::clone(proposed));
+            let until = now.at + self.config.request_timeout;
+            self.settle(now, &round.targets, request_of(id, round.attempt), sequence, until);
+        }
+        for op in &round.ops {
+            let Some(Entry::Change(_, kind)) = self.ops.take(*op) else { continue };
+            match (kind, self.reads.remove(op)) {
+                (ChangeKind::Read, Some(record)) => {
+                    self.outputs.push_back(CoordinatorOutput::Record { op: *op, record });
+                }
+                (ChangeKind::Read, None) => unreachable!("a read of a round has its record"),
+                (ChangeKind::Driver | ChangeKind::Put { .. }, _) => {
+                    let version = round.superseded.get(op).copied().unwrap_or(round.ballot);
+                    let outcome = Outcome::Acknowledged { replaced: false, version };
+                    self.report(*op, outcome);
+                }
+            }
+        }
+        self.advance_key(now, &round.common.key);
+    }
+
+    /// Ends a round that cannot succeed.
+    fn fail_round(&mut self, now: Now, id: OpId, why: Why) {
+        let round = self.rounds.remove(&id).expect("a round ends once");
+        self.ops.take(id);
+        let may_be_done = round.may_be_done();
+        for op in &round.ops {
+            let Some(Entry::Change(_, kind)) = self.ops.take(*op) else { continue };
+            self.reads.remove(op);
+            let is_read = matches!(kind, ChangeKind::Read);
+            let outcome = if may_be_done && !is_read {
+                Outcome::Unknown(why)
+            } else {
+                Outcome::NotApplied(why)
+            };
+            self.report(*op, outcome);
+        }
+        self.advance_key(now, &round.common.key);
+    }
+
+    /// Ends a change whose deadline has passed; its round goes on for the other changes.
+    pub(super) fn expire_change(&mut self, now: Now, op: OpId) {
+        let Some(Entry::Change(common, kind)) = self.ops.take(op) else {
+            unreachable!("the operation is a change")
+        };
+        self.reads.remove(&op);
+        let (id, _) = self.keys.get(&common.key).expect("the round is open");
+        let id = *id;
+        let round = self.rounds.get_mut(&id).expect("the round is open");
+        round.ops.retain(|it| *it != op);
+        // The proposal of the round includes this change, and may be tried again.
+        let goes_on = !round.ops.is_empty()
+            && matches!(round.phase, Phase::Computing | Phase::Confirming | Phase::Accepting);
+        let may_be_done = (round.may_be_done() || goes_on) && !matches!(kind, ChangeKind::Read);
+        let why = round.targets.timed_out(round.quorum);
+        let is_over = round.ops.is_empty();
+        let outcome = if may_be_done { Outcome::Unknown(why) } else { Outcome::NotApplied(why) };
+        self.report(op, outcome);
+        if is_over {
+            self.rounds.remove(&id);
+            self.ops.take(id);
+            self.advance_key(now, &common.key);
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! The coordinator's side of catch-up: sends missed writes to peers, one batch at a time.
+
+use std::rc::Rc;
+
+use rkyv::util::AlignedVec;
+
+use super::ops::Entry;
+use super::{Coordinator, CoordinatorOutput, OpId, View, request_of};
+use crate::model::NodeId;
+use crate::mutation;
+use crate::quorum::catch_up::{BATCH_COUNT, SliceEnd};
+use crate::time::Now;
+use crate::token::Slot;
+use crate::wire::message::{PeerRequest, PeerRequestKind};
+
+/// A slice of the sync log, read for a peer.
+#[derive(Debug, Default)]
+pub struct LogSlice {
+    /// Serialized mutations in order, at most [`LogSlice::COUNT_MAX`].
+    pub entries: Vec<AlignedVec>,
+    /// Sequence number of the first entry after the slice.
+    pub next: u64,
+    /// Number of entries that were overwritten before they could be read.
+    pub lost_count: u64,
+    /// True if the slice reaches the end of the log.
+    pub is_last: bool,
+}
+
+impl LogSlice {
+    /// Maximum number of entries in a slice.
+    pub const COUNT_MAX: usize = BATCH_COUNT;
+}
+
+impl Coordinator {
+    /// Asks the driver to read the sync log for each peer that is due for catch-up.
+    pub(super) fn start_due_catch_up(&mut self, now: Now) {
+        if let Some(view) = &self.view {
+            self.catch_up.keep(|peer| view.topology.by_node(peer).is_some());
+        }
+        while let Some((peer, from)) = self
+            .catch_up
+            .due(now.at, |peer| self.view.as_ref().is_some_and(|it| can_catch_up(it, peer)))
+        {
+            // A batch counts as in flight while the driver reads it.
+            self.catch_up.started(
+                now.at,
+                peer,
+                SliceEnd { next: from, lost_count: 0, is_last: false },
+                1,
+            );
+            self.outputs.push_back(CoordinatorOutput::CatchUp { peer, from });
+        }
+    }
+
+    /// Handles the slice that [`CoordinatorOutput::CatchUp`] requested and sends its entries to the
+    /// peer.
+    pub fn on_log_read(&mut self, now: Now, peer: NodeId, slice: &LogSlice) {
+        self.assert_drained();
+        assert!(slice.entries.len() <= LogSlice::COUNT_MAX);
+        let Some(view) = &self.view else { return };
+        let placement = std::sync::Arc::clone(&view.placement);
+        let for_peer = |entry: &AlignedVec| {
+            let mutation = mutation::access(entry).expect("a local archive is valid");
+            let set = placement.set(Slot::of(mutation.key).first());
+            set.nodes().contains(&peer).then_some(set.since())
+        };
+        let entries = slice.entries.iter().filter_map(|entry| Some((entry, for_peer(entry)?)));
+        let entries: Vec<(&AlignedVec, u64)> = entries.collect();
+        let can_send = can_catch_up(view, peer);
+        let place =
+            SliceEnd { next: slice.next, lost_count: slice.lost_count, is_last: slice.is_last };
+        self.catch_up.started(now.at, peer, place, entries.len());
+        let until = now.at + self.config.request_timeout;
+        for (entry, epoch) in entries {
+            if !can_send {
+                self.catch_up.on_answer(now.at, peer, false);
+                continue;
+            }
+            let id = self.ops.add();
+            self.ops.put(id, Entry::Repair(peer, until));
+            self.stats.caught_up += 1;
+            let ask =
+                PeerRequest { request: request_of(id, 0), epoch, kind: PeerRequestKind::Repair };
+            let (to, mutation) = ([peer].into_iter().collect(), Rc::new(entry.clone()));
+            self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation, brief: None });
+        }
+        self.end_event();
+    }
+
+    /// Completes the delivery of one missed write, whether or not the peer confirmed it.
+    pub(super) fn end_repair(&mut self, now: Now, id: OpId, is_confirmed: bool) {
+        let Some(Entry::Repair(peer, _)) = self.ops.take(id) else {
+            unreachable!("the operation is a repair")
+        };
+        self.catch_up.on_answer(now.at, peer, is_confirmed);
+        self.start_due_catch_up(now);
+    }
+}
+
+/// Returns true if a peer can receive catch-up. This node counts as a peer, because its own store
+/// may have rejected a write.
+fn can_catch_up(view: &View, peer: NodeId) -> bool {
+    view.reachable.contains(&peer)
+}

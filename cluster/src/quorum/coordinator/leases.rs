@@ -1,0 +1,299 @@
+//! The coordinator's handling of [read leases](super::super::lease). It serves reads under the
+//! leases that its node holds, and parks any reply that names a lease until the holder has also
+//! replied. To the operation, a parked reply looks like a slow one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use smallvec::{SmallVec, smallvec};
+
+use super::super::account::Charge;
+use super::super::expiry::rank_of;
+use super::super::lease::{self, Holdings};
+use super::super::op::{Common, Level, OpId, Status, Targets};
+use super::super::read::{Leasing, QuorumRead};
+use super::super::round::Phase;
+use super::ops::Entry;
+use super::settle::charge_for;
+use super::{Archive, Coordinator, CoordinatorOutput, op_of, request_of};
+use crate::model::{NodeId, Version};
+use crate::mutation::{self, Mutation};
+use crate::probe;
+use crate::quorum::thresholds::Quorum;
+use crate::time::{Instant, Now};
+use crate::wire::message::{Lease, PeerRequest, PeerRequestKind, Reply, ReplyKind, RequestId};
+
+/// The number of the try in the repair of a holder; other repairs have 0.
+const REPAIR_ATTEMPT: u8 = 1;
+
+/// An answer that waits for the holder of a lease.
+#[derive(Debug)]
+struct Parked {
+    from: NodeId,
+    reply: Reply,
+    record: Option<Archive>,
+    _charge: Option<Rc<Charge>>,
+    holder: NodeId,
+    until: Instant,
+    /// The request with which the holder was sent the record as a repair.
+    repair: Option<RequestId>,
+}
+
+/// The leases of this core, and the answers that wait for leases.
+#[derive(Debug, Default)]
+pub(super) struct Leases {
+    held: Holdings,
+    parked: BTreeMap<RequestId, SmallVec<[Parked; 2]>>,
+    ends: BTreeSet<(Instant, RequestId, NodeId)>,
+    /// For each repair of a holder, the request whose answer waits for it.
+    repairs: BTreeMap<RequestId, RequestId>,
+}
+
+impl Leases {
+    #[inline]
+    pub(super) fn has_parked(&self) -> bool {
+        !self.parked.is_empty()
+    }
+
+    pub(super) fn due_at(&self) -> Option<Instant> {
+        self.ends.first().map(|(at, ..)| *at)
+    }
+
+    /// Drops all parked answers, whose operations have ended.
+    pub(super) fn clear(&mut self) {
+        self.parked.clear();
+        self.ends.clear();
+        self.repairs.clear();
+    }
+
+    /// Drops the parked answers of a node that is lost: they may tell of a store that is gone.
+    pub(super) fn lose(&mut self, node: NodeId) {
+        let requests: Vec<RequestId> = self.parked.keys().copied().collect();
+        for request in requests {
+            self.take(request, |parked| parked.from == node);
+        }
+    }
+
+    fn park(&mut self, parked: Parked) {
+        let (request, from) = (parked.reply.request, parked.from);
+        // A replica that was asked twice may answer twice.
+        self.take(request, |before| before.from == from);
+        self.ends.insert((parked.until, request, from));
+        self.parked.entry(request).or_default().push(parked);
+    }
+
+    /// Removes one answer to a request.
+    fn take(&mut self, request: RequestId, is_it: impl Fn(&Parked) -> bool) -> Option<Parked> {
+        let all = self.parked.get_mut(&request)?;
+        let parked = all.remove(all.iter().position(is_it)?);
+        if all.is_empty() {
+            self.parked.remove(&request);
+        }
+        self.ends.remove(&(parked.until, request, parked.from));
+        if let Some(repair) = parked.repair {
+            self.repairs.remove(&repair);
+        }
+        Some(parked)
+    }
+}
+
+impl Coordinator {
+    /// Turns a linearizable read into one of the own copy under a lease, or into one that asks for a lease.
+    pub(super) fn use_lease(&mut self, now: Now, read: &mut QuorumRead) {
+        let view = self.view.as_ref().expect("the view is set");
+        let Common { token, key, .. } = &read.common;
+        let may_hold = |own: &NodeId| lease::may_hold(view, *own, *token);
+        let Some(own) = view.local_replica(*token).filter(may_hold) else { return };
+        let set = view.placement.set(*token);
+        if let Some(version) = self.leases.held.version(now, *token, key, set.since()) {
+            (read.targets, read.quorum) = (Targets::only(own, set), Quorum::of(1));
+            read.leasing = Leasing::Holds(version);
+        } else {
+            self.ask_for_lease(now, read);
+        }
+    }
+
+    fn ask_for_lease(&mut self, now: Now, read: &mut QuorumRead) {
+        // After a restart the own answers are parked, and all who wait for this node would wait with them.
+        if read.quorum.present > 1 && self.is_past_quiet(now) && self.leases.held.make_room(now.at)
+        {
+            read.leasing = Leasing::Requesting { sent: now, term: self.config.drift_max };
+        }
+    }
+
+    /// Takes the answer of the own copy to a read under a lease; a majority is asked unless it has that version.
+    pub(super) fn on_own_copy(
+        &mut self,
+        now: Now,
+        id: OpId,
+        leased: Version,
+        reply: Reply,
+        mutation: Option<&Mutation<'_>>,
+    ) {
+        let is_found = matches!(reply.kind, ReplyKind::Found { .. });
+        if !is_found || rank_of(mutation).version != leased {
+            probe!(is_found, "a leased key has changed");
+            return self.read_majority(now, id);
+        }
+        probe!(true, "read under a lease");
+        self.stats.lease_reads += 1;
+        if self.report_record(now, id, mutation.map(|it| Rc::new(mutation::encode(it)))) {
+            self.ops.take(id);
+        }
+    }
+
+    /// Begins a read under a lease anew, as one of a majority.
+    pub(super) fn read_majority(&mut self, now: Now, id: OpId) {
+        let Some(Entry::Read(own)) = self.ops.take(id) else {
+            unreachable!("the operation is a read")
+        };
+        let Some(mut read) = self.new_read(id, own.common) else { return };
+        read.attempt = own.attempt.wrapping_add(1);
+        let view = self.view.as_ref().expect("the view is set");
+        if view.own.is_some_and(|own| lease::may_hold(view, own, read.common.token)) {
+            self.ask_for_lease(now, &mut read);
+        }
+        self.send_read(now, id, read);
+    }
+
+    /// Keeps the lease of a read on which a majority has agreed.
+    pub(super) fn keep_lease(&mut self, id: OpId, record: Option<&Archive>) {
+        let Some(Entry::Read(read)) = self.ops.get(id) else { return };
+        let Leasing::Requesting { sent, term } = read.leasing else { return };
+        let record = record.map(|it| mutation::access(it).expect("a local archive is valid"));
+        let version = rank_of(record.as_ref()).version;
+        let key = (read.common.token, Rc::clone(&read.common.key));
+        self.leases.held.hold(key, read.targets.since(), version, sent, term);
+    }
+
+    /// Takes an answer that names a lease, or that parked answers may wait for.
+    pub(super) fn on_answer_with_leases(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        reply: Reply,
+        mutation: Option<&Mutation<'_>>,
+    ) {
+        let request = reply.request;
+        if let Some(waiting) = self.leases.repairs.get(&request).copied() {
+            let is_merged = matches!(reply.kind, ReplyKind::Written { .. });
+            while let Some(parked) = self.leases.take(waiting, |it| is_merged && it.holder == from)
+            {
+                self.unpark(now, &parked, parked.reply.kind);
+            }
+            return self.release(now, waiting);
+        }
+        if let Some(lease) = reply.lease.filter(|it| self.waits_for(request, it.holder)) {
+            let record = mutation.map(|it| Rc::new(mutation::encode(it)));
+            let _charge = charge_for(&self.account, record.as_ref());
+            // Its operation has ended by then, whatever a peer says.
+            let until = now.at + left(lease).min(self.config.request_timeout);
+            let holder = lease.holder;
+            self.leases.park(Parked { from, reply, record, _charge, holder, until, repair: None });
+        } else {
+            self.take_answer(now, from, reply, mutation);
+        }
+        self.release(now, request);
+    }
+
+    /// Passes on the answers whose leases have ended.
+    pub(super) fn end_leases(&mut self, now: Now) {
+        while let Some((_, request, from)) =
+            self.leases.ends.first().copied().filter(|(at, ..)| *at <= now.at)
+        {
+            let parked = self.leases.take(request, |it| it.from == from).expect("it is parked");
+            probe!(self.waits_for(request, parked.holder), "a lease was waited out");
+            self.unpark(now, &parked, parked.reply.kind);
+            self.release(now, request);
+        }
+    }
+
+    /// Passes on the answers to a request that need not wait any more.
+    fn release(&mut self, now: Now, request: RequestId) {
+        let mut at = 0;
+        while let Some(parked) = self.leases.parked.get(&request).and_then(|all| all.get(at)) {
+            let (from, holder, kind) = (parked.from, parked.holder, parked.reply.kind);
+            let is_promise =
+                matches!(kind, ReplyKind::Promised { .. } | ReplyKind::PromisedBrief { .. });
+            let kind = match self.status_of(request, holder) {
+                None | Some(Some(Status::Yes)) => kind,
+                // Another try is faster than the end of the lease.
+                Some(Some(Status::Preempted)) if is_promise => {
+                    ReplyKind::Preempted { by: Version::ZERO.into() }
+                }
+                status => {
+                    if status == Some(Some(Status::Preempted)) {
+                        self.repair_holder(request, at);
+                    }
+                    at += 1;
+                    continue;
+                }
+            };
+            let parked = self.leases.take(request, |it| it.from == from).expect("it is parked");
+            self.unpark(now, &parked, kind);
+            at = 0;
+        }
+    }
+
+    /// Sends a record that another replica has taken to a holder that has promised a larger version: it reads under its
+    /// lease no more once its copy has changed, in whichever way.
+    fn repair_holder(&mut self, request: RequestId, at: usize) {
+        let parked = &mut self.leases.parked.get_mut(&request).expect("it is parked")[at];
+        if parked.repair.is_some() {
+            return;
+        }
+        let (to, id) = (smallvec![parked.holder], op_of(request).0);
+        let (epoch, mutation) = match (self.rounds.get(&id), self.ops.get(id)) {
+            (Some(round), _) => (round.targets.since(), round.proposed.clone()),
+            (_, Some(Entry::Write(write))) => (write.targets.since(), Some(write.proposed())),
+            _ => return,
+        };
+        let Some(mutation) = mutation else { return };
+        probe!(true, "the holder of a lease is repaired");
+        // A number of its own: the holder merges the record and does not accept it, so its answer counts for no quorum.
+        let repair = request_of(self.ops.add(), REPAIR_ATTEMPT);
+        parked.repair = Some(repair);
+        self.leases.repairs.insert(repair, request);
+        let ask = PeerRequest { request: repair, epoch, kind: PeerRequestKind::Repair };
+        self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation, brief: None });
+    }
+
+    fn unpark(&mut self, now: Now, parked: &Parked, kind: ReplyKind) {
+        let record = parked.record.as_ref();
+        let record = record.map(|it| mutation::access(it).expect("a local archive is valid"));
+        self.take_answer(now, parked.from, Reply { kind, ..parked.reply }, record.as_ref());
+    }
+
+    fn waits_for(&self, request: RequestId, holder: NodeId) -> bool {
+        self.status_of(request, holder).is_some_and(|it| it != Some(Status::Yes))
+    }
+
+    /// The status of a node in a request, if it is a replica. `None` when the request does not respect leases: it is
+    /// decided, or promises nothing to linearizable reads.
+    fn status_of(&self, request: RequestId, node: NodeId) -> Option<Option<Status>> {
+        let (id, attempt) = op_of(request);
+        let (targets, present, respects) = match (self.rounds.get(&id), self.ops.get_ref(id)) {
+            (Some(round), _) => {
+                let is_asking = matches!(round.phase, Phase::Preparing | Phase::Accepting);
+                (&round.targets, round.attempt, is_asking)
+            }
+            (_, Some(Entry::Write(write))) => {
+                (&write.targets, write.attempt, write.common.level != Level::One)
+            }
+            (_, Some(Entry::Read(read))) => {
+                let is_own = matches!(read.leasing, Leasing::Holds(_));
+                (&read.targets, read.attempt, read.common.level == Level::Linearizable && !is_own)
+            }
+            _ => return None,
+        };
+        // A holder with a newer record does not read the older one under its lease either.
+        let as_yes = |status| if status == Status::Superseded { Status::Yes } else { status };
+        (respects && present == attempt).then(|| targets.status(node).map(as_yes))
+    }
+}
+
+/// The time until a lease ends.
+pub(super) fn left(lease: Lease) -> Duration {
+    Duration::from_millis(lease.left_ms.into())
+}

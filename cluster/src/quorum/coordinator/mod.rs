@@ -1,0 +1,711 @@
+//! The coordinator: executes one core's client operations against the replicas.
+//!
+//! ```text
+//!   inputs, each only after poll_output is drained (asserted):
+//!     a new operation, a reply, on_view, on_lost, handle_timeout, computed, on_log_read
+//!
+//!   outputs:
+//!     Send                      a request to replicas, possibly including the local one
+//!     Compute -> computed       the driver computes the new record of a read-modify-write
+//!     Log                       an entry for the core's sync log
+//!     CatchUp -> on_log_read    the driver reads a slice of the sync log for a lagging peer
+//!     Record, Done              the result of an operation; each has exactly one
+//! ```
+//!
+//! # Invariants
+//!
+//! - Every operation completes exactly once, no later than its deadline.
+//! - While a read-modify-write of a key is in flight, this coordinator queues other operations on
+//!   the key behind it, in order. Plain reads and writes of a key do not wait for each other: they
+//!   are sent in order, and `pipelines` preserves that order when a write is retried.
+//! - In-flight operations are bounded by [`Config::op_count_max`] and [`Config::op_bytes_max`].
+//! - An operation is removed once it is decided. Late replies from its replicas are handled
+//!   separately: see [`Unconfirmed`] for writes and `settle` for reads.
+
+mod changes;
+mod clocks;
+mod hinted_handoff;
+mod leases;
+mod ops;
+mod pipelines;
+mod plain;
+mod retries;
+mod settle;
+mod skew;
+mod views;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+use std::time::Duration;
+
+use fastrand::Rng;
+use smallvec::SmallVec;
+
+use self::changes::{ChangeKind, Computing};
+use self::clocks::Clocks;
+pub use self::hinted_handoff::LogSlice;
+use self::leases::Leases;
+use self::ops::{Entry, Ops, Waiting};
+use self::retries::Retries;
+use self::settle::LateReads;
+use self::skew::Skew;
+use super::account::Account;
+use super::catch_up::{CatchUp, Missed};
+use super::op::{ClientId, Common, Level, OpId, Outcome, Status, Targets, Why, Work};
+use super::pipelines::Pipelines;
+use super::read::Leasing;
+use super::round::Round;
+use super::unconfirmed::Unconfirmed;
+use super::{Archive, View};
+use crate::hlc::HybridClock;
+use crate::model::{NodeId, Version};
+use crate::mutation::Mutation;
+use crate::quorum::thresholds::{Quorum, Quorums, Rule};
+use crate::time::{Instant, Now, WallTime};
+use crate::token::Token;
+use crate::topology::replica_set::ReplicaSet;
+use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind};
+
+/// Delay before retrying a replica that has a different topology.
+const RETRY_DELAY: Duration = Duration::from_millis(10);
+
+/// Settings of a coordinator.
+#[derive(Clone, Copy, Debug)]
+pub struct Config {
+    /// Timeout for an operation.
+    pub request_timeout: Duration,
+    /// Read and write quorum sizes for [`Level::Quorum`].
+    pub quorums: Quorums,
+    /// Maximum tolerated clock offset between nodes.
+    pub drift_max: Duration,
+    /// Enables requesting and granting read leases: see [`Grants`](super::Grants). The leases of
+    /// other nodes are always honored.
+    pub has_read_leases: bool,
+    /// Maximum number of in-flight operations.
+    pub op_count_max: usize,
+    /// Maximum total bytes of their keys and values. A larger operation is admitted if it is the
+    /// only one.
+    pub op_bytes_max: usize,
+}
+
+/// An action for the driver.
+#[derive(Clone, Debug)]
+pub enum CoordinatorOutput {
+    /// Send a request to each of these nodes.
+    Send {
+        /// The receivers, possibly including this node.
+        to: SmallVec<[NodeId; 5]>,
+        /// The request header, with the ID that replies will carry.
+        ask: PeerRequest,
+        /// The serialized mutation of the request.
+        mutation: Archive,
+        /// A variant of the request to send to remote nodes instead.
+        brief: Option<(PeerRequestKind, Archive)>,
+    },
+    /// A read completed with this record.
+    Record {
+        /// The completed read.
+        op: OpId,
+        /// The serialized mutation, which may be a tombstone; `None` without a record. A value is
+        /// live regardless of its expiry, because the coordinator has already checked it.
+        record: Option<Archive>,
+    },
+    /// Compute the replacement for this record, then call [`Coordinator::computed`]. May be
+    /// repeated for the same operation.
+    Compute {
+        /// The read-modify-write that needs the new record.
+        op: OpId,
+        /// As for [`CoordinatorOutput::Record`].
+        record: Option<Archive>,
+        /// The provisional version of the result. [`CoordinatorOutput::Done`] carries the final
+        /// one.
+        version: Version,
+    },
+    /// Append this entry to the sync log under this sequence number.
+    Log {
+        /// The sequence number.
+        sequence: u64,
+        /// The serialized mutation.
+        mutation: Archive,
+    },
+    /// Read the sync log for a peer, starting at this entry, then call
+    /// [`Coordinator::on_log_read`].
+    CatchUp {
+        /// The peer that has missed writes.
+        peer: NodeId,
+        /// Sequence number of the first entry to read.
+        from: u64,
+    },
+    /// A write or read-modify-write completed, or a read failed.
+    Done {
+        /// The completed operation.
+        op: OpId,
+        /// The result of the operation.
+        outcome: Outcome,
+    },
+}
+
+/// Counters of a coordinator since startup.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Stats {
+    /// Operations started by clients.
+    pub begun: u64,
+    /// Operations that failed without being applied.
+    pub not_applied: u64,
+    /// Operations with an unknown outcome.
+    pub unknown: u64,
+    /// Read repairs sent to stale replicas.
+    pub repairs: u64,
+    /// Retries of writes and consensus rounds.
+    pub retries: u64,
+    /// Linearizable reads that took more than one round trip.
+    pub long_reads: u64,
+    /// Linearizable reads served from the local replica under a lease.
+    pub lease_reads: u64,
+    /// Successful consensus rounds.
+    pub rounds: u64,
+    /// Operations completed in those rounds.
+    pub changes: u64,
+    /// Sync log entries sent to peers that had missed them.
+    pub caught_up: u64,
+}
+
+impl Stats {
+    /// Adds the counters of another core.
+    pub const fn add(&mut self, other: &Self) {
+        self.begun += other.begun;
+        self.not_applied += other.not_applied;
+        self.unknown += other.unknown;
+        self.repairs += other.repairs;
+        self.retries += other.retries;
+        self.long_reads += other.long_reads;
+        self.lease_reads += other.lease_reads;
+        self.rounds += other.rounds;
+        self.changes += other.changes;
+        self.caught_up += other.caught_up;
+    }
+}
+
+/// The coordinator of one core. It translates client operations into requests to replicas.
+pub struct Coordinator {
+    config: Config,
+    view: Option<Rc<View>>,
+    clock: HybridClock,
+    rng: Rng,
+    ops: Ops,
+    /// Bytes held by in-flight operations.
+    account: Account,
+    /// Decided reads whose remaining replicas may still reply with a stale record.
+    late: LateReads,
+    unconfirmed: Unconfirmed,
+    rounds: BTreeMap<OpId, Round>,
+    /// For each key with a round in flight: the round and the operations queued behind it.
+    keys: BTreeMap<Rc<[u8]>, (OpId, VecDeque<OpId>)>,
+    pipelines: Pipelines,
+    retries: Retries,
+    /// Computations waiting for the driver, keyed by the operation being computed.
+    computing: BTreeMap<OpId, Computing>,
+    /// Results of linearizable reads whose rounds have not completed.
+    reads: BTreeMap<OpId, Option<Archive>>,
+    catch_up: CatchUp,
+    skew: Skew,
+    clocks: Clocks,
+    leases: Leases,
+    next_sequence: u64,
+    stats: Stats,
+    outputs: VecDeque<CoordinatorOutput>,
+}
+
+impl Coordinator {
+    /// Creates a coordinator without a cluster. `clock` must resume above every timestamp that the
+    /// node has ever used.
+    #[must_use]
+    pub fn new(config: Config, clock: HybridClock, seed: u64) -> Self {
+        Self {
+            config,
+            view: None,
+            clock,
+            rng: Rng::with_seed(seed),
+            ops: Ops::new(first_op(seed)),
+            account: Account::default(),
+            late: LateReads::default(),
+            unconfirmed: Unconfirmed::default(),
+            rounds: BTreeMap::new(),
+            keys: BTreeMap::new(),
+            pipelines: Pipelines::default(),
+            retries: Retries::default(),
+            computing: BTreeMap::new(),
+            reads: BTreeMap::new(),
+            catch_up: CatchUp::default(),
+            skew: Skew::default(),
+            clocks: Clocks::default(),
+            leases: Leases::default(),
+            next_sequence: 1,
+            stats: Stats::default(),
+            outputs: VecDeque::new(),
+        }
+    }
+
+    /// Returns the clock, which the coordinator shares with the replicas on its core.
+    pub fn clock_mut(&mut self) -> &mut HybridClock {
+        &mut self.clock
+    }
+
+    /// Returns the view most recently passed to [`Coordinator::on_view`].
+    #[must_use]
+    pub fn view(&self) -> Option<&Rc<View>> {
+        self.view.as_ref()
+    }
+
+    /// Returns the counters since startup.
+    #[must_use]
+    pub fn stats(&self) -> Stats {
+        self.stats
+    }
+
+    /// Returns the number of in-flight operations.
+    #[must_use]
+    pub fn op_count(&self) -> usize {
+        self.ops.count()
+    }
+
+    /// Returns the bytes of keys, values and records held by in-flight operations.
+    #[must_use]
+    pub fn op_bytes(&self) -> usize {
+        self.account.bytes()
+    }
+
+    /// Returns the missed writes of each lagging peer.
+    pub fn lags(&self) -> impl Iterator<Item = (NodeId, Missed)> {
+        self.catch_up.lags()
+    }
+
+    /// Returns the number of sync log entries that were overwritten before every peer had received
+    /// them.
+    #[must_use]
+    pub fn lost_count(&self) -> u64 {
+        self.catch_up.lost_count()
+    }
+
+    /// Returns the time before which an expiry has passed on every clock, so that a replica may
+    /// free the value. Returns `None` unless a majority of the members has recently confirmed that
+    /// this node's clock is not ahead.
+    #[must_use]
+    pub fn expired_until(&self, now: Now) -> Option<WallTime> {
+        let member_count = self.view.as_ref()?.topology.present_members().count();
+        let confirming_peer_count = self.skew.confirming_peer_count(now, self.config.drift_max);
+        // This node counts towards the majority.
+        ((confirming_peer_count + 1) * 2 > member_count).then(|| now.wall - self.config.drift_max)
+    }
+
+    /// Returns how far each peer's clock was ahead of this node's at the last sample, in
+    /// milliseconds.
+    pub fn skews(&self) -> impl Iterator<Item = (NodeId, i64)> {
+        self.skew.iter()
+    }
+
+    /// Returns the sequence number of the next sync log entry.
+    #[must_use]
+    pub fn next_sequence(&self) -> u64 {
+        self.next_sequence
+    }
+
+    /// Moves all outputs to the end of `into`, in order.
+    pub fn take_outputs(&mut self, into: &mut VecDeque<CoordinatorOutput>) {
+        if into.is_empty() {
+            std::mem::swap(into, &mut self.outputs);
+        } else {
+            into.append(&mut self.outputs);
+        }
+    }
+
+    /// Returns the next output, oldest first.
+    #[must_use]
+    pub fn poll_output(&mut self) -> Option<CoordinatorOutput> {
+        self.outputs.pop_front()
+    }
+
+    /// Returns the time at which to call [`Coordinator::handle_timeout`] if no other event occurs
+    /// first.
+    #[must_use]
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        let first = self.ops.due_at();
+        let late = self.unconfirmed.due_at();
+        let retry = self.retries.due_at();
+        let resume = self.catch_up.resume_at(|peer| self.is_reachable(peer));
+        let clocks = [self.clocks_due_at(), self.quiet_ends_at()];
+        [first, late, retry, resume, self.leases.due_at()].into_iter().chain(clocks).flatten().min()
+    }
+
+    /// Starts a client's operation on one key.
+    ///
+    /// To preserve the client's order, the driver must not start a read-modify-write or a
+    /// linearizable write while a plain write by the same client to the same key is in flight,
+    /// because that write may still be retried with a higher version.
+    pub fn begin(
+        &mut self,
+        now: Now,
+        client: ClientId,
+        token: Token,
+        key: &[u8],
+        level: Level,
+        work: Work,
+    ) -> OpId {
+        self.assert_drained();
+        let id = self.ops.add();
+        self.skew.mark(id, now.at);
+        self.stats.begun += 1;
+        let until = now.at + self.config.request_timeout;
+        let value_bytes = match &work {
+            Work::Write(draft) => {
+                assert_eq!(draft.mutation().key, key, "a write is for its operation's key");
+                draft.mutation().value.map_or(0, <[u8]>::len)
+            }
+            Work::Read | Work::Change => 0,
+        };
+        let (bytes, held_bytes) = (key.len() + value_bytes, self.account.bytes());
+        // An operation larger than the limit is admitted if it is the only one.
+        let is_full = held_bytes > 0 && held_bytes + bytes > self.config.op_bytes_max;
+        if is_full || self.ops.count() >= self.config.op_count_max {
+            self.done(id, Outcome::NotApplied(Why::Overloaded));
+            self.end_event();
+            return id;
+        }
+        let charge = Some(self.account.charge(bytes));
+        let common = Common { token, key: Rc::from(key), client, level, until, charge };
+        let waiting = match work {
+            Work::Read => Waiting::Read,
+            Work::Write(draft) if level != Level::Linearizable => Waiting::Write(draft),
+            Work::Write(draft) => Waiting::Change(ChangeKind::Put(draft)),
+            Work::Change => Waiting::Change(ChangeKind::Driver),
+        };
+        if self.clocks.is_waited_for() {
+            self.wait_for_clocks(now, id, common, waiting);
+        } else {
+            self.start_in_order(now, id, common, waiting);
+        }
+        self.end_event();
+        id
+    }
+
+    /// Starts an operation, or queues it behind the round in flight for its key.
+    fn start_in_order(&mut self, now: Now, id: OpId, common: Common, waiting: Waiting) {
+        if let Some((_, queue)) = self.keys.get_mut(&common.key) {
+            queue.push_back(id);
+            self.ops.put(id, Entry::Waiting(common, waiting));
+        } else {
+            self.start(now, id, common, waiting);
+        }
+    }
+
+    fn start(&mut self, now: Now, id: OpId, common: Common, waiting: Waiting) {
+        match waiting {
+            Waiting::Read => self.start_read(now, id, common),
+            Waiting::Write(draft) => self.start_write(now, id, common, draft),
+            Waiting::Change(kind) => self.start_change(now, id, common, kind),
+        }
+    }
+
+    /// Returns the cluster's quorum rules.
+    fn rule(&self) -> Rule {
+        let copies_min = self.view.as_ref().map_or(1, |view| view.topology.copies_min());
+        Rule { quorums: self.config.quorums, copies_min }
+    }
+
+    /// Returns the replicas of a token and the required quorum. Fails the operation if too few
+    /// replicas are reachable.
+    fn targets(
+        &mut self,
+        id: OpId,
+        token: Token,
+        quorum_of: impl Fn(&ReplicaSet) -> Quorum,
+    ) -> Option<(Targets, Quorum)> {
+        let Some(view) = self.view.as_ref().filter(|view| view.own.is_some()) else {
+            self.done(id, Outcome::NotApplied(Why::NoCluster));
+            return None;
+        };
+        let set = view.placement.set(token);
+        match reachable(view, set, quorum_of(set)) {
+            Ok(targets) => Some(targets),
+            Err(why) => {
+                self.done(id, Outcome::NotApplied(why));
+                None
+            }
+        }
+    }
+
+    fn is_reachable(&self, node: NodeId) -> bool {
+        self.view.as_ref().is_some_and(|view| view.reachable.contains(&node))
+    }
+
+    /// Sends an operation or a round to the replicas that have not received it yet.
+    fn send(&mut self, now: Now, id: OpId, mutation: Archive) {
+        let entry = if self.rounds.contains_key(&id) { None } else { self.ops.get(id) };
+        let asks_for_lease = matches!(&entry, Some(Entry::Read(it)) if matches!(it.leasing, Leasing::Requesting { .. }));
+        let (targets, attempt, kind) = match entry {
+            Some(Entry::Write(write)) => {
+                (&mut write.targets, write.attempt, PeerRequestKind::Write)
+            }
+            Some(Entry::Read(read)) => (&mut read.targets, read.attempt, PeerRequestKind::Read),
+            Some(_) => return,
+            None => return self.send_round(now, id, mutation),
+        };
+        let mut targets = std::mem::take(targets);
+        let ask = PeerRequest { request: request_of(id, attempt), epoch: targets.since(), kind };
+        let for_others =
+            asks_for_lease.then(|| (PeerRequestKind::ReadForLease, Rc::clone(&mutation)));
+        self.send_to(&mut targets, ask, mutation, for_others);
+        let again = targets.needs_retry();
+        match self.ops.get(id) {
+            Some(Entry::Write(write)) => write.targets = targets,
+            Some(Entry::Read(read)) => read.targets = targets,
+            _ => unreachable!("the operation is open"),
+        }
+        if again {
+            self.retries.add(now.at + RETRY_DELAY, id);
+        }
+    }
+
+    /// Sends a request to the reachable targets that have not received it yet or need a retry.
+    fn send_to(
+        &mut self,
+        targets: &mut Targets,
+        ask: PeerRequest,
+        mutation: Archive,
+        brief: Option<(PeerRequestKind, Archive)>,
+    ) {
+        let mut to = SmallVec::new();
+        for (node, status) in &mut targets.nodes {
+            let is_reachable = self.view.as_ref().is_some_and(|view| view.reachable.contains(node));
+            match status {
+                Status::Unsent | Status::RetryPending(_) if is_reachable => {
+                    *status = Status::Asked;
+                    to.push(*node);
+                }
+                _ => {}
+            }
+        }
+        if !to.is_empty() {
+            self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation, brief });
+        }
+    }
+
+    /// Handles a replica's reply. `mutation` is the accompanying record.
+    pub fn on_answer(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        reply: Reply,
+        mutation: Option<&Mutation<'_>>,
+    ) {
+        self.assert_drained();
+        self.skew.note_answer(now.at, from, op_of(reply.request).0);
+        self.start_if_clocks_known(now);
+        if reply.lease.is_some() || self.leases.has_parked() {
+            self.on_answer_with_leases(now, from, reply, mutation);
+        } else {
+            self.take_answer(now, from, reply, mutation);
+        }
+        self.end_event();
+    }
+
+    /// Routes a reply to its operation.
+    fn take_answer(
+        &mut self,
+        now: Now,
+        from: NodeId,
+        reply: Reply,
+        mutation: Option<&Mutation<'_>>,
+    ) {
+        let (id, attempt) = op_of(reply.request);
+        if let Some(sequence) = self.unconfirmed.take(from, reply.request) {
+            self.on_settled_answer(now, from, reply, sequence);
+        } else if self.rounds.contains_key(&id) {
+            self.on_round_answer(now, id, attempt, from, reply, mutation);
+        } else {
+            match self.ops.get(id) {
+                Some(Entry::Write(_)) => self.on_write_answer(now, from, reply, mutation),
+                Some(Entry::Read(read)) if read.attempt == attempt => {
+                    self.on_read_answer(now, id, from, reply, mutation);
+                }
+                Some(Entry::Repair(peer, _)) if *peer == from => {
+                    // A preempted write is obsolete: a newer version was promised or accepted and
+                    // will reach the peer.
+                    let is_confirmed = matches!(
+                        reply.kind,
+                        ReplyKind::Written { .. } | ReplyKind::Preempted { .. }
+                    );
+                    self.end_repair(now, id, is_confirmed);
+                }
+                Some(_) => {}
+                None => self.on_late_answer(id, from, reply, mutation),
+            }
+        }
+    }
+
+    /// Records the wall time in another node's frame. Call this before handling the replies in that
+    /// frame.
+    pub fn on_heard(&mut self, now: Now, from: NodeId, remote: WallTime) {
+        self.skew.note(now, from, remote);
+    }
+
+    /// Runs the retries and timeouts that are due.
+    pub fn handle_timeout(&mut self, now: Now) {
+        self.assert_drained();
+        while let Some(id) = self.retries.pop_due(now.at) {
+            self.retry(now, id);
+        }
+        for id in self.ops.ids() {
+            match self.ops.get(id).and_then(|entry| entry.until()) {
+                None => {}
+                // Later operations have later deadlines.
+                Some(until) if until > now.at => break,
+                Some(_) => self.expire(now, id),
+            }
+        }
+        // Runs after the timeouts, because a reply is never parked beyond its operation's deadline.
+        self.end_leases(now);
+        while let Some((peer, sequence)) = self.unconfirmed.pop_late(now.at) {
+            self.catch_up.missed(peer, sequence);
+        }
+        self.late.expire(now.at);
+        self.start_due_catch_up(now);
+        self.ask_clocks(now);
+        self.start_if_clocks_known(now);
+        self.end_event();
+    }
+
+    /// Times out an operation.
+    fn expire(&mut self, now: Now, id: OpId) {
+        match self.ops.get(id) {
+            Some(Entry::Write(write)) => {
+                let progress = write.on_timeout();
+                self.on_writing(now, id, progress);
+            }
+            Some(Entry::Read(read)) => {
+                let progress = read.on_timeout();
+                self.on_reading(now, id, progress);
+            }
+            Some(Entry::Waiting(common, _)) => {
+                let key = Rc::clone(&common.key);
+                if let Some((_, queue)) = self.keys.get_mut(&key) {
+                    queue.retain(|it| *it != id);
+                }
+                let why = if self.clocks.forget(id) {
+                    Why::ClocksUnheard
+                } else {
+                    Why::TimedOut { answered: 0, needed: 1 }
+                };
+                self.done(id, Outcome::NotApplied(why));
+            }
+            Some(Entry::Change(..)) => self.expire_change(now, id),
+            Some(Entry::Repair(..)) => self.end_repair(now, id, false),
+            Some(Entry::Round) | None => {}
+        }
+    }
+
+    fn assert_drained(&self) {
+        assert!(self.outputs.is_empty(), "outputs are polled before the next event");
+    }
+
+    /// Drops completed operations and checks the invariants after an event.
+    fn end_event(&mut self) {
+        self.ops.trim();
+        if self.leases.has_parked() && self.ops.count() == 0 {
+            self.leases.clear();
+        }
+        self.assert_invariants();
+    }
+
+    fn assert_invariants(&self) {
+        assert_eq!(self.rounds.len(), self.keys.len(), "a key has one round");
+        assert!(self.rounds.len() * 2 <= self.ops.count(), "a round has at least one operation");
+        assert!(
+            self.clocks.waiting_count() <= self.ops.count(),
+            "operations that wait for clocks are open"
+        );
+        assert!(self.reads.len() <= self.ops.count(), "each saved record belongs to an open read");
+        assert!(
+            self.ops.count() > 0 || self.account.bytes() == 0,
+            "an idle coordinator holds no bytes"
+        );
+        assert!(self.pipelines.count() <= self.ops.count(), "a pipeline has a write in flight");
+        assert!(self.next_sequence > 0);
+        #[cfg(debug_assertions)]
+        self.assert_rounds();
+    }
+
+    /// Checks the invariants that are too expensive for release builds.
+    #[cfg(debug_assertions)]
+    fn assert_rounds(&self) {
+        for (key, (id, queue)) in &self.keys {
+            let round = self.rounds.get(id).expect("the round of a key is in flight");
+            assert_eq!(*key, round.common.key);
+            assert!(matches!(self.ops.get_ref(*id), Some(Entry::Round)));
+            assert!(!round.ops.is_empty(), "a round without changes has ended");
+            let is_change = |op: &OpId| matches!(self.ops.get_ref(*op), Some(Entry::Change(..)));
+            assert!(round.ops.iter().all(is_change));
+            let waits = |op: &OpId| matches!(self.ops.get_ref(*op), Some(Entry::Waiting(..)));
+            assert!(queue.iter().all(waits));
+        }
+    }
+
+    fn log(&mut self, mutation: Archive) -> u64 {
+        let sequence = self.next_sequence;
+        self.next_sequence += 1;
+        self.outputs.push_back(CoordinatorOutput::Log { sequence, mutation });
+        sequence
+    }
+
+    /// Reports the outcome of an operation and removes it.
+    fn done(&mut self, id: OpId, outcome: Outcome) {
+        self.ops.take(id);
+        self.report(id, outcome);
+    }
+
+    fn report(&mut self, id: OpId, outcome: Outcome) {
+        match outcome {
+            Outcome::Acknowledged { .. } => {}
+            Outcome::NotApplied(_) => self.stats.not_applied += 1,
+            Outcome::Unknown(_) => self.stats.unknown += 1,
+        }
+        self.outputs.push_back(CoordinatorOutput::Done { op: id, outcome });
+    }
+}
+
+/// Returns the request ID for an attempt of an operation.
+const fn request_of(id: OpId, attempt: u8) -> u64 {
+    id.0 << 8 | attempt as u64
+}
+
+/// Splits a request ID into the operation and the attempt number.
+#[must_use]
+pub const fn op_of(request: u64) -> (OpId, u8) {
+    (OpId(request >> 8), (request & 0xff) as u8)
+}
+
+/// Returns the first operation ID. It differs between cores, so an ID is very likely unique across
+/// the cluster. It has at most 48 bits, which leaves enough IDs for years of operations.
+const fn first_op(seed: u64) -> u64 {
+    (seed >> 32 << 16) + 1
+}
+
+/// Returns the replicas of a key, or an error if fewer are reachable than the quorum requires.
+fn reachable(view: &View, set: &ReplicaSet, quorum: Quorum) -> Result<(Targets, Quorum), Why> {
+    let mut asked = Targets::new(set);
+    for (node, status) in &mut asked.nodes {
+        *status = if view.reachable.contains(node) { Status::Asked } else { Status::Unsent };
+    }
+    match asked.shortfall(quorum, |it| it == Status::Asked) {
+        None => Ok((Targets::new(set), quorum)),
+        Some((reachable, needed)) => Err(Why::TooFew { reachable, needed }),
+    }
+}
+
+/// Maps a rejection to the replica's status.
+const fn status_of(reason: Reason) -> Status {
+    match reason {
+        Reason::Epoch | Reason::Frozen | Reason::NotMine => Status::RetryPending(reason),
+        _ => Status::No(reason),
+    }
+}

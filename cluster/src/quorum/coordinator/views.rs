@@ -1,0 +1,211 @@
+//! The coordinator's handling of cluster changes: member reachability and replica placement.
+//!
+//! An operation continues across a topology change. If the replica set of its key has changed, the
+//! request is resent to all replicas: see also [`Round`](super::super::round).
+
+use std::rc::Rc;
+
+use super::super::View;
+use super::super::op::{Common, OpId, Status, Targets};
+use super::super::read::Leasing;
+use super::super::round::{Phase, Round};
+use super::Coordinator;
+use super::ops::Entry;
+use crate::model::{NodeId, Version};
+use crate::quorum::thresholds::Quorum;
+use crate::time::Now;
+use crate::topology::Member;
+use crate::wire::message::encode_key;
+
+impl Coordinator {
+    /// Handles a change of the topology or of the set of reachable members.
+    pub fn on_view(&mut self, now: Now, view: View) {
+        self.assert_drained();
+        if view.own.is_some() {
+            self.begin_quiet(now, &view);
+        }
+        // New writes must be newer than the last flush.
+        self.clock.pass(view.topology.cleared().timestamp);
+        let view = Rc::new(view);
+        let before = self.view.replace(Rc::clone(&view));
+        if let Some(own) = view.own {
+            self.clock.set_node(own);
+        }
+        if let Some(before) = before {
+            assert!(before.epoch() <= view.epoch(), "a topology is followed by newer ones");
+            if before.epoch() != view.epoch() {
+                self.forget_stores(now, &before);
+                self.move_all(now);
+            }
+            let lost: Vec<NodeId> = before.reachable.difference(&view.reachable).copied().collect();
+            for node in lost {
+                self.lose(now, node);
+            }
+            let found: Vec<NodeId> =
+                view.reachable.difference(&before.reachable).copied().collect();
+            for node in found {
+                self.find(now, node);
+            }
+        }
+        self.start_due_catch_up(now);
+        self.ask_clocks(now);
+        self.start_if_clocks_known(now);
+        self.end_event();
+    }
+
+    /// Discards the replies of members with a new store, because they describe the lost one.
+    fn forget_stores(&mut self, now: Now, before: &View) {
+        let Some(view) = self.view.clone() else { return };
+        let has_lost = |member: &&Member| {
+            before.topology.member(member.id()).is_some_and(|it| it.store != member.store)
+        };
+        for node in view.topology.members.iter().filter(has_lost).map(Member::node) {
+            for id in self.ops.ids() {
+                match self.ops.get(id) {
+                    Some(Entry::Write(write)) => write.forget(node),
+                    Some(Entry::Read(read)) => read.forget(node),
+                    _ => {}
+                }
+            }
+            self.lose(now, node);
+        }
+    }
+
+    /// Retargets all operations to the replicas of a newer topology. A round restarts if its
+    /// replicas or their stores have changed, or after a flush.
+    fn move_all(&mut self, now: Now) {
+        let Some(view) = self.view.clone() else { return };
+        let is_moved =
+            |common: &Common, targets: &Targets| targets.since() != view.since(common.token);
+        for id in self.ops.ids() {
+            let moves = match self.ops.get(id) {
+                Some(Entry::Write(write)) => is_moved(&write.common, &write.targets),
+                Some(Entry::Read(read)) => is_moved(&read.common, &read.targets),
+                _ => false,
+            };
+            if moves {
+                self.move_op(now, id);
+            }
+        }
+        let is_moved = |round: &Round| is_moved(&round.common, &round.targets);
+        let moved: Vec<OpId> =
+            self.rounds.iter().filter(|(_, it)| is_moved(it)).map(|(id, _)| *id).collect();
+        for id in moved {
+            self.move_round(now, id);
+        }
+    }
+
+    /// Retargets a read or write to the current replicas of its key.
+    fn move_op(&mut self, now: Now, id: OpId) {
+        self.ask_again(now, id);
+        match self.ops.get(id) {
+            Some(Entry::Write(write)) => {
+                let progress = write.evaluate();
+                self.on_writing(now, id, progress);
+            }
+            Some(Entry::Read(read)) => {
+                let progress = read.evaluate();
+                self.on_reading(now, id, progress);
+            }
+            // A lease read was restarted and found too few replicas.
+            None => {}
+            Some(_) => unreachable!("the operation is a read or a write"),
+        }
+    }
+
+    /// Sends a read or write to the replicas that have not received it or that asked for a retry.
+    pub(super) fn ask_again(&mut self, now: Now, id: OpId) {
+        let Some(view) = self.view.clone() else { return };
+        let rule = self.rule();
+        let mutation = match self.ops.get(id) {
+            Some(Entry::Write(write)) => {
+                let set = view.placement.set(write.common.token);
+                write.quorum = Quorum::to_write(write.common.level, set, rule);
+                write.move_to(set);
+                write.proposed()
+            }
+            Some(Entry::Read(read)) => {
+                // On a retry, replicas grant no lease, or one for a different replica set.
+                if let Leasing::Holds(_) = std::mem::replace(&mut read.leasing, Leasing::No) {
+                    return self.read_majority(now, id);
+                }
+                let set = view.placement.set(read.common.token);
+                read.quorum = Quorum::to_read(read.common.level, set, rule);
+                let own = view.local_replica(read.common.token);
+                match own.filter(|_| read.quorum == Quorum::of(1)) {
+                    Some(own) => {
+                        read.targets = Targets::only(own, set);
+                        read.forget(own);
+                    }
+                    None => read.move_to(set),
+                }
+                Rc::new(encode_key(&read.common.key, Version::ZERO))
+            }
+            _ => return,
+        };
+        self.send(now, id, mutation);
+    }
+
+    /// Retries an operation or a round.
+    pub(super) fn retry(&mut self, now: Now, id: OpId) {
+        if self.rounds.contains_key(&id) {
+            self.retry_round(now, id);
+        } else if matches!(self.ops.get_ref(id), Some(Entry::Write(write)) if write.is_contended())
+        {
+            self.retry_pipeline(now, id);
+        } else {
+            self.ask_again(now, id);
+        }
+    }
+
+    /// Sends the in-flight operations to a node that has become reachable, because the other
+    /// replicas may not reply.
+    fn find(&mut self, now: Now, node: NodeId) {
+        let is_unasked = |targets: &Targets| targets.status(node) == Some(Status::Unsent);
+        for id in self.ops.ids() {
+            let can_ask = match self.ops.get(id) {
+                Some(Entry::Write(write)) => is_unasked(&write.targets),
+                Some(Entry::Read(read)) => is_unasked(&read.targets),
+                _ => false,
+            };
+            if can_ask {
+                self.ask_again(now, id);
+            }
+        }
+        let is_asking = |it: &Round| matches!(it.phase, Phase::Preparing | Phase::Accepting);
+        let rounds = self.rounds.iter();
+        let rounds = rounds.filter(|(_, it)| is_asking(it) && is_unasked(&it.targets));
+        for id in rounds.map(|(id, _)| *id).collect::<Vec<OpId>>() {
+            self.retry_round(now, id);
+        }
+    }
+
+    /// Handles the loss of a node, whose outstanding requests will get no reply.
+    pub fn on_lost(&mut self, now: Now, node: NodeId) {
+        self.assert_drained();
+        self.lose(now, node);
+        self.end_event();
+    }
+
+    fn lose(&mut self, now: Now, node: NodeId) {
+        self.leases.lose(node);
+        for id in self.ops.ids() {
+            match self.ops.get(id) {
+                Some(Entry::Write(write)) if write.targets.status(node) == Some(Status::Asked) => {
+                    let progress = write.on_answer(node, Status::Lost, false);
+                    self.on_writing(now, id, progress);
+                }
+                Some(Entry::Read(read)) if read.targets.status(node) == Some(Status::Asked) => {
+                    let progress = read.on_failure(node, Status::Lost);
+                    self.on_reading(now, id, progress);
+                }
+                Some(Entry::Repair(peer, _)) if *peer == node => self.end_repair(now, id, false),
+                _ => {}
+            }
+        }
+        self.on_lost_rounds(now, node);
+        if let Some(sequence) = self.unconfirmed.on_lost(node) {
+            self.catch_up.missed(node, sequence);
+        }
+    }
+}

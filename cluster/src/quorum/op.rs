@@ -1,0 +1,419 @@
+//! Single-key operations and their outcomes.
+
+use std::rc::Rc;
+
+use smallvec::SmallVec;
+
+use crate::model::{NodeId, Version};
+use crate::mutation::{Archive, Draft};
+use crate::time::Instant;
+use crate::token::Token;
+use crate::topology::replica_set::ReplicaSet;
+use crate::wire::message::Reason;
+
+use super::account::Charge;
+use crate::quorum::thresholds::Quorum;
+
+/// The ID of an operation. It is unique on its core for the lifetime of the node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct OpId(pub u64);
+
+/// Identifies a source of operations, such as a connection. Its operations on one key take effect
+/// in the order in which they started, even if they are pipelined.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub struct ClientId(pub u64);
+
+/// The consistency level: how many replicas an operation waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Level {
+    /// One replica.
+    One,
+    /// The configured quorum size, by default a majority.
+    Quorum,
+    /// This number of replicas.
+    Count(u8),
+    /// All replicas.
+    All,
+    /// A majority, with consensus. The key behaves as a linearizable register.
+    Linearizable,
+}
+
+/// The kind of an operation.
+#[derive(Clone, Debug)]
+pub enum Work {
+    /// Read the record of the key.
+    Read,
+    /// Write this value unconditionally.
+    Write(Draft),
+    /// Read-modify-write: atomically replace the record with one that the driver computes from it.
+    Change,
+}
+
+/// The driver's result for [`CoordinatorOutput::Compute`](super::CoordinatorOutput::Compute).
+#[derive(Clone, Debug)]
+pub enum Computed {
+    /// Leave the record unchanged.
+    Keep,
+    /// Leave the record unchanged after a deletion found nothing to delete. A write held by only a
+    /// minority of the replicas must not reappear later.
+    KeepDeleted,
+    /// Replace the record with this one.
+    Put(Draft),
+}
+
+/// The outcome of an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// The operation took effect.
+    Acknowledged {
+        /// True if it replaced a live value on any replica that replied.
+        replaced: bool,
+        /// The version of the record written, or of the record read if nothing was written.
+        version: Version,
+    },
+    /// The operation did not take effect and never will.
+    NotApplied(Why),
+    /// The operation may have taken effect, or may still do so.
+    Unknown(Why),
+}
+
+/// The reason why an operation failed or has an unknown outcome.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Why {
+    /// Too few replicas are reachable.
+    #[error("{reachable} replicas can be reached and {needed} are needed")]
+    TooFew {
+        /// Number of reachable replicas.
+        reachable: usize,
+        /// Number of replicas required.
+        needed: usize,
+    },
+    /// Too few replicas replied in time.
+    #[error("{answered} replicas replied in time and {needed} are needed")]
+    TimedOut {
+        /// Number of replicas that replied.
+        answered: usize,
+        /// Number of replicas required.
+        needed: usize,
+    },
+    /// A replica rejected the request.
+    #[error("{}", describe(*.0))]
+    Refused(Reason),
+    /// A concurrent write intervened, and the order of the two cannot be determined.
+    #[error("a concurrent write to the key intervened")]
+    Contended,
+    /// The node does not belong to a cluster.
+    #[error("the node is not a member of a cluster yet")]
+    NoCluster,
+    /// This node's clock is ahead of most other members' clocks.
+    #[error("this node's clock is ahead of most others'")]
+    ClockAhead,
+    /// Since this node started, too few members have reported their clocks, or too little time has
+    /// passed.
+    #[error(
+        "this node has just started and has not yet checked its clock against the other members"
+    )]
+    ClocksUnheard,
+    /// This node has issued versions that are ahead of its clock by more than the allowed drift.
+    #[error("this node has issued versions that are too far ahead of its clock")]
+    VersionsAhead,
+    /// This node's clock is behind most other members' clocks. Its versions may be too old, and it
+    /// considers records live that have expired on other nodes.
+    #[error("this node's clock is behind most others'")]
+    ClockBehind,
+    /// Too many operations or bytes are in flight.
+    #[error("too many operations are in flight")]
+    Overloaded,
+}
+
+/// Returns the error message for a rejection.
+const fn describe(reason: Reason) -> &'static str {
+    match reason {
+        Reason::Epoch | Reason::Frozen | Reason::NotMine => "the topology is being changed",
+        Reason::Empty => "the replicas have lost their data",
+        Reason::Behind => "the replicas are recovering and may be missing acknowledged writes",
+        Reason::Drift => "this node's clock is too far ahead",
+        Reason::DiskFull => "the disk of the replicas is full",
+        Reason::OutOfMemory => "the memory of the replicas is full",
+        Reason::Failed => "the replicas cannot read or write their disks",
+        Reason::Overloaded => "the replicas are overloaded",
+    }
+}
+
+/// The state of one replica in an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Status {
+    /// The request has not been sent, because the replica has not been reachable.
+    Unsent,
+    /// The request must be retried later, because the replica's topology differs or is changing.
+    RetryPending(Reason),
+    Asked,
+    Yes,
+    No(Reason),
+    Preempted,
+    /// The replica discarded a plain write in favor of a newer record, which may have been
+    /// acknowledged before the write started.
+    Superseded,
+    /// The request was sent, but no reply will arrive.
+    Lost,
+}
+
+impl Status {
+    /// Returns true if the replica has acknowledged the request or still may.
+    pub(super) const fn may_acknowledge(self) -> bool {
+        matches!(self, Self::Yes | Self::Asked | Self::RetryPending(_))
+    }
+
+    /// Returns true if the replica would accept a higher version.
+    pub(super) const fn is_conflict(self) -> bool {
+        matches!(self, Self::Preempted | Self::Superseded)
+    }
+}
+
+/// The replicas of an operation's key.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Targets {
+    pub(super) nodes: SmallVec<[(NodeId, Status); 5]>,
+    /// The first `present_count` nodes form the current set. The bits of `next` mark the next set.
+    present_count: usize,
+    next: u32,
+    /// See [`ReplicaSet::since`].
+    since: u64,
+}
+
+impl Targets {
+    pub(super) fn new(set: &ReplicaSet) -> Self {
+        assert!(!set.nodes().is_empty(), "a slot has a replica");
+        Self {
+            nodes: set.nodes().iter().map(|node| (*node, Status::Unsent)).collect(),
+            present_count: set.present().len(),
+            next: set.next_bits(),
+            since: set.since(),
+        }
+    }
+
+    /// Targets only `node`, which must be in the current set.
+    pub(super) fn only(node: NodeId, set: &ReplicaSet) -> Self {
+        assert!(set.present().contains(&node), "a sole target is a current replica");
+        Self::new(&ReplicaSet::stable([node].into_iter().collect(), set.since()))
+    }
+
+    /// Returns the epoch that requests to these replicas refer to.
+    pub(super) const fn since(&self) -> u64 {
+        self.since
+    }
+
+    pub(super) fn set(&mut self, node: NodeId, status: Status) -> bool {
+        let Some(entry) = self.nodes.iter_mut().find(|it| it.0 == node) else { return false };
+        entry.1 = status;
+        true
+    }
+
+    pub(super) fn status(&self, node: NodeId) -> Option<Status> {
+        self.nodes.iter().find(|it| it.0 == node).map(|it| it.1)
+    }
+
+    pub(super) fn count(&self, is: impl Fn(Status) -> bool) -> usize {
+        self.nodes.iter().filter(|it| is(it.1)).count()
+    }
+
+    /// Checks whether the replicas matching `is` form a quorum in both sets. Returns `None` if they
+    /// do, and otherwise the matching and required counts of the first set that falls short.
+    #[inline]
+    pub(super) fn shortfall(
+        &self,
+        quorum: Quorum,
+        is: impl Fn(Status) -> bool,
+    ) -> Option<(usize, usize)> {
+        let (mut present, mut next) = (0, 0);
+        for (at, (_, status)) in self.nodes.iter().enumerate() {
+            if is(*status) {
+                present += usize::from(at < self.present_count);
+                next += (self.next >> at & 1) as usize;
+            }
+        }
+        if present < quorum.present {
+            return Some((present, quorum.present));
+        }
+        (next < quorum.next).then_some((next, quorum.next))
+    }
+
+    /// Returns the failure reason for an operation that has timed out.
+    pub(super) fn timed_out(&self, quorum: Quorum) -> Why {
+        match (self.refusal(), self.shortfall(quorum, |it| it == Status::Yes)) {
+            (Some(reason), _) => Why::Refused(reason),
+            (None, Some((answered, needed))) => Why::TimedOut { answered, needed },
+            // Enough replicas replied, so the deadline passed between two attempts.
+            (None, None) => Why::Contended,
+        }
+    }
+
+    pub(super) fn yes(&self) -> usize {
+        self.count(|it| it == Status::Yes)
+    }
+
+    /// Returns true if a replica may have applied the operation or still may.
+    pub(super) fn may_be_done(&self) -> bool {
+        self.count(|it| matches!(it, Status::Yes | Status::Asked | Status::Lost)) > 0
+    }
+
+    /// Returns the last rejection, if any.
+    pub(super) fn refusal(&self) -> Option<Reason> {
+        self.nodes.iter().rev().find_map(|it| match it.1 {
+            Status::No(reason) | Status::RetryPending(reason) => Some(reason),
+            _ => None,
+        })
+    }
+
+    pub(super) fn needs_retry(&self) -> bool {
+        self.count(|it| matches!(it, Status::RetryPending(_))) > 0
+    }
+
+    pub(super) fn is_settled(&self) -> bool {
+        self.count(|it| matches!(it, Status::Asked | Status::RetryPending(_))) == 0
+    }
+}
+
+/// Fields common to all operations.
+#[derive(Clone, Debug)]
+pub(super) struct Common {
+    pub(super) token: Token,
+    pub(super) key: Rc<[u8]>,
+    pub(super) client: ClientId,
+    pub(super) level: Level,
+    pub(super) until: Instant,
+    /// The memory charge for the request's key and value.
+    pub(super) charge: Option<Rc<Charge>>,
+}
+
+/// A record as returned by one replica.
+#[derive(Clone, Debug)]
+pub(super) struct ReplicaCopy {
+    pub(super) from: NodeId,
+    pub(super) rank: Rank,
+    pub(super) is_in_order: bool,
+    pub(super) record: Option<Archive>,
+    pub(super) charge: Option<Rc<Charge>>,
+}
+
+/// Orders the replicas' records for a key. The newer version wins, and for equal versions, the
+/// record whose value was not freed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Rank {
+    pub(super) version: Version,
+    pub(super) has_value: bool,
+}
+
+/// Returns the newest record that the replicas returned. Among equal records, only the first was
+/// retained in full.
+pub(super) fn newest(told: &[ReplicaCopy]) -> Option<&ReplicaCopy> {
+    told.iter().rev().max_by_key(|it| (it.rank, it.record.is_some()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FULL: Status = Status::No(Reason::DiskFull);
+    const MOVED: Status = Status::RetryPending(Reason::Epoch);
+
+    fn set(nodes: &[u16]) -> ReplicaSet {
+        ReplicaSet::stable(nodes.iter().map(|node| NodeId(*node)).collect(), 1)
+    }
+
+    fn targets(known: &[(u16, Status)]) -> Targets {
+        let nodes: Vec<u16> = known.iter().map(|(node, _)| *node).collect();
+        let mut targets = Targets::new(&set(&nodes));
+        for (node, status) in known {
+            targets.set(NodeId(*node), *status);
+        }
+        targets
+    }
+
+    #[test]
+    fn replica_status_determines_counts() {
+        // Columns: acknowledged, may acknowledge, may have applied, is settled, needs a retry.
+        let table = [
+            (Status::Unsent, [false, false, false, true, false]),
+            (MOVED, [false, true, false, false, true]),
+            (Status::Asked, [false, true, true, false, false]),
+            (Status::Yes, [true, true, true, true, false]),
+            (FULL, [false, false, false, true, false]),
+            (Status::Preempted, [false, false, false, true, false]),
+            (Status::Lost, [false, false, true, true, false]),
+        ];
+        for (status, [yes, hope, may_be_done, is_settled, needs_retry]) in table {
+            let one = targets(&[(1, Status::Unsent), (2, status)]);
+            let possible_acks = one.count(Status::may_acknowledge);
+            assert_eq!((one.yes(), possible_acks), (yes.into(), hope.into()), "{status:?}");
+            assert_eq!(one.may_be_done(), may_be_done, "{status:?}");
+            assert_eq!(one.is_settled(), is_settled, "{status:?}");
+            assert_eq!(one.needs_retry(), needs_retry, "{status:?}");
+        }
+    }
+
+    /// A joint quorum needs both sets, and the result names the set that falls short.
+    #[test]
+    fn joint_quorum_reports_the_short_set() {
+        let nodes = |numbers: [u16; 3]| numbers.map(NodeId);
+        let mut moving = Targets::new(&ReplicaSet::moving(&nodes([1, 2, 3]), &nodes([2, 3, 4]), 1));
+        let quorum = Quorum { present: 2, next: 2 };
+        let mut shortfall_with = |node, shortfall| {
+            moving.set(NodeId(node), Status::Yes);
+            assert_eq!(moving.shortfall(quorum, |it| it == Status::Yes), shortfall);
+        };
+        shortfall_with(1, Some((1, 2)));
+        shortfall_with(2, Some((1, 2)));
+        shortfall_with(4, None);
+        moving.set(NodeId(4), Status::Asked);
+        assert_eq!(
+            moving.shortfall(quorum, |it| it == Status::Yes),
+            Some((1, 2)),
+            "of the next set"
+        );
+        moving.set(NodeId(1), Status::Lost);
+        moving.set(NodeId(3), Status::Yes);
+        assert_eq!(moving.shortfall(quorum, |it| it == Status::Yes), None, "those two are in both");
+    }
+
+    /// A timeout reports the counts of the set that was too slow.
+    #[test]
+    fn timeout_counts_the_slower_set() {
+        let nodes = |numbers: [u16; 3]| numbers.map(NodeId);
+        let set = ReplicaSet::moving(&nodes([1, 2, 3]), &nodes([3, 4, 5]), 1);
+        let quorum = Quorum { present: 2, next: 2 };
+        let why = |known: &[(u16, Status)]| {
+            let mut moving = Targets::new(&set);
+            known.iter().for_each(|(node, status)| assert!(moving.set(NodeId(*node), *status)));
+            moving.timed_out(quorum)
+        };
+        let timed_out = |answered| Why::TimedOut { answered, needed: 2 };
+        assert_eq!(why(&[(1, Status::Yes), (2, Status::Yes)]), timed_out(0), "of the next set");
+        assert_eq!(why(&[(1, Status::Yes), (4, Status::Yes), (5, Status::Yes)]), timed_out(1));
+        assert_eq!(why(&[(1, Status::Yes), (2, Status::Lost)]), timed_out(1));
+        assert_eq!(why(&[(1, Status::Yes), (4, FULL)]), Why::Refused(Reason::DiskFull));
+    }
+
+    #[test]
+    fn last_refusal_determines_the_message() {
+        assert_eq!(targets(&[(1, Status::Yes), (2, Status::Preempted)]).refusal(), None);
+        let refused = targets(&[(1, MOVED), (2, FULL), (3, Status::Yes)]);
+        assert_eq!(refused.refusal(), Some(Reason::DiskFull));
+        assert_eq!(targets(&[(1, FULL), (2, MOVED)]).refusal(), Some(Reason::Epoch));
+        let told = Why::Refused(Reason::DiskFull).to_string();
+        assert_eq!(told, "the disk of the replicas is full");
+    }
+
+    #[test]
+    fn first_equal_record_counts_as_newest() {
+        let told = |from, number| {
+            let version = Version { timestamp: crate::model::Timestamp(number), node: NodeId(1) };
+            let rank = Rank { version, has_value: true };
+            ReplicaCopy { from: NodeId(from), rank, is_in_order: true, record: None, charge: None }
+        };
+        let told = [told(1, 4), told(2, 5), told(3, 5)];
+        assert_eq!(newest(&told).map(|it| it.from), Some(NodeId(2)));
+        assert!(newest(&[]).is_none());
+    }
+}

@@ -1,0 +1,557 @@
+//! One CASPaxos round for a key: collects promises from a majority, computes a new value from their
+//! records, and has a majority accept it. Read-modify-writes of a key that are queued at one
+//! coordinator share a round. Each starts from the previous one's result, and only the last result
+//! is sent.
+//!
+//! A round sends nothing itself. Each call returns its progress.
+//!
+//! # One version, one value
+//!
+//! The last result has the ballot as its version. Clients also see the intermediate results and may
+//! use their versions in a compare-and-set. An attempt therefore reserves one timestamp per
+//! operation, and intermediate results get those just below the ballot.
+//!
+//! # Deletions that find nothing
+//!
+//! An operation that changes nothing normally writes nothing. However, a write at level `one`, or
+//! one with an unknown outcome, may exist on a replica outside the majority and would undo the
+//! deletion when it spreads. Such a round therefore waits briefly for the promises of *all*
+//! replicas. Unless all arrive and show nothing newer, it proposes the unchanged record, or a
+//! tombstone, at its ballot.
+//!
+//! # Large hashes
+//!
+//! A proposer that is a replica already has the record, so in the first attempt the other replicas
+//! omit the value of a large hash. If one of them has a newer version than the proposer, the next
+//! attempt requests the full value. The proposal is sent as a [delta](crate::hash::delta), and in
+//! full to any replica that reports a missing base.
+//!
+//! # Replica set changes
+//!
+//! A majority is relative to the key's current replicas. When they change, the current attempt is
+//! aborted, and the next one requests promises from the new replicas. Otherwise the round would
+//! count promises and acceptances from nodes that are no longer replicas.
+//!
+//! # When an attempt may be retried
+//!
+//! An attempt that no replica accepted has no effect. An attempt that some replica may have
+//! accepted is *uncertain*, because another proposer may have built on it. The majority of the next
+//! attempt decides:
+//!
+//! - If it holds the uncertain ballot itself, or still the record that the uncertain attempt
+//!   started from, the *same bytes* are proposed again. Once a majority accepts the new attempt,
+//!   the uncertain ballot is lower and held by no majority, so no proposer can find it.
+//! - If it holds any other record, that record may or may not be built on the uncertain attempt, so
+//!   the outcome is unknown. The same applies after a flush: another proposer may have seen the
+//!   uncertain attempt before the flush, and an empty key does not rule that out.
+//!
+//! An uncertain attempt is never recomputed, not even to exclude an operation that has timed out.
+//! Each operation's reported outcome holds for the bytes that it was part of, and a later attempt
+//! may find any earlier one.
+
+use std::collections::BTreeMap;
+
+use smallvec::SmallVec;
+
+use super::Archive;
+use super::op::{Common, Rank, ReplicaCopy, Status, Targets, Why, newest};
+use crate::model::{NodeId, Timestamp, Version};
+use crate::quorum::thresholds::Quorum;
+
+use super::OpId;
+use crate::probe;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// Between two tries.
+    Pausing,
+    Preparing,
+    /// A majority has promised, and the driver computes the new value.
+    Computing,
+    /// A deletion has found nothing, and the remaining replicas are to confirm that.
+    Confirming,
+    Accepting,
+    Ended,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum RoundProgress {
+    Pending,
+    /// A majority has promised: compute the changes from this record.
+    Compute(Option<Archive>, Version),
+    /// A majority has promised, and the value of the newest record was left out.
+    ValueMissing,
+    /// Propose this record unchanged: that of an earlier try, or one that a deletion could not confirm.
+    Adopt(Archive),
+    /// A majority has accepted.
+    Done,
+    /// Another proposer has a larger ballot: try again.
+    Preempted,
+    Failed(Why),
+}
+
+#[derive(Debug)]
+pub(super) struct Round {
+    pub(super) common: Common,
+    /// The changes in this round.
+    pub(super) ops: SmallVec<[OpId; 2]>,
+    pub(super) targets: Targets,
+    pub(super) quorum: Quorum,
+    pub(super) phase: Phase,
+    pub(super) ballot: Version,
+    /// Versions of the changes whose results a later change of the round has replaced.
+    pub(super) superseded: BTreeMap<OpId, Version>,
+    pub(super) attempt: u8,
+    pub(super) tries: u32,
+    /// The replicas of the key have changed while the driver computes the new value.
+    pub(super) is_moved: bool,
+    /// The first phase waits for nothing but the value of the newest record.
+    pub(super) is_value_missing: bool,
+    told: SmallVec<[ReplicaCopy; 5]>,
+    /// The proposed record, in the second phase.
+    pub(super) proposed: Option<Archive>,
+    /// Ballots that some replica may have accepted, the record that all of them proposed, and the
+    /// version that it was computed from.
+    uncertain: SmallVec<[Version; 2]>,
+    kept: Option<Archive>,
+    base: Version,
+}
+
+impl Round {
+    pub(super) fn new(common: Common, quorum: Quorum) -> Self {
+        Self {
+            common,
+            ops: SmallVec::new(),
+            targets: Targets::default(),
+            quorum,
+            phase: Phase::Pausing,
+            ballot: Version::ZERO,
+            superseded: BTreeMap::new(),
+            attempt: 0,
+            tries: 0,
+            is_moved: false,
+            is_value_missing: false,
+            told: SmallVec::new(),
+            proposed: None,
+            uncertain: SmallVec::new(),
+            kept: None,
+            base: Version::ZERO,
+        }
+    }
+
+    /// Begins a try.
+    pub(super) fn prepare(&mut self, targets: Targets, ballot: Version) {
+        assert!(ballot > self.ballot);
+        assert_eq!(self.phase, Phase::Pausing, "one try at a time");
+        self.targets = targets;
+        self.ballot = ballot;
+        self.attempt = self.attempt.wrapping_add(1);
+        self.tries += 1;
+        self.told.clear();
+        self.proposed = None;
+        self.is_moved = false;
+        self.is_value_missing = false;
+        self.phase = Phase::Preparing;
+    }
+
+    /// The version of a result after which the round makes `later_count` more changes.
+    pub(super) fn version_before(&self, later_count: usize) -> Version {
+        let timestamp = Timestamp(self.ballot.timestamp.0 - later_count as u64);
+        Version { timestamp, ..self.ballot }
+    }
+
+    /// Begins the second phase of a try.
+    pub(super) fn accept(&mut self, targets: Targets, proposed: Archive) {
+        assert_eq!(self.phase, Phase::Computing);
+        self.targets = targets;
+        self.attempt = self.attempt.wrapping_add(1);
+        self.proposed = Some(proposed);
+        self.phase = Phase::Accepting;
+    }
+
+    /// True when a record of this rank may be the newest, so that it has to be kept.
+    pub(super) fn wants(&self, rank: Rank) -> bool {
+        newest(&self.told)
+            .is_none_or(|newest| (newest.rank, newest.record.is_some()) < (rank, true))
+    }
+
+    /// The record from which the changes of this try begin.
+    pub(super) fn base_record(&self) -> Option<&Archive> {
+        newest(&self.told)?.record.as_ref()
+    }
+
+    /// Takes the promise of a replica, with its record.
+    pub(super) fn on_promise(&mut self, told: ReplicaCopy) -> RoundProgress {
+        let is_asked = matches!(self.targets.status(told.from), Some(Status::Asked));
+        if !matches!(self.phase, Phase::Preparing | Phase::Confirming) || !is_asked {
+            return RoundProgress::Pending;
+        }
+        self.targets.set(told.from, Status::Yes);
+        self.told.push(told);
+        if self.phase == Phase::Confirming
+            || self.targets.shortfall(self.quorum, |it| it == Status::Yes).is_some()
+        {
+            return self.evaluate();
+        }
+        assert!(self.told.len() >= self.targets.yes(), "each promise came with a copy");
+        let newest = newest(&self.told).expect("at least one is needed").clone();
+        self.is_value_missing = newest.rank.has_value && newest.record.is_none();
+        if self.is_value_missing {
+            return RoundProgress::ValueMissing;
+        }
+        if self.uncertain.is_empty() {
+            self.base = newest.rank.version;
+            if self.ops.len() > 1 && self.base >= self.version_before(self.ops.len() - 1) {
+                // The first result would be older than the record that it replaces.
+                self.phase = Phase::Pausing;
+                return RoundProgress::Preempted;
+            }
+        } else {
+            let version = newest.rank.version;
+            if version != self.base && !self.uncertain.contains(&version) {
+                return RoundProgress::Failed(Why::Contended);
+            }
+            self.phase = Phase::Computing;
+            probe!(true, "adopt");
+            return RoundProgress::Adopt(
+                self.kept.clone().expect("an uncertain try has proposed it"),
+            );
+        }
+        self.phase = Phase::Computing;
+        RoundProgress::Compute(newest.record, newest.rank.version)
+    }
+
+    /// True when all replicas that promised have the same version and are sure of it, so that no
+    /// proposal is needed.
+    pub(super) fn is_agreed(&self) -> bool {
+        assert_eq!(self.phase, Phase::Computing, "a majority has promised");
+        self.told.iter().all(|it| it.is_in_order && it.rank.version == self.told[0].rank.version)
+    }
+
+    /// Waits for all replicas to confirm that they have nothing newer than the majority. `record` is proposed
+    /// if they do not.
+    pub(super) fn confirm(&mut self, record: Archive) -> RoundProgress {
+        assert!(self.is_agreed() && self.uncertain.is_empty());
+        self.kept = Some(record);
+        self.phase = Phase::Confirming;
+        self.evaluate()
+    }
+
+    /// Stops waiting for confirmations.
+    pub(super) fn give_up_confirming(&mut self) -> RoundProgress {
+        assert_eq!(self.phase, Phase::Confirming);
+        probe!(true, "deletion of nothing is written");
+        self.phase = Phase::Computing;
+        RoundProgress::Adopt(self.kept.take().expect("a confirming round has a record"))
+    }
+
+    fn evaluate_confirmations(&mut self) -> RoundProgress {
+        let has_newer = self.told.iter().any(|it| it.rank.version > self.base);
+        if has_newer || self.targets.count(|it| !matches!(it, Status::Yes | Status::Asked)) > 0 {
+            return self.give_up_confirming();
+        }
+        if self.targets.count(|it| it == Status::Asked) > 0 {
+            return RoundProgress::Pending;
+        }
+        (self.phase, self.ballot) = (Phase::Ended, self.base);
+        RoundProgress::Done
+    }
+
+    /// Notes that a replica has accepted the proposal.
+    pub(super) fn on_accepted(&mut self, from: NodeId) -> RoundProgress {
+        if self.phase != Phase::Accepting {
+            return RoundProgress::Pending;
+        }
+        self.targets.set(from, Status::Yes);
+        self.evaluate()
+    }
+
+    /// Notes that a replica has refused, or will not answer.
+    pub(super) fn on_failure(&mut self, from: NodeId, status: Status) -> RoundProgress {
+        self.targets.set(from, status);
+        self.evaluate()
+    }
+
+    fn evaluate(&mut self) -> RoundProgress {
+        if self.phase == Phase::Confirming {
+            return self.evaluate_confirmations();
+        }
+        if !matches!(self.phase, Phase::Preparing | Phase::Accepting) {
+            return RoundProgress::Pending;
+        }
+        let has_accepted = |it| it == Status::Yes;
+        if self.phase == Phase::Accepting
+            && self.targets.shortfall(self.quorum, has_accepted).is_none()
+        {
+            assert!(self.proposed.is_some(), "an accepted round has a proposal");
+            self.phase = Phase::Ended;
+            return RoundProgress::Done;
+        }
+        let Some((reachable, needed)) =
+            self.targets.shortfall(self.quorum, Status::may_acknowledge)
+        else {
+            return RoundProgress::Pending;
+        };
+        // The answer of the last replica decides whether the try may be repeated, so it is worth waiting for.
+        let is_waiting = self.targets.count(|it| it == Status::Asked) > 0;
+        if self.phase == Phase::Accepting && is_waiting {
+            return RoundProgress::Pending;
+        }
+        self.note_uncertain();
+        self.phase = Phase::Pausing;
+        let may_try_again = |it: Status| it.may_acknowledge() || it == Status::Preempted;
+        if self.targets.shortfall(self.quorum, may_try_again).is_none() {
+            return RoundProgress::Preempted;
+        }
+        let too_few = Why::TooFew { reachable, needed };
+        RoundProgress::Failed(self.targets.refusal().map_or(too_few, Why::Refused))
+    }
+
+    /// Ends the present try because the replicas of the key have changed: its promises and
+    /// acceptances do not count.
+    pub(super) fn start_over(&mut self) {
+        assert!(!matches!(self.phase, Phase::Ended));
+        self.note_uncertain();
+        self.phase = Phase::Pausing;
+    }
+
+    /// Notes the ballot of a try that ends here, if a replica may have accepted it.
+    pub(super) fn note_uncertain(&mut self) {
+        if self.phase == Phase::Accepting && self.targets.may_be_done() {
+            assert!(self.proposed.is_some(), "a possibly accepted round has a proposal");
+            assert!(self.uncertain.last().is_none_or(|last| *last < self.ballot));
+            self.uncertain.push(self.ballot);
+            probe!(self.uncertain.len() == 2, "two uncertain tries");
+            self.kept.clone_from(&self.proposed);
+        }
+    }
+
+    /// True when a removal of everything covers an uncertain try.
+    pub(super) fn was_removed(&self, through: Version) -> bool {
+        self.uncertain.iter().any(|ballot| *ballot <= through)
+    }
+
+    /// True when a replica may have accepted a proposal, or still may.
+    pub(super) fn may_be_done(&self) -> bool {
+        !self.uncertain.is_empty() || (self.phase == Phase::Accepting && self.targets.may_be_done())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::rc::Rc;
+
+    use super::*;
+    use crate::model::Timestamp;
+    use crate::mutation::{self, Mutation};
+    use crate::quorum::op::{ClientId, Level};
+    use crate::time::Instant;
+    use crate::token::Token;
+    use crate::topology::replica_set::ReplicaSet;
+    use crate::wire::message::Reason;
+
+    const FULL: Status = Status::No(Reason::DiskFull);
+
+    fn version(number: u64) -> Version {
+        Version { timestamp: Timestamp(number), node: NodeId(1) }
+    }
+
+    fn archive(value: &[u8], number: u64) -> Archive {
+        let version = version(number);
+        let record = Mutation::new(b"k", Some(value), version);
+        Rc::new(mutation::encode(&record))
+    }
+
+    /// A promise of a replica, with a value at version `number`.
+    fn told(from: u16, number: u64) -> ReplicaCopy {
+        let rank = Rank { version: version(number), has_value: true };
+        let record = Some(archive(&[u8::try_from(number).unwrap()], number));
+        ReplicaCopy { from: NodeId(from), rank, is_in_order: true, record, charge: None }
+    }
+
+    fn asked() -> Targets {
+        let three = [1, 2, 3].into_iter().map(NodeId).collect();
+        let mut targets = Targets::new(&ReplicaSet::stable(three, 1));
+        for node in 1..=3 {
+            targets.set(NodeId(node), Status::Asked);
+        }
+        targets
+    }
+
+    /// A round that has asked three replicas for promises.
+    fn preparing() -> Round {
+        let common = Common {
+            token: Token::MIN,
+            key: Rc::from(&b"k"[..]),
+            client: ClientId::default(),
+            level: Level::Linearizable,
+            until: Instant::ZERO,
+            charge: None,
+        };
+        let mut round = Round::new(common, Quorum::of(2));
+        round.prepare(asked(), version(100));
+        round
+    }
+
+    /// A round that has proposed "new", computed from the record at version 5.
+    fn accepting() -> Round {
+        let mut round = preparing();
+        round.on_promise(told(1, 5));
+        assert_eq!(says(&round.on_promise(told(2, 5))), "compute 5 of 5");
+        round.accept(asked(), archive(b"new", 100));
+        round
+    }
+
+    /// The progress of a round in words.
+    fn says(progress: &RoundProgress) -> String {
+        let value = |record: &Archive| mutation::access(record).unwrap().value.unwrap().to_vec();
+        match progress {
+            RoundProgress::ValueMissing => "lacks value".into(),
+            RoundProgress::Pending => "pending".into(),
+            RoundProgress::Compute(record, version) => {
+                let of = record.as_ref().map_or(0, |record| value(record)[0]);
+                format!("compute {of} of {}", version.timestamp.0)
+            }
+            RoundProgress::Adopt(record) => {
+                format!("adopt {}", String::from_utf8(value(record)).unwrap())
+            }
+            RoundProgress::Done => "done".into(),
+            RoundProgress::Preempted => "outbid".into(),
+            RoundProgress::Failed(why) => format!("failed: {why}"),
+        }
+    }
+
+    #[test]
+    fn round_starts_from_newest_of_a_majority() {
+        let mut round = preparing();
+        assert_eq!(says(&round.on_promise(told(1, 7))), "pending");
+        assert_eq!(says(&round.on_promise(told(1, 7))), "pending", "once");
+        assert_eq!(says(&round.on_promise(told(9, 8))), "pending", "not a replica");
+        assert_eq!(says(&round.on_accepted(NodeId(2))), "pending", "nothing is proposed");
+        assert!(!round.wants(told(2, 7).rank), "it is known");
+        assert!(round.wants(told(2, 8).rank));
+        assert_eq!(says(&round.on_promise(told(3, 5))), "compute 7 of 7");
+        assert_eq!(says(&round.on_promise(told(2, 9))), "pending", "it is being made");
+        assert_eq!(says(&round.on_failure(NodeId(2), FULL)), "pending");
+    }
+
+    #[test]
+    fn round_is_agreed_when_all_are_sure() {
+        let is_agreed = |second: ReplicaCopy| {
+            let mut round = preparing();
+            round.on_promise(told(1, 5));
+            round.on_promise(second);
+            round.is_agreed()
+        };
+        assert!(is_agreed(told(2, 5)));
+        assert!(!is_agreed(told(2, 6)));
+        assert!(!is_agreed(told(2, 4)));
+        assert!(!is_agreed(ReplicaCopy { is_in_order: false, ..told(2, 5) }));
+    }
+
+    #[test]
+    fn round_ends_when_a_majority_accepts() {
+        let mut round = accepting();
+        assert_eq!(says(&round.on_accepted(NodeId(1))), "pending");
+        assert_eq!(says(&round.on_accepted(NodeId(1))), "pending", "once");
+        assert_eq!(says(&round.on_accepted(NodeId(9))), "pending", "not a replica");
+        assert_eq!(says(&round.on_promise(told(2, 5))), "pending", "an answer of before");
+        assert_eq!(says(&round.on_accepted(NodeId(3))), "done");
+        assert_eq!(says(&round.on_accepted(NodeId(2))), "pending", "it has ended");
+    }
+
+    #[test]
+    fn round_retries_only_when_preempted() {
+        let mut preempted = preparing();
+        assert_eq!(says(&preempted.on_failure(NodeId(1), Status::Preempted)), "pending");
+        assert_eq!(says(&preempted.on_failure(NodeId(2), Status::Preempted)), "outbid");
+        assert_eq!(says(&preempted.on_failure(NodeId(3), FULL)), "pending", "until it is");
+
+        let mut refused = preparing();
+        assert_eq!(says(&refused.on_failure(NodeId(1), Status::Lost)), "pending");
+        let full = "failed: the disk of the replicas is full";
+        assert_eq!(says(&refused.on_failure(NodeId(2), FULL)), full);
+
+        let mut lost = preparing();
+        lost.on_failure(NodeId(1), Status::Lost);
+        let too_few = "failed: 1 replicas can be reached and 2 are needed";
+        assert_eq!(says(&lost.on_failure(NodeId(2), Status::Lost)), too_few);
+
+        // A replica that may be asked again and one that was outbid form a majority; one of each kind does not.
+        let mut mixed = preparing();
+        mixed.on_failure(NodeId(1), FULL);
+        assert_eq!(says(&mixed.on_failure(NodeId(2), Status::Preempted)), "outbid");
+        let mut gone = preparing();
+        gone.on_failure(NodeId(1), Status::Preempted);
+        gone.on_failure(NodeId(2), Status::Lost);
+        assert_eq!(says(&gone.on_failure(NodeId(3), FULL)), "pending", "it was decided before");
+    }
+
+    /// Who may yet accept is waited for before a try is given up.
+    #[test]
+    fn round_waits_for_replicas_that_may_accept() {
+        let mut round = accepting();
+        assert_eq!(says(&round.on_failure(NodeId(1), Status::Preempted)), "pending");
+        assert_eq!(says(&round.on_failure(NodeId(2), Status::Preempted)), "pending", "the third");
+        assert_eq!(says(&round.on_failure(NodeId(3), Status::Preempted)), "outbid");
+        assert!(!round.may_be_done(), "nobody has accepted it");
+        // So the next try is computed from any record found.
+        round.prepare(asked(), version(200));
+        round.on_promise(told(1, 9));
+        assert_eq!(says(&round.on_promise(told(2, 9))), "compute 9 of 9");
+    }
+
+    /// What one may have accepted is proposed again while nothing came between.
+    #[test]
+    fn possibly_accepted_value_is_proposed_again() {
+        for status in [Status::Yes, Status::Lost] {
+            // The version in the next majority, and the progress that follows.
+            let contended = "failed: a concurrent write to the key intervened";
+            for (found, then) in [(5, "adopt new"), (100, "adopt new"), (101, contended)] {
+                let mut round = accepting();
+                assert!(round.may_be_done(), "all were asked");
+                round.on_failure(NodeId(1), Status::Preempted);
+                round.on_failure(NodeId(2), Status::Preempted);
+                assert_eq!(says(&round.on_failure(NodeId(3), status)), "outbid");
+                assert!(round.may_be_done(), "the third {status:?}");
+                round.prepare(asked(), version(200));
+                assert!(round.may_be_done(), "a try before has left something");
+                round.on_promise(told(1, 5));
+                assert_eq!(says(&round.on_promise(told(2, found))), then, "{status:?}");
+            }
+        }
+    }
+
+    /// A round that starts over has left something where it had proposed something.
+    #[test]
+    fn restarted_round_remembers_that_it_proposed() {
+        let mut early = preparing();
+        early.start_over();
+        assert!(!early.may_be_done());
+        assert_eq!(says(&early.on_promise(told(1, 5))), "pending");
+        assert_eq!(early.phase, Phase::Pausing);
+
+        let mut late = accepting();
+        late.start_over();
+        assert!(late.may_be_done());
+        late.prepare(asked(), version(200));
+        late.on_promise(told(1, 5));
+        assert_eq!(says(&late.on_promise(told(2, 5))), "adopt new");
+    }
+
+    /// Each phase of each try has a number of its own.
+    #[test]
+    fn phases_and_tries_have_distinct_numbers() {
+        let mut round = preparing();
+        let mut numbers = vec![round.attempt];
+        round.on_promise(told(1, 5));
+        round.on_promise(told(2, 5));
+        round.accept(asked(), archive(b"new", 100));
+        numbers.push(round.attempt);
+        round.start_over();
+        round.prepare(asked(), version(200));
+        numbers.push(round.attempt);
+        assert_eq!((numbers, round.tries), (vec![1, 2, 3], 2));
+        assert!(round.proposed.is_none(), "a new try has proposed nothing");
+    }
+}

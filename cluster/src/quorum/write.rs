@@ -1,0 +1,406 @@
+//! Quorum write: completes when `needed` distinct replicas have stored the mutation.
+//!
+//! A write sends nothing itself. Each call returns its progress.
+//!
+//! # Real-time order
+//!
+//! The first attempt takes its version from the coordinator's clock, which may be behind the clock
+//! that stamped an earlier, acknowledged write. A replica therefore reports a newer record, and its
+//! reply does not count. The next attempt has a version above everything reported so far. A replica
+//! counts once the version exceeds what it held at its *first* reply: any newer record arrived
+//! after this write began, so it is concurrent and may win. Other plain writes thus cannot starve
+//! this one.
+//!
+//! A record from a consensus round never counts as concurrent: it may carry an older value under a
+//! newer version, as after `EXPIRE`. The write is retried until it is above that record.
+//!
+//! This is the two-phase write of Lynch and Shvartsman ("Robust emulation of shared memory using
+//! dynamic quorum-acknowledged broadcasts", 1997), with the first attempt serving as the query
+//! phase.
+//!
+//! # Invariants
+//!
+//! - The outcome is final. Later replies only show which replicas hold the write.
+//! - A write that was sent and not acknowledged has an unknown outcome unless every replica
+//!   rejected it.
+
+use super::op::{Common, Outcome, Status, Targets, Why};
+use crate::model::{NodeId, Version};
+use crate::mutation::{Archive, Draft};
+use crate::quorum::thresholds::Quorum;
+use crate::topology::replica_set::ReplicaSet;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WriteProgress {
+    Pending,
+    /// The write has completed.
+    Decided(Outcome),
+    /// Too many replicas have a higher version. A retry with a higher version may succeed.
+    Preempted,
+    /// A retry would succeed, but so may this attempt, if the remaining replicas reply soon.
+    Contended,
+}
+
+#[derive(Debug)]
+pub(super) struct QuorumWrite {
+    pub(super) common: Common,
+    pub(super) targets: Targets,
+    pub(super) quorum: Quorum,
+    draft: Draft,
+    version: Version,
+    pub(super) attempt: u8,
+    /// Number of earlier attempts that were sent to the current replica set.
+    earlier_count: u8,
+    /// The newer version that each replica reported in its first reply, or zero. Empty without a conflict.
+    first_replies: Vec<(NodeId, Version)>,
+    /// True while an earlier write by the same client to the same key is undecided.
+    pub(super) is_blocked: bool,
+    replaced: bool,
+    /// True if an earlier attempt may have been stored on some replica.
+    is_tainted: bool,
+    is_decided: bool,
+}
+
+impl QuorumWrite {
+    pub(super) const fn new(
+        common: Common,
+        targets: Targets,
+        quorum: Quorum,
+        draft: Draft,
+        version: Version,
+    ) -> Self {
+        Self {
+            common,
+            targets,
+            quorum,
+            draft,
+            version,
+            attempt: 0,
+            earlier_count: 0,
+            first_replies: Vec::new(),
+            is_blocked: false,
+            replaced: false,
+            is_tainted: false,
+            is_decided: false,
+        }
+    }
+
+    /// Handles a replica's reply, or records that none will arrive.
+    pub(super) fn on_answer(
+        &mut self,
+        from: NodeId,
+        status: Status,
+        replaced: bool,
+    ) -> WriteProgress {
+        self.targets.set(from, status);
+        self.replaced |= replaced;
+        self.evaluate()
+    }
+
+    /// Handles a replica that has discarded this attempt for a record of version `newer`.
+    pub(super) fn on_superseded(&mut self, from: NodeId, newer: Version) -> WriteProgress {
+        let is_concurrent = self.note_reply(from, newer) <= self.version && !newer.is_ballot();
+        self.on_answer(from, if is_concurrent { Status::Yes } else { Status::Superseded }, false)
+    }
+
+    /// Handles a late reply to an earlier attempt, which still shows what the replica held after the write began.
+    pub(super) fn on_earlier_reply(&mut self, attempt: u8, from: NodeId, newer: Version) {
+        if self.attempt.wrapping_sub(attempt) <= self.earlier_count {
+            self.note_reply(from, newer);
+        }
+    }
+
+    /// Returns the version in the first reply of a replica, which is `newer` if there was none before.
+    fn note_reply(&mut self, from: NodeId, newer: Version) -> Version {
+        let first = self.first_replies.iter().find(|(node, _)| *node == from).map(|it| it.1);
+        first.unwrap_or_else(|| {
+            self.first_replies.push((from, newer));
+            newer
+        })
+    }
+
+    pub(super) fn evaluate(&mut self) -> WriteProgress {
+        if self.is_decided || self.is_blocked {
+            return WriteProgress::Pending;
+        }
+        if self.targets.shortfall(self.quorum, |it| it == Status::Yes).is_none() {
+            return self
+                .decide(Outcome::Acknowledged { replaced: self.replaced, version: self.version });
+        }
+        let Some((reachable, needed)) =
+            self.targets.shortfall(self.quorum, Status::may_acknowledge)
+        else {
+            let is_contended = self.is_contended();
+            return if is_contended { WriteProgress::Contended } else { WriteProgress::Pending };
+        };
+        if self
+            .targets
+            .shortfall(self.quorum, |it| it.may_acknowledge() || it.is_conflict())
+            .is_none()
+        {
+            return WriteProgress::Preempted;
+        }
+        let has_no_copy = !self.is_tainted
+            && self.targets.count(|it| matches!(it, Status::Yes | Status::Lost)) == 0;
+        if has_no_copy && self.targets.may_be_done() {
+            // The last reply decides between "not applied" and "unknown".
+            return WriteProgress::Pending;
+        }
+        let too_few = Why::TooFew { reachable, needed };
+        let why = self.targets.refusal().map_or(too_few, Why::Refused);
+        self.decide(self.failed(why))
+    }
+
+    /// Returns true if the replicas that have replied would form a quorum for a higher version.
+    pub(super) fn is_contended(&self) -> bool {
+        let has_replied = |it: Status| it == Status::Yes || it.is_conflict();
+        !self.is_blocked && self.targets.shortfall(self.quorum, has_replied).is_none()
+    }
+
+    /// Fails the write at its deadline.
+    pub(super) fn on_timeout(&mut self) -> WriteProgress {
+        if self.is_decided {
+            return WriteProgress::Pending;
+        }
+        self.decide(self.failed(self.targets.timed_out(self.quorum)))
+    }
+
+    fn failed(&self, why: Why) -> Outcome {
+        if self.is_tainted || self.targets.may_be_done() {
+            Outcome::Unknown(why)
+        } else {
+            Outcome::NotApplied(why)
+        }
+    }
+
+    fn decide(&mut self, outcome: Outcome) -> WriteProgress {
+        assert!(!self.is_decided, "a write ends once");
+        self.is_decided = true;
+        WriteProgress::Decided(outcome)
+    }
+
+    /// Retargets the write to the current replicas of its key. If the set has changed, it is resent
+    /// to all of them, because a new replica may have replied before it had the older writes.
+    pub(super) fn move_to(&mut self, set: &ReplicaSet) {
+        assert!(!self.is_decided, "a decided write keeps its replicas");
+        if set.since() == self.targets.since() {
+            return;
+        }
+        self.is_tainted |= self.targets.may_be_done();
+        self.targets = Targets::new(set);
+        self.attempt = self.attempt.wrapping_add(1);
+        self.earlier_count = 0;
+        self.first_replies.clear();
+    }
+
+    /// Discards the acknowledgement of a replica that has lost its store.
+    pub(super) fn forget(&mut self, node: NodeId) {
+        if self.targets.status(node) == Some(Status::Yes) {
+            self.targets.set(node, Status::Unsent);
+            self.is_tainted = true;
+        }
+    }
+
+    /// Returns true if an earlier attempt was sent to the current replica set.
+    pub(super) const fn was_retried(&self) -> bool {
+        self.earlier_count > 0
+    }
+
+    /// Returns the record to send: the draft stamped with this attempt's version.
+    pub(super) fn proposed(&mut self) -> Archive {
+        self.draft.stamp(self.version)
+    }
+
+    /// Starts another attempt with a higher version.
+    pub(super) fn retry(&mut self, version: Version) {
+        assert!(version > self.version);
+        assert!(!self.is_decided, "a decided write is not retried");
+        self.is_tainted |= self.targets.may_be_done();
+        self.version = version;
+        self.attempt = self.attempt.wrapping_add(1);
+        self.earlier_count = (self.earlier_count + 1).min(u8::MAX / 2);
+        for at in 0..self.targets.nodes.len() {
+            let (node, status) = &mut self.targets.nodes[at];
+            let node = *node;
+            if std::mem::replace(status, Status::Unsent) == Status::Yes {
+                self.note_reply(node, Version::ZERO);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::rc::Rc;
+
+    use super::*;
+    use crate::quorum::op::{ClientId, Level};
+    use crate::time::Instant;
+    use crate::token::Token;
+    use crate::wire::message::Reason;
+
+    fn write(needed: usize) -> QuorumWrite {
+        let common = Common {
+            token: Token::MIN,
+            key: Rc::from(&b"k"[..]),
+            client: ClientId::default(),
+            level: Level::Quorum,
+            until: Instant::ZERO,
+            charge: None,
+        };
+        let mut targets = Targets::new(&set([1, 2, 3], 1));
+        for node in 1..=3 {
+            targets.set(NodeId(node), Status::Asked);
+        }
+        let draft = Draft::new(b"k", Some(b"v"), None);
+        QuorumWrite::new(common, targets, Quorum::of(needed), draft, Version::ZERO)
+    }
+
+    fn set(nodes: [u16; 3], since: u64) -> ReplicaSet {
+        ReplicaSet::stable(nodes.into_iter().map(NodeId).collect(), since)
+    }
+
+    fn acknowledged() -> WriteProgress {
+        WriteProgress::Decided(Outcome::Acknowledged { replaced: false, version: Version::ZERO })
+    }
+
+    #[test]
+    fn repeated_ack_counts_once() {
+        let mut write = write(2);
+        assert_eq!(write.on_answer(NodeId(1), Status::Yes, false), WriteProgress::Pending);
+        assert_eq!(write.on_answer(NodeId(1), Status::Yes, false), WriteProgress::Pending);
+        assert_eq!(write.on_answer(NodeId(3), Status::Yes, false), acknowledged());
+        assert_eq!(write.on_answer(NodeId(2), Status::Yes, false), WriteProgress::Pending);
+    }
+
+    /// An acknowledgement from a store that was later lost does not count.
+    #[test]
+    fn acknowledgement_of_a_lost_store_is_void() {
+        let mut write = write(2);
+        assert_eq!(write.on_answer(NodeId(1), Status::Yes, false), WriteProgress::Pending);
+        write.forget(NodeId(1));
+        assert_eq!(write.on_answer(NodeId(2), Status::Yes, false), WriteProgress::Pending);
+        assert_eq!(write.on_answer(NodeId(3), Status::Yes, false), acknowledged());
+    }
+
+    #[test]
+    fn non_replica_ack_does_not_count() {
+        let mut write = write(1);
+        assert_eq!(write.on_answer(NodeId(9), Status::Yes, false), WriteProgress::Pending);
+    }
+
+    #[test]
+    fn write_fails_early_without_a_possible_quorum() {
+        let full = Status::No(Reason::DiskFull);
+        let why = Why::Refused(Reason::DiskFull);
+        let mut refused = write(3);
+        refused.targets.set(NodeId(2), full);
+        refused.targets.set(NodeId(3), full);
+        let progress = refused.on_answer(NodeId(1), full, false);
+        assert_eq!(progress, WriteProgress::Decided(Outcome::NotApplied(why)));
+
+        for (third, outcome) in
+            [(full, Outcome::NotApplied(why)), (Status::Yes, Outcome::Unknown(why))]
+        {
+            let mut half = write(2);
+            assert_eq!(half.on_answer(NodeId(1), full, false), WriteProgress::Pending);
+            assert_eq!(
+                half.on_answer(NodeId(2), full, false),
+                WriteProgress::Pending,
+                "the third was asked"
+            );
+            assert_eq!(half.on_answer(NodeId(3), third, false), WriteProgress::Decided(outcome));
+        }
+    }
+
+    #[test]
+    fn larger_promise_leads_to_another_try() {
+        let mut write = write(2);
+        assert_eq!(write.on_answer(NodeId(1), Status::Preempted, false), WriteProgress::Pending);
+        assert_eq!(write.on_answer(NodeId(2), Status::Preempted, false), WriteProgress::Preempted);
+    }
+
+    #[test]
+    fn outcome_reports_replacement_on_any_replica() {
+        for first in [true, false] {
+            let mut write = write(2);
+            write.on_answer(NodeId(1), Status::Yes, first);
+            let replaced = Outcome::Acknowledged { replaced: true, version: Version::ZERO };
+            let progress = write.on_answer(NodeId(2), Status::Yes, !first);
+            assert_eq!(progress, WriteProgress::Decided(replaced));
+        }
+    }
+
+    /// One outstanding replica and one that preempted the write are enough to justify a retry.
+    #[test]
+    fn pending_and_preempting_replicas_justify_retry() {
+        let mut write = write(2);
+        assert_eq!(write.on_answer(NodeId(1), Status::Lost, false), WriteProgress::Pending);
+        assert_eq!(write.on_answer(NodeId(2), Status::Preempted, false), WriteProgress::Preempted);
+    }
+
+    /// A timeout reports how many replicas replied and whether the write may have been applied.
+    #[test]
+    fn write_timeout_reports_answers_and_outcome() {
+        let mut silent = write(3);
+        silent.on_answer(NodeId(1), Status::Yes, false);
+        silent.targets.set(NodeId(2), Status::Unsent);
+        let unknown = Outcome::Unknown(Why::TimedOut { answered: 1, needed: 3 });
+        assert_eq!(silent.on_timeout(), WriteProgress::Decided(unknown));
+        assert_eq!(silent.on_timeout(), WriteProgress::Pending, "it ends once");
+        assert_eq!(silent.on_answer(NodeId(3), Status::Yes, false), WriteProgress::Pending);
+
+        let mut refused = write(2);
+        for node in 1..=3 {
+            refused.targets.set(NodeId(node), Status::RetryPending(Reason::Frozen));
+        }
+        let nothing = Outcome::NotApplied(Why::Refused(Reason::Frozen));
+        assert_eq!(refused.on_timeout(), WriteProgress::Decided(nothing));
+    }
+
+    /// Once an attempt may have been stored, every later failure has an unknown outcome.
+    #[test]
+    fn possibly_stored_attempt_makes_outcome_unknown() {
+        let full = Status::No(Reason::DiskFull);
+        for (third, is_unknown) in [(Status::Yes, true), (Status::Lost, true), (full, false)] {
+            let mut write = write(2);
+            write.on_answer(NodeId(3), third, false);
+            write.on_answer(NodeId(1), Status::Preempted, false);
+            assert_eq!(
+                write.on_answer(NodeId(2), Status::Preempted, false),
+                WriteProgress::Preempted
+            );
+            // Later attempts that store nothing do not change the outcome.
+            for number in 1..=2 {
+                write
+                    .retry(Version { timestamp: crate::model::Timestamp(number), node: NodeId(1) });
+                assert_eq!(write.attempt, u8::try_from(number).unwrap());
+                assert!(write.targets.nodes.iter().all(|it| it.1 == Status::Unsent));
+            }
+            let why = Why::Refused(Reason::DiskFull);
+            let ended = if is_unknown { Outcome::Unknown(why) } else { Outcome::NotApplied(why) };
+            let progress = write.on_answer(NodeId(1), full, false);
+            assert_eq!(progress, WriteProgress::Decided(ended), "{third:?}");
+        }
+    }
+
+    /// The outcome is unknown if a former replica may have stored the write.
+    #[test]
+    fn write_on_former_replica_makes_outcome_unknown() {
+        let full = Status::No(Reason::DiskFull);
+        let why = Why::Refused(Reason::DiskFull);
+        for (left, is_unknown) in [(Status::Asked, true), (Status::Lost, true), (full, false)] {
+            let mut write = write(2);
+            write.targets.set(NodeId(1), full);
+            write.targets.set(NodeId(2), full);
+            write.targets.set(NodeId(3), left);
+            write.move_to(&set([1, 2, 4], 2));
+            assert_eq!(write.targets.status(NodeId(3)), None);
+            write.move_to(&set([1, 2, 5], 3));
+            write.targets.set(NodeId(1), full);
+            let ended = if is_unknown { Outcome::Unknown(why) } else { Outcome::NotApplied(why) };
+            let progress = write.on_answer(NodeId(2), full, false);
+            assert_eq!(progress, WriteProgress::Decided(ended), "{left:?}");
+        }
+    }
+}

@@ -1,0 +1,430 @@
+//! Executes client requests in a cluster. Each request first runs as a dry run, and its reads and
+//! writes become an operation of the core's coordinator.
+//!
+//! | the request | becomes |
+//! |---|---|
+//! | writes without reading | a write at the client's consistency level |
+//! | only reads | a read at the client's consistency level |
+//! | reads and writes, or deletes | a read-modify-write through consensus, at any level |
+//!
+//! A deletion reports whether the key existed. Only one of two concurrent deletions may report that
+//! it did, which requires consensus.
+//!
+//! A `ReplicatedRequest` wraps a client request or an embedded API call. It is held by a `QueuedRequest` until it
+//! starts, and then by either a `PendingRequest` (coordinated by this core) or a `ForwardedRequest` (run by another
+//! node).
+//!
+//! The reply is held until the operation completes, and is replaced by an error if the operation
+//! fails.
+
+use std::collections::VecDeque;
+
+use gridkv_cluster::quorum::{Archive, ClientId, Computed, Level, OpId, Outcome, Why, Work};
+use gridkv_cluster::wire::command::{CommandReply, End};
+use gridkv_cluster::wire::message::Reason;
+use gridkv_cluster::{Now, Token, Version, mutation};
+
+use super::node_forwarding::{LocalKind, Route};
+use super::traces::SpanPart;
+use super::{CompletedRequest, Replication, ReplicationOutput};
+use crate::commands::failure::Failure;
+use crate::error::Error;
+use crate::job::{Access, Job};
+use crate::reply_to::{ReplyPart, ReplyTo};
+use crate::request::Request;
+use crate::shard::KEY_BYTES_MAX;
+use crate::shard::dry_run::{DryRun, Effect};
+use crate::shards::Shards;
+
+/// Hits and misses of this core's clients since the last reset. The stores cannot count them,
+/// because they see only replica reads.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Lookups {
+    /// Reads that found a value.
+    pub hit_count: u64,
+    /// Reads that found no value.
+    pub miss_count: u64,
+}
+
+impl Lookups {
+    fn note(&mut self, is_hit: bool) {
+        self.hit_count += u64::from(is_hit);
+        self.miss_count += u64::from(!is_hit);
+    }
+}
+
+/// A request that has not started yet.
+pub(crate) struct QueuedRequest {
+    pub(super) request: ReplicatedRequest,
+    pub(super) level: Level,
+    /// True if the request must run on this node even if another node is the preferred proposer.
+    pub(super) is_local_only: bool,
+}
+
+/// A request on a replicated key, from a client or the embedded API. It executes as a dry run.
+pub(super) enum ReplicatedRequest {
+    Request { request: Box<Request>, part: ReplyPart, out: Vec<u8> },
+    Job(Box<dyn Job>),
+}
+
+/// The kind of coordinator operation that a request needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    /// Fetches the record, from which the reply is then computed.
+    Read,
+    /// Replicates the write of a request that has already run. Its reply is held.
+    Write,
+    /// Performs a read-modify-write through consensus.
+    Change,
+}
+
+/// A request whose coordinator operation is in flight.
+pub(super) struct PendingRequest {
+    request: ReplicatedRequest,
+    step: Step,
+    level: Level,
+}
+
+impl PendingRequest {
+    fn local(&self) -> LocalKind {
+        if self.request.is_from_peer() {
+            LocalKind::Forwarded
+        } else if self.step == Step::Write && self.level != Level::Linearizable {
+            LocalKind::PlainWrite
+        } else {
+            LocalKind::Other
+        }
+    }
+}
+
+impl QueuedRequest {
+    /// Wraps a single-key request from a client of any core of this node.
+    pub(crate) fn request(request: Request, level: Level) -> Self {
+        Self { request: ReplicatedRequest::of(Box::new(request)), level, is_local_only: false }
+    }
+
+    /// Wraps a request that another node has forwarded. `is_local_only` is true if that node is the
+    /// preferred proposer and has relayed the request.
+    pub(super) fn forwarded(request: Request, is_local_only: bool) -> Self {
+        Self {
+            request: ReplicatedRequest::of(Box::new(request)),
+            level: Level::Linearizable,
+            is_local_only,
+        }
+    }
+
+    /// Wraps a request that could not be forwarded, or that the other node did not run.
+    pub(super) fn unsent(request: ReplicatedRequest) -> Self {
+        Self { request, level: Level::Linearizable, is_local_only: true }
+    }
+
+    pub(crate) fn job(job: Box<dyn Job>) -> Self {
+        let level = job.level();
+        Self { request: ReplicatedRequest::Job(job), level, is_local_only: false }
+    }
+}
+
+impl ReplicatedRequest {
+    fn of(request: Box<Request>) -> Self {
+        Self::Request { request, part: ReplyPart::Wait, out: Vec::new() }
+    }
+
+    pub(super) fn token(&self) -> Token {
+        match self {
+            Self::Request { request, .. } => request.token,
+            Self::Job(job) => job.token().expect("a replicated job has a key"),
+        }
+    }
+
+    /// Returns the client whose operations on a key must stay in order. API calls have no
+    /// connection, so all calls at one consistency level count as one client, which keeps a batch
+    /// in order.
+    fn client(&self) -> ClientId {
+        let level = match self {
+            Self::Request { request, .. } => return ClientId(request.client),
+            Self::Job(job) => job.level(),
+        };
+        ClientId(match level {
+            Level::One => u64::MAX,
+            Level::Quorum => u64::MAX - 1,
+            Level::All => u64::MAX - 2,
+            Level::Linearizable => u64::MAX - 3,
+            Level::Count(count) => u64::MAX - 4 - u64::from(count),
+        })
+    }
+
+    pub(super) fn reply_to(&self) -> Option<ReplyTo> {
+        match self {
+            Self::Request { request, .. } => Some(request.reply_to),
+            Self::Job(_) => None,
+        }
+    }
+
+    /// Returns true if the request comes from a client of another node.
+    pub(super) fn is_from_peer(&self) -> bool {
+        matches!(self.reply_to(), Some(ReplyTo::Peer { .. }))
+    }
+
+    fn access(&self) -> Access {
+        match self {
+            Self::Request { request, .. } => request.access(),
+            Self::Job(job) => job.access(),
+        }
+    }
+
+    /// Returns the command name, for traces.
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Self::Request { request, .. } => request.name(),
+            Self::Job(_) => "call",
+        }
+    }
+
+    pub(super) fn key(&self) -> &[u8] {
+        match self {
+            Self::Request { request, .. } => request.key(),
+            Self::Job(job) => job.key(),
+        }
+    }
+
+    /// Executes the request on its shard as a dry run.
+    fn run(&mut self, shards: &mut Shards, dry_run: DryRun) -> Effect {
+        let token = self.token();
+        shards.of(token).begin_dry_run(dry_run);
+        match self {
+            Self::Request { request, part, out } => {
+                out.clear();
+                *part = request.run(shards.of(token), out);
+            }
+            Self::Job(job) => job.run(shards),
+        }
+        shards.of(token).end_dry_run()
+    }
+}
+
+impl Replication {
+    /// Requeues requests that were blocked, ahead of all later ones.
+    pub(super) fn requeue_front(&mut self, waiting: VecDeque<QueuedRequest>) {
+        for queued in waiting.into_iter().rev() {
+            self.queued.push_front(queued);
+        }
+    }
+
+    /// Starts a request: runs it as a dry run, then completes it, queues it behind earlier requests
+    /// for its key, forwards it, or passes it to the coordinator.
+    pub(super) fn begin(&mut self, now: Now, shards: &mut Shards, queued: QueuedRequest) {
+        let QueuedRequest { mut request, level, is_local_only } = queued;
+        if let Some(ReplyTo::Peer { link, id, deadline }) = request.reply_to()
+            && now.wall > deadline
+        {
+            // The deadline passed while the request was queued here or held by another node.
+            return self.refuse_command(link, id);
+        }
+        let bytes = request.key().len();
+        if bytes > KEY_BYTES_MAX {
+            // No store can hold such a key, and the longest key that a client may send would not
+            // fit into a message.
+            let error = Error::KeyTooLarge { bytes, max_bytes: KEY_BYTES_MAX };
+            return self.finish(request, Err(error), Version::ZERO);
+        }
+        let token = request.token();
+        let version = self.coordinator.clock_mut().peek(now.wall);
+        let effect = request.run(shards, DryRun::unknown(version));
+        let step = match (&effect, request.access()) {
+            (Effect::Nothing | Effect::DeletedNothing, _) => {
+                // Requests that are already queued for the key go first.
+                if !request.is_from_peer() && self.forwarder.must_wait(token, Route::Local, None) {
+                    self.forwarder.wait(token, QueuedRequest { request, level, is_local_only });
+                } else {
+                    self.finish(request, Ok(()), Version::ZERO);
+                }
+                return;
+            }
+            (Effect::Wrote(_), _) => Step::Write,
+            (Effect::WantsRecord, Access::Read) => Step::Read,
+            (Effect::WantsRecord, Access::Write | Access::Local | Access::Any) => Step::Change,
+        };
+        let is_from_peer = request.is_from_peer();
+        let proposer =
+            if step == Step::Change && !is_local_only { self.proposer(now, token) } else { None };
+        // A peer forwarded the request because it considers this node the preferred proposer. This
+        // node must therefore propose it or relay it, but never forward it again.
+        let proposer = proposer.filter(|(_, route)| !is_from_peer || *route == Route::Relay);
+        let forwarded = proposer
+            .and_then(|(to, route)| Some((to, route, self.encode_command(now, &request, route)?)));
+        let route = forwarded.as_ref().map_or(Route::Local, |(_, route, _)| *route);
+        let to = forwarded.as_ref().map(|(to, ..)| to.node);
+        let needs_consensus =
+            step == Step::Change || level == Level::Linearizable && step == Step::Write;
+        // The node that forwarded a request is responsible for its ordering.
+        let must_wait = match route {
+            Route::Local if is_from_peer => {
+                !is_local_only && self.forwarder.must_peer_request_wait(token)
+            }
+            Route::Local if needs_consensus && self.forwarder.has_plain_writes(token) => true,
+            _ => self.forwarder.must_wait(token, route, to),
+        };
+        if must_wait {
+            return self.forwarder.wait(token, QueuedRequest { request, level, is_local_only });
+        }
+        if let Some((to, route, entry)) = forwarded {
+            return self.forward_request(now, to, route, request, entry);
+        }
+        let work = match effect {
+            Effect::Wrote(draft) => Work::Write(draft),
+            _ if step == Step::Change => Work::Change,
+            _ => Work::Read,
+        };
+        let level = if step == Step::Change { Level::Linearizable } else { level };
+        self.begin_op(now, shards, PendingRequest { request, step, level }, work);
+    }
+
+    fn begin_op(&mut self, now: Now, shards: &Shards, pending: PendingRequest, work: Work) {
+        let (key, token) = (pending.request.key(), pending.request.token());
+        self.forwarder.begin_local(token, pending.local());
+        if shards.was_rekeyed() && shards.token_key().token(key) != token {
+            // The request was made before the node joined the cluster.
+            let error = Error::NotApplied { why: Why::NoCluster };
+            return self.end(pending, Err(error), Version::ZERO);
+        }
+        let op =
+            self.coordinator.begin(now, pending.request.client(), token, key, pending.level, work);
+        self.traces.begin(now.at, SpanPart::Operation(op), pending.request.name(), key);
+        let before = self.pending.insert(op, pending);
+        assert!(before.is_none(), "an operation starts only once");
+    }
+
+    /// Completes a read with the record that the coordinator fetched.
+    pub(super) fn on_record(
+        &mut self,
+        now: Now,
+        shards: &mut Shards,
+        op: OpId,
+        record: Option<Archive>,
+    ) {
+        let mut pending = self.pending.remove(&op).expect("an operation completes only once");
+        assert_eq!(pending.step, Step::Read, "only reads get a record");
+        self.traces.end(now.at, SpanPart::Operation(op), "done");
+        let found =
+            record.as_ref().map(|it| mutation::access(it).expect("a local archive is valid"));
+        self.lookups.note(found.is_some_and(|it| it.value.is_some()));
+        let found = found.map_or(Version::ZERO, |record| record.version);
+        let version = self.coordinator.clock_mut().peek(now.wall);
+        let effect = pending.request.run(shards, DryRun::known(record, version));
+        assert!(!matches!(effect, Effect::Wrote(_)), "a read command does not write");
+        self.end(pending, Ok(()), found);
+    }
+
+    /// Computes the result of a read-modify-write from the current record, at the coordinator's
+    /// request.
+    pub(super) fn on_compute(
+        &mut self,
+        now: Now,
+        shards: &mut Shards,
+        op: OpId,
+        record: Option<Archive>,
+        version: Version,
+    ) {
+        let computed = match self.pending.get_mut(&op) {
+            // The deadline of the request has passed in the meantime.
+            None => Computed::Keep,
+            Some(pending) => {
+                assert_eq!(pending.step, Step::Change, "only read-modify-writes are computed");
+                match pending.request.run(shards, DryRun::known(record, version)) {
+                    Effect::Wrote(draft) => Computed::Put(draft),
+                    Effect::Nothing => Computed::Keep,
+                    Effect::DeletedNothing => Computed::KeepDeleted,
+                    Effect::WantsRecord => unreachable!("the dry run has its record"),
+                }
+            }
+        };
+        self.coordinator.computed(now, op, computed);
+    }
+
+    /// Completes a request with the outcome of its operation.
+    pub(super) fn on_done(&mut self, now: Now, op: OpId, outcome: Outcome) {
+        let end = match outcome {
+            Outcome::Acknowledged { .. } => "done",
+            Outcome::NotApplied(_) => "refused",
+            Outcome::Unknown(_) => "unknown",
+        };
+        self.traces.end(now.at, SpanPart::Operation(op), end);
+        let pending = self.pending.remove(&op).expect("an operation completes only once");
+        let (result, version) = match outcome {
+            Outcome::Acknowledged { version, .. } => (Ok(()), version),
+            Outcome::NotApplied(Why::Refused(Reason::DiskFull)) => {
+                (Err(Error::DiskFull), Version::ZERO)
+            }
+            Outcome::NotApplied(why) => (Err(Error::NotApplied { why }), Version::ZERO),
+            Outcome::Unknown(why) => (Err(Error::Unknown { why }), Version::ZERO),
+        };
+        self.end(pending, result, version);
+    }
+
+    /// Completes a request that this core coordinated: replies to the client and requeues the
+    /// requests that were waiting for it.
+    fn end(&mut self, pending: PendingRequest, result: Result<(), Error>, version: Version) {
+        let waiting = self.forwarder.end_local(pending.request.token(), pending.local());
+        self.finish(pending.request, result, version);
+        self.requeue_front(waiting);
+    }
+
+    /// Sends the result of a request to its client or caller.
+    pub(super) fn finish(
+        &mut self,
+        request: ReplicatedRequest,
+        result: Result<(), Error>,
+        version: Version,
+    ) {
+        match request {
+            ReplicatedRequest::Job(mut job) => {
+                job.on_version(version);
+                self.ended.push_back(CompletedRequest::Job { job, end: result });
+            }
+            ReplicatedRequest::Request { request, part, out } => match result {
+                Ok(()) => self.reply(request.reply_to, part, out, version),
+                Err(error) => self.fail(request.reply_to, error),
+            },
+        }
+    }
+
+    /// Sends a reply to the sender of the request.
+    pub(super) fn reply(
+        &mut self,
+        reply_to: ReplyTo,
+        part: ReplyPart,
+        bytes: Vec<u8>,
+        version: Version,
+    ) {
+        let end = match part {
+            ReplyPart::Reply => End::Reply,
+            ReplyPart::Count(counts) => End::Count(counts),
+            ReplyPart::Failed | ReplyPart::Wait => End::Failed,
+        };
+        self.send_reply(reply_to, part, end, bytes, version);
+    }
+
+    fn fail(&mut self, reply_to: ReplyTo, error: Error) {
+        let is_unknown = error.outcome() == crate::error::Outcome::Unknown;
+        let end = if is_unknown { End::Uncertain } else { End::Failed };
+        let text = Failure::Store(error).to_string().into_bytes();
+        self.send_reply(reply_to, ReplyPart::Failed, end, text, Version::ZERO);
+    }
+
+    /// Delivers a reply: to a peer as a `CommandReply`, or to a local client through `CompletedRequest`.
+    pub(super) fn send_reply(
+        &mut self,
+        reply_to: ReplyTo,
+        part: ReplyPart,
+        end: End,
+        bytes: Vec<u8>,
+        version: Version,
+    ) {
+        let ReplyTo::Peer { link, id, .. } = reply_to else {
+            return self.ended.push_back(CompletedRequest::Request { reply_to, part, bytes });
+        };
+        let clock = self.coordinator.clock_mut().latest();
+        let reply = CommandReply { id, clock, version, end, bytes: &bytes };
+        self.outputs.push_back(ReplicationOutput::CommandReply { link, entry: reply.encode() });
+    }
+}

@@ -1,0 +1,685 @@
+//! One core's share of a cluster node, without I/O. Client requests become coordinator operations
+//! or are forwarded to another node. Requests from peers are served by the core's local replicas.
+//!
+//! ```text
+//!   clients --> queued --> dry run on its shard --> coordinator ----> requests to peers
+//!                 |                                  ^    |  |
+//!                 |                      peers' replies   |  +-----> sync log
+//!                 |                                       v
+//!                 +--> forwarded to another node    local replicas <-- peers' requests
+//! ```
+//!
+//! - `commands`: turns client requests into coordinator operations
+//! - `node_forwarding`: forwards read-modify-writes to the preferred proposer
+//! - `clearing`: applies a cluster-wide flush to the local shards
+//! - `replica_repair`: finds and repairs replicas that differ from those of peers
+//! - `slot_cleanup`: removes slots that have migrated to other nodes
+//! - `tombstone_gc`: tombstone garbage collection
+//! - `replicas`: passes requests to the local replicas, and their replies back
+//! - [`readiness`]: checks whether requests at `quorum` would be served
+//! - [`traces`]: timing of sampled operations
+//!
+//! Events arrive through [`Core::replicate`](crate::machine::Core::replicate), which also drains
+//! the outputs.
+//!
+//! # Invariants
+//!
+//! - Every request completes exactly once: with a local reply, or with a
+//!   [`ReplicationOutput::CommandReply`].
+//! - The coordinator's outputs for one event are executed before it receives the next event.
+//! - A reply to a coordinator is sent only when the write-ahead log is durable up to the position
+//!   that the reply depends on. See [`gridkv_storage::replica`].
+
+mod clearing;
+mod commands;
+pub(crate) mod node_forwarding;
+mod output;
+pub mod readiness;
+mod replica_repair;
+mod replicas;
+mod slot_cleanup;
+pub(crate) mod tombstone_gc;
+pub mod traces;
+mod watermarks;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use gridkv_cluster::anti_entropy::{self, AntiEntropy};
+use gridkv_cluster::quorum::{
+    Archive, Config, Coordinator, CoordinatorOutput, Grants, OpId, Quorums, ReplicaState, View,
+};
+use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::state::Survey;
+use gridkv_cluster::wire::message::{
+    self, DecodeError, Message, PeerRequest, PeerRequestKind, Reply, ReplyKind,
+};
+use gridkv_cluster::{
+    HybridClock, Instant, NodeId, Now, ShardRange, Slot, Timestamp, Token, Version, WallTime,
+    mutation,
+};
+use gridkv_storage::ReadError;
+use gridkv_storage::sync_log::{SyncLog, SyncReader, sync_log};
+use rkyv::util::AlignedVec;
+use rustc_hash::FxHashMap;
+use smallvec::SmallVec;
+
+use self::clearing::Clearing;
+use self::commands::PendingRequest;
+use self::node_forwarding::{Forwarder, KNOWN_AFTER};
+use self::slot_cleanup::SlotCleanup;
+use self::tombstone_gc::TombstoneGc;
+use self::traces::{SpanPart, Traces};
+use self::watermarks::Watermarks;
+use crate::account::Account;
+use crate::error::Error;
+use crate::job::Job;
+use crate::reply_to::{LinkId, ReplyPart, ReplyTo, Source};
+use crate::shard::Shard;
+use crate::shards::Shards;
+use crate::wait::Wait;
+
+pub use self::commands::Lookups;
+pub(crate) use self::commands::QueuedRequest;
+pub use self::output::{Place, ReplicationOutput};
+
+/// A core runs an event loop iteration at least every 100 ms. A gap this long means that the
+/// process was paused, and other nodes may have declared it dead.
+const PAUSE_THRESHOLD: Duration = Duration::from_millis(500);
+
+/// Time after a pause within which all messages that arrived during the pause have been read.
+const PAUSE_DRAIN_TIME: Duration = Duration::from_millis(200);
+
+/// A completed request or job of this node.
+pub(crate) enum CompletedRequest {
+    Request { reply_to: ReplyTo, part: ReplyPart, bytes: Vec<u8> },
+    Job { job: Box<dyn Job>, end: Result<(), Error> },
+}
+
+/// The settings of a core's replication.
+#[derive(Clone, Copy, Debug)]
+pub struct ReplicationSetup {
+    /// The settings of the coordinator.
+    pub config: Config,
+    /// Interval between anti-entropy passes over all replicas.
+    pub repair_interval: Duration,
+    /// Maximum number of slots that are compared at a time. Must be a power of two.
+    pub section_slots: u16,
+    /// Maximum rate at which records are fetched from peers, in bytes per second.
+    pub move_rate: Option<u64>,
+    /// Size in bytes of the sync log, from which peers catch up on recent writes.
+    pub sync_log_bytes: usize,
+    /// Seed for all random choices.
+    pub seed: u64,
+}
+
+/// One core's share of a cluster node.
+pub struct Replication {
+    coordinator: Coordinator,
+    grants: Grants,
+    log: SyncLog,
+    reader: SyncReader,
+    request_timeout: Duration,
+    drift_max: Duration,
+    /// The write and read quorum sizes for level `quorum`, where they are not a majority.
+    quorums: Quorums,
+    state: Option<ClusterState>,
+    anti_entropy: AntiEntropy,
+    /// Peers whose links are down, so that messages to them would be lost.
+    failing: BTreeSet<NodeId>,
+    unopened: BTreeSet<NodeId>,
+    clearing: Clearing,
+    slot_cleanup: SlotCleanup,
+    tombstone_gc: TombstoneGc,
+    watermarks: Watermarks,
+    /// The time of the latest event. After a pause, forwarded requests are rejected until
+    /// `refuses_until`.
+    last_at: Instant,
+    refuses_until: Instant,
+    /// When the first cluster state arrived.
+    started_at: Option<Instant>,
+    is_draining: bool,
+    /// True if other threads may read this core's replicas directly.
+    is_sharing: bool,
+    /// Until this time, some nodes may not know that this node has started. Measured from the first
+    /// message of a peer.
+    is_new_until: Option<Instant>,
+    /// Requests that have not started yet.
+    queued: VecDeque<QueuedRequest>,
+    pending: FxHashMap<OpId, PendingRequest>,
+    forwarder: Forwarder,
+    /// Coordinator outputs that have not been executed yet.
+    todo: VecDeque<CoordinatorOutput>,
+    /// Requests from the coordinator to this core's local replicas. `own_replies` holds their
+    /// replies.
+    local: VecDeque<(PeerRequest, Archive)>,
+    own_replies: VecDeque<(Reply, Option<AlignedVec>)>,
+    traces: Traces,
+    /// Hit and miss counters. They are kept here, because the stores see only replica reads.
+    pub lookups: Lookups,
+    waiting: Account,
+    outputs: VecDeque<ReplicationOutput>,
+    ended: VecDeque<CompletedRequest>,
+}
+
+impl Replication {
+    pub(crate) fn new(parts: ReplicationSetup, shards: &Shards, waiting: Account) -> Self {
+        let ReplicationSetup { config, sync_log_bytes, seed, .. } = parts;
+        // New versions must exceed every version that the stores have ever used, regardless of the
+        // wall clock.
+        let opened_at = shards.iter().map(Shard::resume_after).max().unwrap_or_default().timestamp;
+        let clock = HybridClock::new(NodeId(0), opened_at, config.drift_max);
+        let shards = shards.iter().map(Shard::range).collect();
+        let (log, reader) = sync_log(sync_log_bytes);
+        let replica_repair = anti_entropy::Config {
+            request_timeout: config.request_timeout,
+            quorums: config.quorums,
+            drift_max: config.drift_max,
+            interval: parts.repair_interval,
+            rate: parts.move_rate,
+            section_slots: parts.section_slots,
+        };
+        let anti_entropy = AntiEntropy::new(replica_repair, shards, opened_at, seed);
+        Self {
+            request_timeout: config.request_timeout,
+            drift_max: config.drift_max,
+            quorums: config.quorums,
+            grants: Grants::new(config.has_read_leases.then_some(config.drift_max)),
+            coordinator: Coordinator::new(config, clock, seed),
+            log,
+            reader,
+            state: None,
+            anti_entropy,
+            failing: BTreeSet::new(),
+            unopened: BTreeSet::new(),
+            clearing: Clearing::default(),
+            slot_cleanup: SlotCleanup::default(),
+            tombstone_gc: TombstoneGc::default(),
+            watermarks: Watermarks::default(),
+            last_at: Instant::ZERO,
+            refuses_until: Instant::ZERO,
+            started_at: None,
+            is_draining: false,
+            is_sharing: false,
+            is_new_until: None,
+            queued: VecDeque::new(),
+            pending: FxHashMap::default(),
+            forwarder: Forwarder::default(),
+            todo: VecDeque::new(),
+            local: VecDeque::new(),
+            own_replies: VecDeque::new(),
+            traces: Traces::default(),
+            lookups: Lookups::default(),
+            waiting,
+            outputs: VecDeque::new(),
+            ended: VecDeque::new(),
+        }
+    }
+
+    /// Returns the latest cluster state.
+    pub fn state(&self) -> Option<&ClusterState> {
+        self.state.as_ref()
+    }
+
+    /// Returns the core's coordinator, for reading its counters.
+    pub fn coordinator(&self) -> &Coordinator {
+        &self.coordinator
+    }
+
+    /// Returns the number of requests that were forwarded to other nodes.
+    pub fn forwarded_count(&self) -> u64 {
+        self.forwarder.count()
+    }
+
+    /// Returns true if all records up to `version` have been flushed from this core.
+    pub fn has_cleared(&self, version: Version) -> bool {
+        self.clearing.has_cleared(version)
+    }
+
+    /// Returns true if no request is queued or in flight.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.queued.is_empty() && self.pending.is_empty() && self.forwarder.is_empty()
+    }
+
+    /// Returns when to call [`Replication::turn`] if no event arrives first.
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
+        let has_work = !self.queued.is_empty() || self.is_collecting();
+        let now = has_work.then_some(Instant::ZERO);
+        let replica_repair = self.anti_entropy.poll_timeout();
+        let node_forwarding =
+            [self.forwarder.due_at(), self.forwarder.avoided_until()].into_iter().flatten();
+        let others = [
+            node_forwarding.min(),
+            self.watermarks.due_at(),
+            self.clearing.due_at(),
+            self.slot_cleanup.due_at(),
+        ];
+        let times =
+            [now, self.coordinator.poll_timeout(), replica_repair].into_iter().chain(others);
+        times.flatten().min()
+    }
+
+    /// Returns the next output, oldest first.
+    pub(crate) fn poll_output(&mut self) -> Option<ReplicationOutput> {
+        self.outputs.pop_front().or_else(|| self.traces.poll().map(ReplicationOutput::Traced))
+    }
+
+    pub(crate) fn poll_completed(&mut self) -> Option<CompletedRequest> {
+        self.ended.pop_front()
+    }
+
+    /// Returns a new version for a write by the node itself.
+    pub fn tick(&mut self, now: Now) -> Version {
+        self.coordinator.clock_mut().tick_at(now.timestamp())
+    }
+
+    /// Ensures that all later writes are newer than `cut`.
+    pub fn pass(&mut self, cut: Timestamp) {
+        self.coordinator.clock_mut().pass(cut);
+    }
+
+    /// Returns the time up to which values have expired by every node's clock and may be freed.
+    pub(crate) fn expired_until(&self, now: Now) -> Option<WallTime> {
+        self.coordinator.expired_until(now)
+    }
+
+    /// Traces one in `one_in` keys. 0 disables tracing.
+    pub fn set_trace_sample(&mut self, one_in: u64) {
+        self.traces.set_sample(one_in);
+    }
+
+    /// Queues a client request, which starts at the next event.
+    pub(crate) fn ask(&mut self, queued: QueuedRequest) {
+        self.queued.push_back(queued);
+    }
+
+    /// Freezes writes until the next cluster state. Returns whether the shards are empty, and a
+    /// clock reading later than all their records.
+    pub fn survey(&mut self, shards: &Shards) -> Survey {
+        if let Some(state) = &mut self.state
+            && state.replica_state == ReplicaState::Serving
+        {
+            state.replica_state = ReplicaState::Frozen;
+        }
+        // A recovering node does not know which records it held.
+        let is_empty = !self.is_behind() && shards.iter().all(|shard| shard.is_empty());
+        Survey { is_empty, latest: self.coordinator.clock_mut().latest().0 }
+    }
+
+    /// Sets whether the node is about to stop, in which case it relays read-modify-writes to
+    /// another node.
+    pub const fn set_draining(&mut self, is_draining: bool) {
+        self.is_draining = is_draining;
+    }
+
+    /// Starts queued requests and does the work that is due. Returns true if a request started or
+    /// timed out.
+    pub fn turn(&mut self, now: Now, shards: &mut Shards) -> bool {
+        self.assert_drained();
+        let has_begun = !self.queued.is_empty();
+        let has_expired = self.expire(now, shards);
+        self.retry_clearing(now, shards);
+        self.advance_cleanup(now.at, shards);
+        self.advance_tombstone_gc(shards);
+        self.advance_watermarks(now, shards);
+        self.run(now, shards);
+        has_begun || has_expired
+    }
+
+    /// Handles expired timeouts. Returns true if a request timed out. This runs before new messages
+    /// are handled: after a pause, a request must not continue if its client received an unknown
+    /// outcome long ago.
+    fn expire(&mut self, now: Now, shards: &mut Shards) -> bool {
+        let was_paused =
+            now.at.saturating_since(self.last_at) > PAUSE_THRESHOLD && self.last_at > Instant::ZERO;
+        if was_paused {
+            self.refuses_until = now.at + PAUSE_DRAIN_TIME;
+        }
+        self.last_at = now.at;
+        let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= now.at);
+        let (is_late, is_forward_overdue) =
+            (is_due(self.coordinator.poll_timeout()), is_due(self.forwarder.due_at()));
+        if is_late {
+            self.coordinator.handle_timeout(now);
+        }
+        // After a pause, the replies may be waiting in the sockets, so the peer is not avoided.
+        let is_avoided_late = is_due(self.forwarder.avoided_until());
+        let has_avoided_changed =
+            (is_forward_overdue && !was_paused || is_avoided_late) && self.update_avoided(now);
+        if is_forward_overdue {
+            self.abandon_forwarded(|forwarded| forwarded.until <= now.at);
+        }
+        if is_late || is_forward_overdue {
+            self.run(now, shards);
+        }
+        if has_avoided_changed {
+            self.refresh_view(now);
+            self.run(now, shards);
+        }
+        is_late || is_forward_overdue
+    }
+
+    /// Sets the cluster state.
+    pub fn on_state(&mut self, now: Now, shards: &mut Shards, state: ClusterState) {
+        self.assert_drained();
+        let (cleared, is_collecting) = (state.topology.cleared(), state.is_collecting);
+        self.start_tombstone_gc(shards, &state.topology.collection);
+        self.watermarks.begin(now, shards, &state, self.drift_max * 2);
+        shards.iter_mut().for_each(|shard| shard.set_protocol(state.topology.version));
+        self.state = Some(state);
+        self.started_at.get_or_insert(now.at);
+        shards.iter().for_each(Shard::withdraw_all);
+        self.refresh_view(now);
+        self.clear_through(now, shards, cleared);
+        self.start_slot_cleanup(shards);
+        if is_collecting {
+            self.anti_entropy.join_round(now.at);
+        }
+        self.run(now, shards);
+    }
+
+    /// Sets the state of the peer links. Messages to `failing` would be lost, and those to all
+    /// other nodes would arrive. Nothing has been sent yet to the nodes in `unopened`, so their
+    /// reachability is unknown.
+    pub fn on_links(
+        &mut self,
+        now: Now,
+        shards: &mut Shards,
+        failing: BTreeSet<NodeId>,
+        unopened: BTreeSet<NodeId>,
+    ) {
+        self.assert_drained();
+        assert!(failing.is_subset(&unopened));
+        self.unopened = unopened;
+        if self.failing != failing {
+            self.failing = failing;
+            self.refresh_view(now);
+        }
+        self.run(now, shards);
+    }
+
+    /// Handles the loss of a peer that will not reply to its outstanding messages and requests.
+    pub fn on_lost(&mut self, now: Now, shards: &mut Shards, node: NodeId) {
+        self.assert_drained();
+        self.coordinator.on_lost(now, node);
+        self.anti_entropy.on_lost(node);
+        self.abandon_forwarded(|forwarded| forwarded.node == node);
+        self.run(now, shards);
+    }
+
+    /// Records a frame from a peer, before its messages are handled. `remote` is the peer's clock
+    /// when it sent the frame.
+    pub fn on_heard(&mut self, now: Now, from: NodeId, remote: WallTime) {
+        self.is_new_until.get_or_insert(now.at + KNOWN_AFTER);
+        self.coordinator.on_heard(now, from, remote);
+    }
+
+    /// Handles the messages in the body of a peer's frame. Returns their number.
+    ///
+    /// # Errors
+    ///
+    /// [`DecodeError`] at the first invalid message. Some of the preceding messages may have been
+    /// handled.
+    pub fn on_messages(
+        &mut self,
+        now: Now,
+        shards: &mut Shards,
+        from: NodeId,
+        link: LinkId,
+        body: &[u8],
+    ) -> Result<u64, DecodeError> {
+        const BATCH: usize = 32;
+        self.assert_drained();
+        self.expire(now, shards);
+        let (mut messages, mut count) = (message::read(body), 0);
+        // Fill the batch in place. It takes several kilobytes, and most frames carry only one or
+        // two messages.
+        let mut batch: SmallVec<[Message<'_>; BATCH]> = SmallVec::new();
+        loop {
+            for message in messages.by_ref().take(BATCH) {
+                batch.push(message?);
+            }
+            if batch.is_empty() {
+                return Ok(count);
+            }
+            count += batch.len() as u64;
+            // The records for all messages are prefetched before the first one is handled.
+            let token_key = shards.token_key();
+            let asked = batch.iter().filter_map(|message| match message {
+                Message::PeerRequest(ask, mutation) => {
+                    Some(replica_repair::token_of(token_key, ask, mutation))
+                }
+                Message::Reply(..) => None,
+            });
+            let tokens: SmallVec<[Token; BATCH]> = asked.collect();
+            shards.prefetch(&tokens);
+            let mut tokens = tokens.into_iter();
+            for message in batch.drain(..) {
+                match message {
+                    Message::PeerRequest(ask, mutation) => {
+                        let token = tokens.next().expect("each request has a token");
+                        if matches!(
+                            ask.kind,
+                            PeerRequestKind::Mark | PeerRequestKind::ReadWatermark
+                        ) {
+                            self.on_mark(from, link, ask, &mutation);
+                            continue;
+                        }
+                        if !self.admit(now, from, link, ask, token) {
+                            continue;
+                        }
+                        self.traces.serve(now.at, link, ask, mutation.key);
+                        self.ask_replica(now, shards, Source::Link(link), ask, token, &mutation);
+                    }
+                    Message::Reply(
+                        Reply { request, kind: ReplyKind::StoredWatermark { mark }, .. },
+                        _,
+                    ) => {
+                        self.on_recalled(from, request, mark.into());
+                    }
+                    Message::Reply(reply, record) if AntiEntropy::owns_request(reply.request) => {
+                        let versions = replica_repair::Versions(shards);
+                        self.anti_entropy.on_reply(now, &versions, from, reply, record.as_ref());
+                    }
+                    Message::Reply(reply, record) => {
+                        self.traces.end(
+                            now.at,
+                            SpanPart::ReplicaRequest(reply.request, from),
+                            "answered",
+                        );
+                        self.coordinator.on_answer(now, from, reply, record.as_ref());
+                    }
+                }
+                self.run(now, shards);
+            }
+        }
+    }
+
+    /// Handles a store ticket that has become ready. Returns true if replication was waiting for
+    /// it.
+    pub(crate) fn on_ready(
+        &mut self,
+        now: Now,
+        shards: &mut Shards,
+        wait: Wait,
+        result: &Result<(), ReadError>,
+    ) -> bool {
+        self.assert_drained();
+        if self.resume_clearing(now, shards, wait) {
+            shards.release(wait);
+            return true;
+        }
+        let Some(view) = self.coordinator.view().cloned() else { return false };
+        let is_whole = |token| self.anti_entropy.is_whole(token);
+        let context = self.context(now, &view, &is_whole);
+        let shard = shards.by_index(wait.shard);
+        let before = shard.waiting_bytes();
+        let is_its = shard.on_ready(self.coordinator.clock_mut(), &context, wait, result);
+        self.waiting.replace(before, shard.waiting_bytes());
+        while let Some(answer) = shard.poll_reply() {
+            self.deliver(now, answer);
+        }
+        self.run(now, shards);
+        is_its
+    }
+
+    /// Releases the replica replies that have become durable. Call it after the stores have
+    /// advanced. Returns true if there were any.
+    pub(crate) fn settle(&mut self, now: Now, shards: &mut Shards) -> bool {
+        self.assert_drained();
+        let mut has_answered = false;
+        for shard in shards.iter_mut() {
+            shard.settle();
+            while let Some(answer) = shard.poll_reply() {
+                has_answered = true;
+                self.deliver(now, answer);
+            }
+        }
+        self.run(now, shards);
+        has_answered
+    }
+
+    /// Returns true if the local replicas are recovering and may be missing writes that they
+    /// acknowledged.
+    pub fn is_behind(&self) -> bool {
+        self.state.as_ref().is_some_and(|state| state.replica_state == ReplicaState::Behind)
+    }
+
+    /// Returns the state that determines whether this core's replicas accept writes and count for
+    /// reads.
+    pub fn replica_state(&self) -> ReplicaState {
+        match &self.state {
+            None => ReplicaState::Frozen,
+            Some(_) if !self.clearing.is_done() => ReplicaState::Frozen,
+            Some(state) => self.watermarks.effective_state(state.replica_state),
+        }
+    }
+
+    /// Updates the coordinator's view of the reachable nodes: those that are alive and have no
+    /// failing link.
+    fn refresh_view(&mut self, now: Now) {
+        let Some(state) = &self.state else { return };
+        let (topology, placement) = (Arc::clone(&state.topology), Arc::clone(&state.placement));
+        let mut view = View::new(topology, placement, state.own);
+        view.reachable.retain(|node| {
+            let is_heard = state.alive.contains(node) && !self.failing.contains(node);
+            state.own == Some(*node) || is_heard
+        });
+        view.has_restarted = state.has_restarted;
+        view.suspected.clone_from(&state.suspected);
+        view.suspected.extend(self.forwarder.avoided());
+        // The frozen and doubtful states do not count here. They are brief, and requests wait them
+        // out.
+        view.serves = !matches!(self.replica_state(), ReplicaState::Empty | ReplicaState::Behind);
+        // Nodes that are stopping still reply to earlier requests.
+        let mut answering = view.reachable.clone();
+        answering.extend(state.stopping.difference(&self.failing));
+        self.grants.on_view(now.at, &view);
+        self.coordinator.on_view(now, view);
+        let view = self.coordinator.view().expect("the view is set");
+        self.anti_entropy.on_view(now, view);
+        self.abandon_forwarded(|forwarded| !answering.contains(&forwarded.node));
+    }
+
+    /// Processes all work that follows from an event.
+    fn run(&mut self, now: Now, shards: &mut Shards) {
+        loop {
+            self.coordinator.take_outputs(&mut self.todo);
+            if let Some(output) = self.todo.pop_front() {
+                self.perform(now, shards, output);
+            } else if let Some((reply, record)) = self.own_replies.pop_front() {
+                self.on_own_reply(now, reply, record.as_ref());
+            } else if let Some((ask, archive)) = self.local.pop_front() {
+                let mutation = mutation::access(&archive).expect("a local archive is valid");
+                let token = replica_repair::token_of(shards.token_key(), &ask, &mutation);
+                self.ask_replica(now, shards, Source::Own, ask, token, &mutation);
+            } else if let Some(queued) = self.queued.pop_front() {
+                self.begin(now, shards, queued);
+            } else if !self.advance_anti_entropy(now, shards) {
+                break;
+            }
+        }
+        self.update_sharing(now, shards);
+        self.assert_invariants();
+    }
+
+    fn perform(&mut self, now: Now, shards: &mut Shards, output: CoordinatorOutput) {
+        match output {
+            CoordinatorOutput::Send { to, ask, mutation, brief } => {
+                let key = mutation::access(&mutation).expect("a local archive is valid").key;
+                // A message without a key goes to the peer's shard that this core already has a
+                // link to.
+                let any = shards.ends().map(|(first, _)| first);
+                let any = any.filter(|_| ask.kind == PeerRequestKind::Clock);
+                let token = any.unwrap_or_else(|| Slot::of(key).first());
+                self.traces.ask(now.at, &to, ask, key);
+                let Some((kind, brief)) = brief else {
+                    return self.send(&to, ask, token, &mutation);
+                };
+                let own = self.state.as_ref().and_then(|state| state.own);
+                for node in to {
+                    let (kind, archive) =
+                        if Some(node) == own { (ask.kind, &mutation) } else { (kind, &brief) };
+                    self.send(&[node], PeerRequest { kind, ..ask }, token, archive);
+                }
+            }
+            CoordinatorOutput::Record { op, record } => self.on_record(now, shards, op, record),
+            CoordinatorOutput::Compute { op, record, version } => {
+                self.on_compute(now, shards, op, record, version);
+            }
+            CoordinatorOutput::Log { sequence, mutation } => {
+                let given = self.log.push(&mutation);
+                assert_eq!(
+                    given.0, sequence,
+                    "the sync log and the coordinator agree on sequence numbers"
+                );
+            }
+            CoordinatorOutput::CatchUp { peer, from } => {
+                let slice = self.reader.slice(from);
+                self.coordinator.on_log_read(now, peer, &slice);
+            }
+            CoordinatorOutput::Done { op, outcome } => self.on_done(now, op, outcome),
+        }
+    }
+
+    /// Sends a message to replicas, both local and remote.
+    fn send(&mut self, nodes: &[NodeId], ask: PeerRequest, token: Token, archive: &Archive) {
+        let Some(state) = &self.state else { return };
+        for node in nodes {
+            let mutation = Archive::clone(archive);
+            if state.own == Some(*node) {
+                self.local.push_back((ask, mutation));
+            } else if let Some(to) = place(state, *node, token) {
+                self.outputs.push_back(ReplicationOutput::PeerRequest { to, ask, mutation });
+            }
+        }
+    }
+
+    fn on_own_reply(&mut self, now: Now, reply: Reply, record: Option<&AlignedVec>) {
+        if AntiEntropy::owns_request(reply.request) {
+            let clock_error = self.coordinator.clock_error(now);
+            return self.anti_entropy.on_merged(now, reply, clock_error);
+        }
+        let Some(own) = self.state.as_ref().and_then(|state| state.own) else { return };
+        let record = record.map(|it| mutation::access(it).expect("a local archive is valid"));
+        self.traces.end(now.at, SpanPart::ReplicaRequest(reply.request, own), "answered");
+        self.coordinator.on_answer(now, own, reply, record.as_ref());
+    }
+
+    fn assert_drained(&self) {
+        assert!(self.outputs.is_empty(), "outputs must be drained before the next event");
+    }
+
+    fn assert_invariants(&self) {
+        assert!(self.todo.is_empty() && self.local.is_empty() && self.own_replies.is_empty());
+        assert!(self.queued.is_empty(), "all queued requests have started");
+    }
+}
+
+/// Returns the shard of `node` that owns `token`, or `None` if the node is not a member.
+fn place(state: &ClusterState, node: NodeId, token: Token) -> Option<Place> {
+    let member = state.topology.by_node(node)?;
+    let shard = ShardRange::owner(token, member.shard_count).0;
+    Some(Place { node, address: member.address, shard })
+}

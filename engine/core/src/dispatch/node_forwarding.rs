@@ -1,0 +1,510 @@
+//! Forwards read-modify-write requests to the key's preferred proposer, which is its first
+//! reachable replica. A single proposer avoids ballot conflicts and lets concurrent requests share
+//! a consensus round. API calls are forwarded as [their equivalent commands](crate::equivalent).
+//!
+//! The encoding is in [`wire::command`](gridkv_cluster::wire::command). A request is never started
+//! after its deadline, because its sender has timed out by then. A node that was paused finds old
+//! requests in its sockets and rejects them, since the sender may already have reported their
+//! outcome as unknown and moved on. If the sender is still waiting, it runs them itself.
+//!
+//! # Nodes that start and stop
+//!
+//! If two nodes propose for one key, some requests complete with an unknown outcome. A node that is
+//! about to stop or has just started therefore *relays* requests to the next replica, including
+//! those forwarded to it, until the other nodes know its new state. Whichever of the two nodes
+//! receives a request, only one proposes. For any one key, the requests that such a node runs
+//! locally must complete before it relays others, and vice versa.
+//!
+//! # Unresponsive nodes
+//!
+//! A node may be reachable by others but unable to reply to this node, and the link to it takes
+//! seconds to fail. After one request times out, that node is not used as a proposer for
+//! [`AVOIDANCE_PERIOD`], like a suspected member.
+//!
+//! # Invariants
+//!
+//! - A forwarded request completes exactly once: with its reply, or with an *unknown* outcome.
+//! - Requests of one client on one key stay in order. While one is forwarded, later requests for
+//!   the key wait here unless they go to the same node. No request is forwarded while another for
+//!   the key runs locally. Ordering is by token, so two keys with the same token wait for each
+//!   other.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use gridkv_cluster::quorum::{Level, Why};
+use gridkv_cluster::wire::command::{Command, CommandReply, End};
+use gridkv_cluster::{Instant, NodeId, Now, Token, Version};
+use rustc_hash::FxHashMap;
+use smallvec::SmallVec;
+
+use super::commands::ReplicatedRequest;
+use super::traces::SpanPart;
+use super::{Place, QueuedRequest, Replication, ReplicationOutput, place};
+use crate::commands::Command as Clients;
+use crate::commands::table::command_of;
+use crate::equivalent;
+use crate::error::Error;
+use crate::reply_to::{LinkId, ReplyPart, ReplyTo};
+use crate::request::{Request, RequestHeader};
+use crate::resp::Protocol;
+use crate::shards::Shards;
+
+const UNKNOWN: &str = "the peer forwarded an unknown command";
+
+/// The error when it is unknown whether the other node has run the request.
+const UNANSWERED: Error = Error::Unknown { why: Why::TimedOut { answered: 0, needed: 1 } };
+
+/// Allowance for the network round trip of a request and its reply.
+const ROUND_TRIP_ALLOWANCE: Duration = Duration::from_millis(150);
+
+/// Time within which all other nodes almost always learn that a node has started.
+pub(super) const KNOWN_AFTER: Duration = Duration::from_secs(1);
+
+/// Time for which nothing is forwarded to a node after a request to it timed out. Longer than a
+/// link takes to fail.
+const AVOIDANCE_PERIOD: Duration = Duration::from_secs(10);
+
+/// Where a request runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Route {
+    /// On this node.
+    Local,
+    /// On the preferred proposer, which is another node.
+    Forward,
+    /// On the next replica, because this node is the preferred proposer but is starting or
+    /// stopping.
+    Relay,
+}
+
+/// The kind of a request that this core's coordinator runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LocalKind {
+    /// A write without consensus. It may be retried with a higher version, so no read-modify-write
+    /// may overtake it.
+    PlainWrite,
+    /// Any other request of this node's clients.
+    Other,
+    /// A request that another node has forwarded.
+    Forwarded,
+}
+
+/// The in-flight and queued requests for one token.
+#[derive(Default)]
+struct KeyQueue {
+    /// The number of requests that this core coordinates for clients of this node.
+    local_count: u32,
+    /// The number of plain writes among them.
+    plain_writes: u32,
+    /// The number of requests that this core coordinates for clients of other nodes.
+    peer_count: u32,
+    /// The number of requests forwarded to another node.
+    forwarded_count: u32,
+    /// The node to which they were forwarded.
+    forwarded_to: Option<NodeId>,
+    /// The number of forwarded requests that were relayed.
+    relayed: u32,
+    waiting: VecDeque<QueuedRequest>,
+}
+
+/// A request that was forwarded to another node and awaits its reply.
+pub(super) struct ForwardedRequest {
+    request: ReplicatedRequest,
+    pub(super) node: NodeId,
+    pub(super) until: Instant,
+    /// True if this node is the preferred proposer and relayed the request.
+    is_relayed: bool,
+}
+
+/// The requests that one core has forwarded, and those queued behind them.
+#[derive(Default)]
+pub(super) struct Forwarder {
+    queues: FxHashMap<Token, KeyQueue>,
+    forwarded: BTreeMap<u64, ForwardedRequest>,
+    next_id: u64,
+    /// Nodes that let a request time out, each with the time until which it is avoided.
+    avoided: BTreeMap<NodeId, Instant>,
+}
+
+impl Forwarder {
+    /// Returns true if no request is forwarded or queued.
+    pub(super) fn is_empty(&self) -> bool {
+        self.forwarded.is_empty() && self.queues.values().all(|queue| queue.waiting.is_empty())
+    }
+
+    /// Returns the total number of requests ever forwarded.
+    pub(super) const fn count(&self) -> u64 {
+        self.next_id
+    }
+
+    pub(super) fn due_at(&self) -> Option<Instant> {
+        // All requests have the same timeout, so the oldest is due first.
+        self.forwarded.values().next().map(|forwarded| forwarded.until)
+    }
+
+    /// Returns the nodes that are currently not used as proposers.
+    pub(super) fn avoided(&self) -> impl Iterator<Item = NodeId> {
+        self.avoided.keys().copied()
+    }
+
+    /// Returns the earliest time at which a node stops being avoided.
+    pub(super) fn avoided_until(&self) -> Option<Instant> {
+        self.avoided.values().min().copied()
+    }
+
+    /// Returns true if a forwarded request that failed without effect is retried locally. This
+    /// applies to API calls, which need their own typed errors, and to requests relayed to a node
+    /// that may not know the other members yet.
+    fn is_retried_locally(&self, id: u64) -> bool {
+        let forwarded = self.forwarded.get(&id);
+        forwarded.is_some_and(|it| it.is_relayed || matches!(it.request, ReplicatedRequest::Job(_)))
+    }
+
+    /// Returns true if a request for `token` must wait. A request that is forwarded to `to` waits
+    /// for those that run locally or on a third node, and vice versa. Every request waits behind
+    /// those that are already queued.
+    pub(super) fn must_wait(&self, token: Token, route: Route, to: Option<NodeId>) -> bool {
+        self.queues.get(&token).is_some_and(|queue| {
+            let others = match route {
+                Route::Local => queue.forwarded_count,
+                Route::Forward if queue.forwarded_to != to => {
+                    queue.local_count + queue.forwarded_count
+                }
+                Route::Forward => queue.local_count,
+                Route::Relay => queue.local_count + queue.peer_count,
+            };
+            others > 0 || !queue.waiting.is_empty()
+        })
+    }
+
+    /// Returns true if a request from another node's client must wait until this node's relayed
+    /// requests have completed. It waits for nothing else, so two nodes never wait for each other.
+    pub(super) fn must_peer_request_wait(&self, token: Token) -> bool {
+        let is_peer_request = |it: &QueuedRequest| it.request.is_from_peer();
+        let queue = self.queues.get(&token);
+        queue.is_some_and(|queue| queue.relayed > 0 || queue.waiting.iter().any(is_peer_request))
+    }
+
+    pub(super) fn wait(&mut self, token: Token, queued: QueuedRequest) {
+        self.queues.entry(token).or_default().waiting.push_back(queued);
+    }
+
+    /// Counts a request that starts locally.
+    pub(super) fn begin_local(&mut self, token: Token, local: LocalKind) {
+        let queue = self.queues.entry(token).or_default();
+        *queue.counter_for(local) += 1;
+        queue.plain_writes += u32::from(local == LocalKind::PlainWrite);
+    }
+
+    pub(super) fn has_plain_writes(&self, token: Token) -> bool {
+        self.queues.get(&token).is_some_and(|queue| queue.plain_writes > 0)
+    }
+
+    /// Counts the completion of a local request. Returns the requests that it unblocks.
+    #[must_use]
+    pub(super) fn end_local(&mut self, token: Token, local: LocalKind) -> VecDeque<QueuedRequest> {
+        let queue = self.queues.get_mut(&token).expect("the key has a queue");
+        queue.plain_writes -= u32::from(local == LocalKind::PlainWrite);
+        let count = queue.counter_for(local);
+        assert!(*count > 0, "a completed local request was counted at its start");
+        *count -= 1;
+        self.end(token)
+    }
+
+    fn end_forwarded(&mut self, token: Token, is_relayed: bool) -> VecDeque<QueuedRequest> {
+        let queue = self.queues.get_mut(&token).expect("the key has a queue");
+        assert!(
+            queue.forwarded_count > 0,
+            "a completed forwarded request was counted at its start"
+        );
+        queue.forwarded_count -= 1;
+        queue.relayed -= u32::from(is_relayed);
+        assert!(queue.relayed <= queue.forwarded_count, "relayed requests count as forwarded");
+        self.end(token)
+    }
+
+    fn end(&mut self, token: Token) -> VecDeque<QueuedRequest> {
+        let queue = self.queues.get_mut(&token).expect("the key has a queue");
+        if queue.local_count > 0 || queue.forwarded_count > 0 {
+            return VecDeque::new();
+        }
+        let waiting = std::mem::take(&mut queue.waiting);
+        if queue.peer_count == 0 {
+            self.queues.remove(&token);
+        }
+        waiting
+    }
+}
+
+impl KeyQueue {
+    fn counter_for(&mut self, local: LocalKind) -> &mut u32 {
+        if local == LocalKind::Forwarded { &mut self.peer_count } else { &mut self.local_count }
+    }
+}
+
+impl Replication {
+    /// Returns the node that should propose for `token`, if that is another node. Returns `None` if
+    /// this node is not a member.
+    pub(super) fn proposer(&self, now: Now, token: Token) -> Option<(Place, Route)> {
+        let view = self.coordinator.view()?;
+        let own = view.own?;
+        let (node, route) = match view.preferred(token)? {
+            node if node != own => (node, Route::Forward),
+            _ if self.is_draining || self.is_new(now) => {
+                (view.preferred_except(token, Some(own))?, Route::Relay)
+            }
+            _ => return None,
+        };
+        Some((place(self.state.as_ref()?, node, token)?, route))
+    }
+
+    /// Returns true if some nodes may not know yet that this node has started.
+    pub(super) fn is_new(&self, now: Now) -> bool {
+        self.is_new_until.is_none_or(|until| now.at < until)
+    }
+
+    /// Encodes a request under the next forwarding ID. Returns `None` for an API call without an
+    /// equivalent command.
+    pub(super) fn encode_command(
+        &self,
+        now: Now,
+        request: &ReplicatedRequest,
+        route: Route,
+    ) -> Option<Vec<u8>> {
+        let is_relayed = route == Route::Relay;
+        let until = now.wall + self.request_timeout;
+        let deadline = match request.reply_to() {
+            // The client's own deadline still applies.
+            Some(ReplyTo::Peer { deadline, .. }) => deadline.min(until),
+            _ => until,
+        };
+        let id = self.forwarder.next_id;
+        let encode = |protocol, words| {
+            let protocol = if protocol == Protocol::Resp3 { 3 } else { 2 };
+            Command { id, deadline, protocol, is_relayed, words }.encode()
+        };
+        Some(match request {
+            ReplicatedRequest::Request { request, .. } => {
+                encode(request.protocol(), request.words())
+            }
+            ReplicatedRequest::Job(job) => {
+                let words = job.command()?;
+                let words: SmallVec<[&[u8]; 8]> = words.iter().map(Vec::as_slice).collect();
+                let command = command_of(words[0], || None)
+                    .expect("an equivalent command is in the command table");
+                encode(equivalent::PROTOCOL, command.words_of_part(&words))
+            }
+        })
+    }
+
+    /// Forwards the request that was just encoded to another node.
+    pub(super) fn forward_request(
+        &mut self,
+        now: Now,
+        to: Place,
+        route: Route,
+        request: ReplicatedRequest,
+        entry: Vec<u8>,
+    ) {
+        assert_ne!(route, Route::Local, "a local request is not forwarded");
+        let (id, token) = (self.forwarder.next_id, request.token());
+        self.forwarder.next_id += 1;
+        // The other node gets the full timeout from the moment it starts the request.
+        let until = now.at + self.request_timeout + ROUND_TRIP_ALLOWANCE;
+        assert!(
+            self.forwarder.due_at().is_none_or(|due_at| due_at <= until),
+            "deadlines increase with the request ID"
+        );
+        let is_relayed = route == Route::Relay;
+        self.traces.begin(now.at, SpanPart::Forwarded(id, to.node), request.name(), request.key());
+        self.forwarder
+            .forwarded
+            .insert(id, ForwardedRequest { request, node: to.node, until, is_relayed });
+        let queue = self.forwarder.queues.entry(token).or_default();
+        queue.forwarded_count += 1;
+        queue.forwarded_to = Some(to.node);
+        queue.relayed += u32::from(is_relayed);
+        self.outputs.push_back(ReplicationOutput::Command { to, id, entry });
+    }
+
+    /// Runs a request locally after the driver failed to send it.
+    pub fn on_unsent(&mut self, now: Now, shards: &mut Shards, id: u64) {
+        self.assert_drained();
+        self.reclaim(id);
+        self.run(now, shards);
+    }
+
+    /// Reclaims a forwarded request that the other node has not started and never will, and queues
+    /// it to run locally.
+    fn reclaim(&mut self, id: u64) {
+        let Some(forwarded) = self.forwarder.forwarded.remove(&id) else { return };
+        let token = forwarded.request.token();
+        let queue = self.forwarder.queues.get_mut(&token).expect("the key has a queue");
+        queue.waiting.push_front(QueuedRequest::unsent(forwarded.request));
+        self.complete_forwarded(token, forwarded.is_relayed);
+    }
+
+    /// Handles requests that another node has forwarded. Returns their number.
+    ///
+    /// # Errors
+    ///
+    /// Fails at the first invalid request. The preceding requests have been accepted.
+    pub fn on_commands(
+        &mut self,
+        now: Now,
+        shards: &mut Shards,
+        link: LinkId,
+        mut rest: &[u8],
+    ) -> Result<u64, &'static str> {
+        self.assert_drained();
+        self.expire(now, shards);
+        let mut count = 0;
+        while !rest.is_empty() {
+            count += 1;
+            let Command { id, deadline, protocol, is_relayed, words } = Command::take(&mut rest)?;
+            let protocol = if protocol == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
+            let (name, arguments) = words.split_first().expect("a command has a name");
+            let command = command_called(name).ok_or(UNKNOWN)?;
+            if !command.can_be_forwarded(arguments.len()) {
+                return Err(UNKNOWN);
+            }
+            let token = shards.token_key().token(arguments[command.key_of_part()]);
+            if !shards.owns(token) {
+                return Err("the peer forwarded a command for a key of another core");
+            }
+            if now.wall > deadline || now.at < self.refuses_until {
+                self.refuse_command(link, id);
+                continue;
+            }
+            let reply_to = ReplyTo::Peer { link, id, deadline };
+            let header = RequestHeader {
+                command,
+                protocol,
+                token,
+                level: Level::Linearizable,
+                client: 0,
+                writer: 0,
+            };
+            let request = Request::new(&self.waiting, reply_to, header, arguments);
+            self.queued.push_back(QueuedRequest::forwarded(request, is_relayed));
+        }
+        self.run(now, shards);
+        Ok(count)
+    }
+
+    /// Notifies a peer that its request has not started and never will.
+    pub(super) fn refuse_command(&mut self, link: LinkId, id: u64) {
+        let clock = self.coordinator.clock_mut().latest();
+        let (version, end) = (Version::ZERO, End::NotStarted);
+        let entry = CommandReply { id, clock, version, end, bytes: &[] }.encode();
+        self.outputs.push_back(ReplicationOutput::CommandReply { link, entry });
+    }
+
+    /// Handles a peer's replies to forwarded requests. Returns their number.
+    ///
+    /// # Errors
+    ///
+    /// Fails at the first invalid reply. The preceding replies have been accepted.
+    pub fn on_command_replies(
+        &mut self,
+        now: Now,
+        shards: &mut Shards,
+        from: NodeId,
+        mut rest: &[u8],
+    ) -> Result<u64, &'static str> {
+        self.assert_drained();
+        let mut count = 0;
+        while !rest.is_empty() {
+            count += 1;
+            let CommandReply { id, clock, version, end, bytes } = CommandReply::take(&mut rest)?;
+            if self.forwarder.forwarded.get(&id).is_some_and(|forwarded| forwarded.node != from) {
+                // The request was forwarded to a different node, and only that node's reply counts.
+                continue;
+            }
+            // The client's next request must be ordered after the write that the peer made for it.
+            // A clock that is too far ahead can be ignored, because no replica has accepted its
+            // versions.
+            let _ = self.coordinator.clock_mut().observe(clock, now.wall);
+            let part = match end {
+                End::Reply => ReplyPart::Reply,
+                End::Count(counts) => ReplyPart::Count(counts),
+                End::Failed if self.forwarder.is_retried_locally(id) => {
+                    self.reclaim(id);
+                    continue;
+                }
+                End::Failed | End::Uncertain => ReplyPart::Failed,
+                End::NotStarted => {
+                    self.reclaim(id);
+                    continue;
+                }
+            };
+            if let Some(forwarded) = self.forwarder.forwarded.remove(&id) {
+                self.traces.end(now.at, SpanPart::Forwarded(id, forwarded.node), "answered");
+                let token = forwarded.request.token();
+                self.deliver_peer_reply(forwarded.request, part, end, bytes, version);
+                self.complete_forwarded(token, forwarded.is_relayed);
+            }
+        }
+        self.run(now, shards);
+        Ok(count)
+    }
+
+    /// Completes the forwarded requests that match `is_over` with an unknown outcome.
+    pub(super) fn abandon_forwarded(&mut self, is_over: impl Fn(&ForwardedRequest) -> bool) {
+        let forwarded = &self.forwarder.forwarded;
+        let ids: Vec<u64> = forwarded.iter().filter(|it| is_over(it.1)).map(|it| *it.0).collect();
+        for id in ids {
+            let forwarded =
+                self.forwarder.forwarded.remove(&id).expect("the request was forwarded");
+            let token = forwarded.request.token();
+            self.finish(forwarded.request, Err(UNANSWERED), Version::ZERO);
+            self.complete_forwarded(token, forwarded.is_relayed);
+        }
+    }
+
+    /// Starts avoiding the nodes with timed-out requests, and stops avoiding those whose period has
+    /// ended. Returns true if the set of avoided nodes changed.
+    pub(super) fn update_avoided(&mut self, now: Now) -> bool {
+        let Forwarder { avoided, forwarded, .. } = &mut self.forwarder;
+        let before = avoided.len();
+        avoided.retain(|_, until| *until > now.at);
+        let has_ended = avoided.len() < before;
+        let silent = forwarded.values().take_while(|forwarded| forwarded.until <= now.at);
+        let until = now.at + AVOIDANCE_PERIOD;
+        let new_count = silent.filter(|it| avoided.insert(it.node, until).is_none()).count();
+        has_ended || new_count > 0
+    }
+
+    /// Passes a peer's reply on to the sender of the request.
+    fn deliver_peer_reply(
+        &mut self,
+        request: ReplicatedRequest,
+        part: ReplyPart,
+        end: End,
+        bytes: &[u8],
+        version: Version,
+    ) {
+        match request {
+            ReplicatedRequest::Request { request, .. } => {
+                self.send_reply(request.reply_to, part, end, bytes.to_vec(), version);
+            }
+            ReplicatedRequest::Job(mut job) => {
+                let is_done = equivalent::value_of(&part, bytes).is_some_and(|it| job.replied(it));
+                let end = if is_done { Ok(()) } else { Err(UNANSWERED) };
+                self.finish(ReplicatedRequest::Job(job), end, version);
+            }
+        }
+    }
+
+    fn complete_forwarded(&mut self, token: Token, is_relayed: bool) {
+        let waiting = self.forwarder.end_forwarded(token, is_relayed);
+        self.requeue_front(waiting);
+    }
+}
+
+/// Returns the command with this name, which may have the form `container|subcommand`.
+fn command_called(name: &[u8]) -> Option<&'static Clients> {
+    let word_end = name.iter().position(|byte| *byte == b'|').unwrap_or(name.len());
+    let command = command_of(&name[..word_end], || name.get(word_end + 1..));
+    command.filter(|command| command.name.as_bytes().eq_ignore_ascii_case(name))
+}

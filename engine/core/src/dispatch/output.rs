@@ -1,0 +1,52 @@
+//! The actions that replication requests from its driver.
+
+use std::net::SocketAddr;
+
+use gridkv_cluster::NodeId;
+use gridkv_cluster::quorum::Archive;
+use gridkv_cluster::topology::collection::Settled;
+use gridkv_cluster::topology::slots::Filled;
+use gridkv_cluster::wire::message::{PeerRequest, Reply};
+use rkyv::util::AlignedVec;
+
+use super::traces::Span;
+use crate::reply_to::LinkId;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A shard of a peer.
+pub struct Place {
+    /// The peer's node ID.
+    pub node: NodeId,
+    /// The peer's current address.
+    pub address: SocketAddr,
+    /// The index of the shard in the peer.
+    pub shard: u16,
+}
+
+/// An action for the driver.
+#[expect(missing_docs, reason = "the fields are documented on the variants")]
+pub enum ReplicationOutput {
+    /// Send a request to a peer's replica. If it cannot be sent, call
+    /// [`on_lost`](super::Replication::on_lost) after handling all outputs.
+    PeerRequest { to: Place, ask: PeerRequest, mutation: Archive },
+    /// Send a reply to a peer's coordinator.
+    Response { link: LinkId, reply: Reply, record: Option<AlignedVec> },
+    /// Forward a client request to a peer. If it cannot be sent, call
+    /// [`on_unsent`](super::Replication::on_unsent).
+    Command { to: Place, id: u64, entry: Vec<u8> },
+    /// Send the reply to a request that a peer forwarded.
+    CommandReply { link: LinkId, entry: Vec<u8> },
+    /// Notify the membership protocol that this core has caught up with its peers. `unverified_count`
+    /// is the number of ranges for which every replica may have been missing writes.
+    CaughtUp { unverified_count: usize },
+    /// Notify the membership protocol that this core has fetched slots that are migrating to this
+    /// node.
+    Filled(Vec<Filled>),
+    /// Notify the membership protocol that this core has compared all its replicas in a round of
+    /// tombstone garbage collection.
+    Settled(Settled),
+    /// Notify the membership protocol that the store with this ID has lost acknowledged writes.
+    DataLossSuspected(u64),
+    /// Log a span of a traced operation.
+    Traced(Span),
+}

@@ -1,0 +1,233 @@
+//! Times sampled operations on all nodes that take part in them.
+//!
+//! One in N keys is traced. Every node samples by the same hash of the key, so all nodes trace the
+//! same operations without any flag on the wire. The messages of an operation already carry its ID.
+//!
+//! | span | recorded by | starts | ends |
+//! |---|---|---|---|
+//! | [`SpanPart::Operation`] | the coordinator | with the operation | with its outcome |
+//! | [`SpanPart::ReplicaRequest`] | the coordinator, per replica | with the request | with the reply |
+//! | [`SpanPart::Served`] | a replica | with the request | when the reply is durable and sent |
+//! | [`SpanPart::Forwarded`] | a node that forwards a request | with the request | with the reply |
+//!
+//! A reply that arrives after the outcome is still recorded, because the slowest replica is often
+//! the one of interest. Read-modify-writes of a key share a consensus round, whose ID then
+//! identifies each of them. Times have the resolution of an event loop iteration. A request that
+//! never gets a reply is not reported.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use gridkv_cluster::quorum::{OpId, op_of};
+use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, RequestId};
+use gridkv_cluster::{Instant, NodeId};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::reply_to::LinkId;
+
+/// Maximum number of open spans. Keys are truncated to `KEY_BYTES_MAX` bytes.
+const OPEN_COUNT_MAX: usize = 1_024;
+const KEY_BYTES_MAX: usize = 128;
+
+/// Time after which an open span may be discarded.
+const SPAN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The part of an operation that a span covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SpanPart {
+    /// An operation of this core's coordinator.
+    Operation(OpId),
+    /// A request to one replica.
+    ReplicaRequest(RequestId, NodeId),
+    /// A peer's request to a local replica.
+    Served(RequestId, LinkId),
+    /// A request forwarded to another node, with its forwarding ID.
+    Forwarded(u64, NodeId),
+}
+
+/// A timed part of an operation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Span {
+    /// The part of the operation that was timed.
+    pub part: SpanPart,
+    /// The ID by which all nodes know the operation, or the forwarding ID of a forwarded request.
+    pub operation: OpId,
+    /// The command name or message kind.
+    pub name: &'static str,
+    /// The key of the operation.
+    pub key: Vec<u8>,
+    /// The start time.
+    pub began: Instant,
+    /// The duration.
+    pub took: Duration,
+    /// The outcome, as one word.
+    pub end: &'static str,
+}
+
+/// A span that has not ended.
+struct Open {
+    operation: OpId,
+    name: &'static str,
+    key: Vec<u8>,
+    began: Instant,
+}
+
+/// The traced operations of one core.
+#[derive(Default)]
+pub(super) struct Traces {
+    /// One in this many keys is traced. 0 disables tracing.
+    one_in: u64,
+    open: BTreeMap<SpanPart, Open>,
+    ended: VecDeque<Span>,
+}
+
+impl Traces {
+    pub(super) fn set_sample(&mut self, one_in: u64) {
+        self.one_in = one_in;
+        self.open.clear();
+    }
+
+    #[inline]
+    fn is_traced(&self, key: &[u8]) -> bool {
+        self.one_in > 0 && xxh3_64(key).is_multiple_of(self.one_in)
+    }
+
+    /// Starts a span if its key is sampled.
+    #[inline]
+    pub(super) fn begin(&mut self, now: Instant, part: SpanPart, name: &'static str, key: &[u8]) {
+        if self.is_traced(key) {
+            self.open(now, part, name, key);
+        }
+    }
+
+    #[cold]
+    fn open(&mut self, now: Instant, part: SpanPart, name: &'static str, key: &[u8]) {
+        if self.open.len() >= OPEN_COUNT_MAX {
+            self.open.retain(|_, open| open.began + SPAN_TIMEOUT > now);
+        }
+        if self.open.len() >= OPEN_COUNT_MAX {
+            return;
+        }
+        let key = key[..key.len().min(KEY_BYTES_MAX)].to_vec();
+        let operation = match part {
+            SpanPart::Operation(op) => op,
+            SpanPart::ReplicaRequest(request, _) | SpanPart::Served(request, _) => op_of(request).0,
+            SpanPart::Forwarded(command, _) => OpId(command),
+        };
+        self.open.insert(part, Open { operation, name, key, began: now });
+    }
+
+    /// Starts one span per recipient of a replica request.
+    pub(super) fn ask(&mut self, now: Instant, to: &[NodeId], ask: PeerRequest, key: &[u8]) {
+        let Some(name) = name_of(ask.kind).filter(|_| self.is_traced(key)) else { return };
+        if matches!(ask.kind, PeerRequestKind::Prepare | PeerRequestKind::Accept) {
+            self.join_round(op_of(ask.request).0, key);
+        }
+        to.iter().for_each(|node| {
+            self.open(now, SpanPart::ReplicaRequest(ask.request, *node), name, key)
+        });
+    }
+
+    /// Assigns the ID of a consensus round to the open operations on its key.
+    fn join_round(&mut self, round: OpId, key: &[u8]) {
+        for (part, open) in &mut self.open {
+            if matches!(part, SpanPart::Operation(_))
+                && open.key == key[..key.len().min(KEY_BYTES_MAX)]
+            {
+                open.operation = round;
+            }
+        }
+    }
+
+    /// Starts the span of a peer's request to a local replica.
+    pub(super) fn serve(&mut self, now: Instant, link: LinkId, ask: PeerRequest, key: &[u8]) {
+        if let Some(name) = name_of(ask.kind) {
+            self.begin(now, SpanPart::Served(ask.request, link), name, key);
+        }
+    }
+
+    /// Ends a span if it is open.
+    #[inline]
+    pub(super) fn end(&mut self, now: Instant, part: SpanPart, end: &'static str) {
+        if !self.open.is_empty()
+            && let Some(Open { operation, name, key, began }) = self.open.remove(&part)
+        {
+            let took = now.saturating_since(began);
+            self.ended.push_back(Span { part, operation, name, key, began, took, end });
+        }
+    }
+
+    /// Returns the next completed span.
+    pub(super) fn poll(&mut self) -> Option<Span> {
+        self.ended.pop_front()
+    }
+}
+
+/// Returns the name of a message kind, or `None` if it is not part of a client operation.
+const fn name_of(kind: PeerRequestKind) -> Option<&'static str> {
+    match kind.base_kind() {
+        PeerRequestKind::Write => Some("write"),
+        PeerRequestKind::Read => Some("read"),
+        PeerRequestKind::Prepare => Some("prepare"),
+        PeerRequestKind::Accept => Some("accept"),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn ask(request: RequestId, kind: PeerRequestKind) -> PeerRequest {
+        PeerRequest { request, epoch: 1, kind }
+    }
+
+    fn at(millis: u64) -> Instant {
+        Instant::ZERO + Duration::from_millis(millis)
+    }
+
+    #[test]
+    fn reply_after_the_outcome_is_still_timed() {
+        let mut traces = Traces::default();
+        traces.set_sample(1);
+        traces.begin(at(0), SpanPart::Operation(OpId(7)), "set", b"k");
+        traces.ask(at(0), &[NodeId(1), NodeId(2)], ask(7 << 8, PeerRequestKind::Write), b"k");
+        traces.end(at(1), SpanPart::ReplicaRequest(7 << 8, NodeId(1)), "answered");
+        traces.end(at(1), SpanPart::Operation(OpId(7)), "done");
+        traces.end(at(90), SpanPart::ReplicaRequest(7 << 8, NodeId(2)), "answered");
+        traces.end(at(91), SpanPart::ReplicaRequest(7 << 8, NodeId(2)), "answered");
+        let spans: Vec<Span> = std::iter::from_fn(|| traces.poll()).collect();
+        let times: Vec<u128> = spans.iter().map(|span| span.took.as_millis()).collect();
+        assert_eq!(times, [1, 1, 90]);
+        assert!(spans.iter().all(|span| span.operation == OpId(7)));
+    }
+
+    #[test]
+    fn read_modify_writes_take_their_round_id() {
+        let mut traces = Traces::default();
+        traces.set_sample(1);
+        for (op, key) in [(1, b"a"), (2, b"a"), (3, b"b")] {
+            traces.begin(at(0), SpanPart::Operation(OpId(op)), "incr", key);
+        }
+        traces.ask(at(0), &[], ask(9 << 8, PeerRequestKind::Prepare), b"a");
+        (1..4).for_each(|op| traces.end(at(1), SpanPart::Operation(OpId(op)), "done"));
+        let numbers: Vec<u64> = std::iter::from_fn(|| Some(traces.poll()?.operation.0)).collect();
+        assert_eq!(numbers, [9, 9, 3]);
+    }
+
+    #[test]
+    fn sampling_is_deterministic_and_bounded() {
+        let chosen = |one_in: u64| {
+            let mut traces = Traces::default();
+            traces.set_sample(one_in);
+            for number in 0..10_000_u64 {
+                let key = number.to_le_bytes();
+                traces.begin(at(0), SpanPart::Operation(OpId(number)), "set", &key);
+            }
+            traces.open.into_keys().collect::<Vec<_>>()
+        };
+        assert_eq!(chosen(100), chosen(100));
+        assert!((50..200).contains(&chosen(100).len()), "one in a hundred");
+        assert_eq!((chosen(0).len(), chosen(1).len()), (0, OPEN_COUNT_MAX));
+    }
+}

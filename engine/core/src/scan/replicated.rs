@@ -1,0 +1,263 @@
+//! One step of a scan over replicated keys.
+//!
+//! A step queries at least as many replicas of its tokens as a read does. A key that all of them
+//! hold exists, because at least one of them would know of an acknowledged deletion. A key that
+//! only some of them hold must be read.
+//!
+//! A former replica drops a slot as soon as it learns that the slot has migrated, but still replies
+//! to queries. All members are therefore queried during slot migration, and a step during which the
+//! placement changed is repeated.
+//!
+//! A [`ReplicatedStep`] is a sans-I/O state machine. Its driver repeats
+//! [`ReplicatedStep::poll_call`] and [`ReplicatedStep::on_answer`], and then calls
+//! [`ReplicatedStep::finish`].
+
+use std::collections::{BTreeMap, VecDeque};
+
+use gridkv_cluster::quorum::{Quorums, Why};
+use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::wire::call::{Call, CallReply};
+use gridkv_cluster::{NodeId, Token};
+use gridkv_storage::KeyRange;
+
+use crate::error::Error;
+
+/// In a cluster of up to this many members, all are queried for a long range of tokens. In a larger
+/// cluster, only the replicas of the current tokens are queried, and that set changes every few
+/// slots.
+const QUERY_ALL_MEMBERS_MAX: usize = 8;
+
+/// A position in a scan, ordered by token or by key alone.
+pub type Position = (Token, Vec<u8>);
+
+/// A key that at least one node returned.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Candidate {
+    /// The key.
+    pub key: Vec<u8>,
+    /// True if some replica is missing the key, so only a read can determine whether it exists.
+    pub is_doubtful: bool,
+}
+
+/// The queries of one step, and the replies so far.
+#[derive(Debug)]
+pub struct ReplicatedStep {
+    state: ClusterState,
+    quorums: Quorums,
+    call: Call,
+    unqueried: VecDeque<NodeId>,
+    answers_needed: usize,
+    responders: Vec<NodeId>,
+    holders: BTreeMap<Position, Vec<NodeId>>,
+    /// The earliest position at which a node stopped. Later keys belong to the next step.
+    stopped: Option<Position>,
+    is_unordered: bool,
+}
+
+impl ReplicatedStep {
+    /// Creates a step over about `budget` index slots in token order. In a large cluster, the step
+    /// ends at the first token for which `is_wanted` returns false.
+    pub fn by_token(
+        state: ClusterState,
+        quorums: Quorums,
+        from: Token,
+        budget: usize,
+        is_wanted: impl Fn(Token) -> bool,
+    ) -> Self {
+        let budget = u32::try_from(budget).unwrap_or(u32::MAX);
+        let call = |to: Token| Call::Walk { from: from.0, to: to.0, budget };
+        if state.topology.members.len() <= QUERY_ALL_MEMBERS_MAX
+            || state.topology.moving_count() > 0
+        {
+            return Self::new(state, quorums, call(Token::MAX));
+        }
+        let sorted = |token| {
+            let mut nodes = state.placement.replicas(token).to_vec();
+            nodes.sort_unstable();
+            nodes
+        };
+        let (replicas, mut to) = (sorted(from), state.placement.run_end(from));
+        while let Some(next) = to.next().filter(|it| sorted(*it) == replicas && is_wanted(*it)) {
+            to = state.placement.run_end(next);
+        }
+        let mut step = Self::new(state, quorums, call(to));
+        step.answers_needed = quorums.to_read(replicas.len());
+        step.unqueried.retain(|node| replicas.contains(node));
+        step.unqueried.make_contiguous().sort_by_key(|node| Some(*node) != step.state.own);
+        step.stopped = to.next().map(|token| (token, Vec::new()));
+        step
+    }
+
+    /// Creates a step over about `budget` keys of a range in byte order. All nodes are queried,
+    /// because each has keys throughout that order.
+    pub fn by_key(state: ClusterState, quorums: Quorums, range: KeyRange, budget: usize) -> Self {
+        let budget = u32::try_from(budget).unwrap_or(u32::MAX);
+        Self::new(state, quorums, Call::Range { first: range.first, end: range.end, budget })
+    }
+
+    fn new(state: ClusterState, quorums: Quorums, call: Call) -> Self {
+        Self {
+            unqueried: state.alive.iter().copied().collect(),
+            state,
+            quorums,
+            call,
+            answers_needed: usize::MAX,
+            responders: Vec::new(),
+            holders: BTreeMap::new(),
+            stopped: None,
+            is_unordered: false,
+        }
+    }
+
+    /// Returns the next node to query, or `None` if the step is complete. A node that fails is
+    /// skipped.
+    pub fn poll_call(&mut self) -> Option<(NodeId, Call)> {
+        let node =
+            self.unqueried.pop_front().filter(|_| self.responders.len() < self.answers_needed)?;
+        Some((node, self.call.clone()))
+    }
+
+    /// Handles the reply of a node.
+    pub fn on_answer(&mut self, node: NodeId, answer: CallReply) {
+        let (keys, next) = match answer {
+            CallReply::Keys(keys, next) => (keys, next.map(|next| (Token(next), Vec::new()))),
+            CallReply::Range(keys, next) => (keys, next.map(|next| (Token::MIN, next))),
+            other => return self.is_unordered |= other == CallReply::Unordered,
+        };
+        self.responders.push(node);
+        let is_by_token = matches!(self.call, Call::Walk { .. });
+        for key in keys {
+            let token = if is_by_token { self.state.placement.token(&key) } else { Token::MIN };
+            self.holders.entry((token, key)).or_default().push(node);
+        }
+        self.stopped = [self.stopped.take(), next].into_iter().flatten().min();
+    }
+
+    /// Returns true if a node does not keep its keys in byte order, in which case a step by key has
+    /// no result.
+    pub const fn is_unordered(&self) -> bool {
+        self.is_unordered
+    }
+
+    /// Returns true if the replicas of the step's tokens differ between `state` and the start of
+    /// the step, in which case the replies may be missing keys.
+    pub fn is_outdated(&self, state: &ClusterState) -> bool {
+        let (before, now) = (&self.state.placement, &state.placement);
+        let (from, end) = match self.call {
+            Call::Walk { from, .. } => {
+                (Token(from), self.stopped.as_ref().map(|(token, _)| *token))
+            }
+            _ => (Token::MIN, None),
+        };
+        let after_run = |token: &Token| before.run_end(*token).min(now.run_end(*token)).next();
+        let runs = std::iter::successors(Some(from), after_run);
+        state.topology.epoch != self.state.topology.epoch
+            && runs
+                .take_while(|token| end.is_none_or(|end| *token < end))
+                .any(|token| before.set(token).present() != now.set(token).present())
+    }
+
+    /// Returns the keys whose tokens are wanted, in order, and the position at which to resume.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::NotApplied`] if fewer replicas of some token have replied than a read requires.
+    pub fn finish(
+        self,
+        is_wanted: impl Fn(Token) -> bool,
+    ) -> Result<(Vec<Candidate>, Option<Position>), Error> {
+        let placement = &self.state.placement;
+        match self.call {
+            Call::Walk { from, .. } => {
+                self.check_quorum(Token(from), self.stopped.as_ref().map(|(token, _)| *token))?;
+            }
+            _ if self.responders.len() == self.state.topology.members.len() => {}
+            _ => self.check_quorum(Token::MIN, None)?,
+        }
+        let is_before_stop =
+            |position: &Position| self.stopped.as_ref().is_none_or(|it| position < it);
+        let shown = self.holders.into_iter().take_while(|(position, _)| is_before_stop(position));
+        let candidates = shown.filter_map(|((_, key), holders)| {
+            let token = placement.token(&key);
+            let mut asked =
+                placement.replicas(token).iter().filter(|it| self.responders.contains(it));
+            let is_doubtful = asked.any(|it| !holders.contains(it));
+            is_wanted(token).then_some(Candidate { key, is_doubtful })
+        });
+        Ok((candidates.collect(), self.stopped))
+    }
+
+    /// Checks that a read quorum has replied for every token in `from..end`.
+    fn check_quorum(&self, from: Token, end: Option<Token>) -> Result<(), Error> {
+        let (placement, mut next) = (&self.state.placement, Some(from));
+        while let Some(token) = next.filter(|token| end.is_none_or(|end| *token < end)) {
+            let replicas = placement.replicas(token);
+            let reachable = replicas.iter().filter(|it| self.responders.contains(it)).count();
+            let needed = self.quorums.to_read(replicas.len());
+            if reachable < needed {
+                return Err(Error::NotApplied { why: Why::TooFew { reachable, needed } });
+            }
+            next = placement.run_end(token).next();
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::sync::Arc;
+
+    use gridkv_cluster::quorum::ReplicaState;
+    use gridkv_cluster::topology::placement::Placement;
+    use gridkv_cluster::topology::{Member, Topology};
+
+    use super::*;
+
+    /// Returns a two-member cluster in which `owner` is the only replica of all keys.
+    fn state(epoch: u64, owner: u16) -> ClusterState {
+        let member = |node: u16| Member {
+            id: node.into(),
+            node,
+            key: [0; 32],
+            name: format!("n{node}"),
+            address: ([127, 0, 0, 1], node).into(),
+            clients: None,
+            zone: String::new(),
+            weight: 1,
+            place: node.into(),
+            shard_count: 1,
+            store: 1,
+            version: 1,
+        };
+        let mut topology = Topology::first(1, [0; 16], 1, member(1));
+        topology.members.push(member(2));
+        topology.epoch = epoch;
+        topology.slots[0].present = [owner].into_iter().collect();
+        ClusterState {
+            is_collecting: false,
+            placement: Arc::new(Placement::new(&topology)),
+            topology: Arc::new(topology),
+            own: Some(NodeId(1)),
+            alive: [NodeId(1), NodeId(2)].into(),
+            suspected: BTreeSet::new(),
+            stopping: BTreeSet::new(),
+            replica_state: ReplicaState::Serving,
+            has_restarted: false,
+        }
+    }
+
+    /// The new owner may reply before it has the keys, and the old owner after it has dropped them.
+    #[test]
+    fn step_is_outdated_only_by_migrated_replicas() {
+        let quorums = Quorums::default();
+        let steps = [
+            ReplicatedStep::by_token(state(1, 1), quorums, Token::MIN, 10, |_| true),
+            ReplicatedStep::by_key(state(1, 1), quorums, KeyRange::default(), 10),
+        ];
+        for step in steps {
+            assert!(step.is_outdated(&state(2, 2)));
+            assert!(!step.is_outdated(&state(2, 1)));
+        }
+    }
+}

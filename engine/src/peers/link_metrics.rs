@@ -1,0 +1,114 @@
+//! Per-member link statistics, for metrics and status output.
+
+use std::collections::BTreeMap;
+use std::ops::AddAssign;
+use std::time::Duration;
+
+use gridkv_cluster::quorum::Stats;
+use gridkv_cluster::{NodeId, anti_entropy, swim};
+use gridkv_net::ring::DataRing;
+use serde::Serialize;
+
+use super::links::Links;
+use crate::runtime::sockets::pre_auth::Rules;
+
+/// Traffic counters of one or more links.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub(crate) struct Traffic {
+    pub(crate) bytes_in: u64,
+    pub(crate) bytes_out: u64,
+    /// Message counts. One frame can carry many messages.
+    pub(crate) messages_in: u64,
+    pub(crate) messages_out: u64,
+}
+
+impl AddAssign for Traffic {
+    fn add_assign(&mut self, other: Self) {
+        self.bytes_in += other.bytes_in;
+        self.bytes_out += other.bytes_out;
+        self.messages_in += other.messages_in;
+        self.messages_out += other.messages_out;
+    }
+}
+
+/// Metrics of the links between this node and one member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct PeerMetrics {
+    pub(crate) traffic: Traffic,
+    /// Number of open links.
+    pub(crate) link_count: u64,
+    /// Bytes queued for sending.
+    pub(crate) queued_bytes: u64,
+    /// The highest smoothed round-trip time of any link.
+    pub(crate) round_trip: Option<Duration>,
+}
+
+impl AddAssign for PeerMetrics {
+    fn add_assign(&mut self, other: Self) {
+        self.traffic += other.traffic;
+        self.link_count += other.link_count;
+        self.queued_bytes += other.queued_bytes;
+        self.round_trip = self.round_trip.max(other.round_trip);
+    }
+}
+
+impl Links {
+    /// Returns the metrics of this core's links, by member.
+    pub(super) fn metrics(&self, ring: &mut DataRing) -> BTreeMap<NodeId, PeerMetrics> {
+        let lost = self.lost_traffic.iter().map(|(node, traffic)| {
+            (*node, PeerMetrics { traffic: *traffic, ..PeerMetrics::default() })
+        });
+        let mut all: BTreeMap<NodeId, PeerMetrics> = lost.collect();
+        for (id, link) in self.iter() {
+            let Some(node) = self.node_of(id).or_else(|| link.target?.node) else { continue };
+            let connection = link.connection();
+            let socket = connection.and_then(|it| ring.socket(it));
+            let round_trip = socket.and_then(|it| self.carrier.streams.round_trip(it));
+            let unsent = connection.map_or(0, |it| ring.unsent_bytes(it));
+            *all.entry(node).or_default() += PeerMetrics {
+                traffic: link.traffic,
+                link_count: link.is_open().into(),
+                queued_bytes: (link.waiting_bytes() + unsent) as u64,
+                round_trip,
+            };
+        }
+        all
+    }
+}
+
+/// Cluster counters, summed over all cores.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ClusterMetrics {
+    pub(crate) replication: Stats,
+    pub(crate) op_count: u64,
+    pub(crate) promise_count: u64,
+    pub(crate) lost_count: u64,
+    pub(crate) bytes_in: u64,
+    pub(crate) bytes_out: u64,
+    pub(crate) frames_in: u64,
+    pub(crate) frames_out: u64,
+    pub(crate) refused: u64,
+    /// Connections evicted before they authenticated.
+    pub(crate) evicted: u64,
+    pub(crate) swim: swim::Stats,
+    pub(crate) forwarded_count: u64,
+    pub(crate) local_health: u32,
+    pub(crate) datagrams_refused: u64,
+    pub(crate) comparisons: anti_entropy::Stats,
+}
+
+/// Maximum number of unauthenticated connections per step, in total and per address.
+const UNAUTHENTICATED_COUNT_MAX: usize = 256;
+const COUNT_PER_ADDRESS: usize = 128;
+/// Time allowed for the first bytes when slots are scarce. A peer sends them as soon as it has
+/// connected.
+const SILENCE_MAX: Duration = Duration::from_millis(300);
+/// Returns the limits for unauthenticated peers, with `patience` as the timeout of each step.
+pub(super) const fn rules(patience: Duration) -> Rules {
+    Rules {
+        count_max: UNAUTHENTICATED_COUNT_MAX,
+        count_per_address: COUNT_PER_ADDRESS,
+        silence_max: SILENCE_MAX,
+        patience,
+    }
+}

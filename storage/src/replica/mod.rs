@@ -1,0 +1,509 @@
+//! A shard's store combined with its replica logic: handles requests from coordinators, and holds
+//! the replies until the write-ahead log (WAL) is durable.
+//!
+//! ```text
+//!            request                                settle
+//!   message ---------> replica on store -> held ----------> reply
+//!               |          ^                ^ until the WAL is durable up to the reply's position
+//!               v  on_ready|
+//!             queued by token until the store is ready
+//! ```
+//!
+//! This is a state machine without I/O. Its inputs are messages, the store's ready tickets, and the
+//! end of each event loop iteration. [`Replicated::poll_reply`] returns the replies that may be
+//! sent. Nodes and the simulator drive the same machine. `S` is the opaque return address of a
+//! reply.
+//!
+//! # Invariants
+//!
+//! - While a message for a token is waiting, later requests for that token queue behind it, so
+//!   messages about a key are processed in arrival order.
+//! - The first message of a queue waits for exactly one ticket, and every ticket eventually becomes
+//!   ready, so every queue drains.
+//! - A reply is released when the WAL is durable up to its position. If the WAL fails first, the
+//!   reply is dropped: after a restart its record may or may not exist, so the replica must claim
+//!   neither.
+
+mod comparison;
+mod store;
+#[cfg(all(test, feature = "file"))]
+mod tests;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use gridkv_cluster::quorum::{self, Busy, Context, Hold, Replica, ReplicaState};
+use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind};
+use gridkv_cluster::{HybridClock, Mutation, Token, Version, WallTime, mutation};
+use rkyv::util::AlignedVec;
+
+use self::store::{Followers, View, WaitReason};
+use crate::backend::{
+    Applied, Durability, Error, LogPosition, Observer, Patch, ReadError, Reporting, Reserve,
+    Storage, StoreEvent, Ticket,
+};
+use crate::changes::ChangeLog;
+
+/// A reply to a coordinator.
+#[derive(Debug)]
+pub struct Response<S> {
+    /// The return address, as passed to [`Replicated::ask`].
+    pub source: S,
+    /// The token that the request concerned.
+    pub token: Token,
+    /// The reply, including the id of its request.
+    pub reply: Reply,
+    /// The archived record that accompanies the reply.
+    pub record: Option<AlignedVec>,
+}
+
+struct Message<S> {
+    source: S,
+    ask: PeerRequest,
+    mutation: AlignedVec,
+}
+
+/// The messages that are waiting for one token.
+struct Queue<S> {
+    messages: VecDeque<Message<S>>,
+    /// Tickets held until the first message has been processed. If the message must wait again, for
+    /// example for WAL space, it still needs the records that were loaded.
+    kept: Vec<Ticket>,
+}
+
+/// A store together with its replica state.
+pub struct Replicated<S> {
+    store: Box<dyn Storage>,
+    replica: Replica,
+    /// The current durability, which starts as the store's own but can be changed.
+    durability: Durability,
+    store_durability: Durability,
+    /// WAL position of the most recent promise watermark.
+    promise_at: LogPosition,
+    queues: BTreeMap<Token, Queue<S>>,
+    tickets: BTreeMap<Ticket, Token>,
+    waiting_count: usize,
+    waiting_bytes: usize,
+    /// Held replies, ordered by the WAL position that they wait for and then by arrival.
+    held: BTreeMap<(LogPosition, u64), Response<S>>,
+    /// Total number of replies that have ever been held.
+    held_count: u64,
+    replies: VecDeque<Response<S>>,
+    followers: Followers,
+    refused_bytes: Option<u64>,
+}
+
+impl<S> Replicated<S> {
+    /// Creates a replica on a store that was just opened with the given durability.
+    #[must_use]
+    pub fn new(store: Box<dyn Storage>, durability: Durability) -> Self {
+        Self {
+            replica: Replica::new(store.promised()),
+            store,
+            durability,
+            store_durability: durability,
+            promise_at: LogPosition::default(),
+            queues: BTreeMap::new(),
+            tickets: BTreeMap::new(),
+            waiting_count: 0,
+            waiting_bytes: 0,
+            held: BTreeMap::new(),
+            held_count: 0,
+            replies: VecDeque::new(),
+            followers: Followers::default(),
+            refused_bytes: None,
+        }
+    }
+
+    /// Returns the store for reading.
+    #[must_use]
+    #[inline]
+    pub fn store(&self) -> &dyn Storage {
+        &*self.store
+    }
+
+    /// Returns the store, for operations that do not come from coordinators.
+    #[inline]
+    pub fn store_mut(&mut self) -> &mut dyn Storage {
+        &mut *self.store
+    }
+
+    /// Sets the durability for all subsequent messages.
+    pub const fn set_durability(&mut self, durability: Durability) {
+        self.durability = durability;
+    }
+
+    /// Handles a coordinator's request. `mutation` is the message's payload, and `token` is the
+    /// token of its key.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a reply has not been polled yet.
+    pub fn ask(
+        &mut self,
+        clock: &mut HybridClock,
+        context: &Context<'_>,
+        source: S,
+        token: Token,
+        ask: PeerRequest,
+        mutation: &Mutation<'_>,
+    ) {
+        assert!(self.replies.is_empty(), "all replies must be polled before the next message");
+        if let Some(queue) = self.queues.get_mut(&token) {
+            let message = Message::new(source, ask, mutation);
+            self.waiting_count += 1;
+            self.waiting_bytes += message.memory_bytes();
+            return queue.messages.push_back(message);
+        }
+        match self.answer(clock, context, token, ask, mutation) {
+            Ok((answer, until)) => self.queue_reply(source, token, answer, until),
+            Err(wait_reason) => {
+                let message = Message::new(source, ask, mutation);
+                self.waiting_count += 1;
+                self.waiting_bytes += message.memory_bytes();
+                let queue = Queue { messages: VecDeque::from([message]), kept: Vec::new() };
+                self.queues.insert(token, queue);
+                self.wait(token, wait_reason);
+            }
+        }
+        self.assert_invariants();
+    }
+
+    /// Handles a ready ticket of the store. Returns false if no message was waiting for the ticket,
+    /// in which case it belongs to the caller.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a reply has not been polled yet.
+    pub fn on_ready(
+        &mut self,
+        clock: &mut HybridClock,
+        context: &Context<'_>,
+        ticket: Ticket,
+        result: &Result<(), ReadError>,
+    ) -> bool {
+        assert!(self.replies.is_empty(), "all replies must be polled before the next event");
+        let Some(token) = self.tickets.remove(&ticket) else { return false };
+        let mut queue = self.queues.remove(&token).expect("a message waits for the ticket");
+        if result.is_err() {
+            let message = self.next(&mut queue).expect("a message is waiting");
+            self.refuse(token, message);
+            self.release_kept(&mut queue);
+        }
+        while let Some(message) = self.next(&mut queue) {
+            let mutation = mutation::access(&message.mutation).expect("a local archive is valid");
+            match self.answer(clock, context, token, message.ask, &mutation) {
+                Ok((answer, until)) => self.queue_reply(message.source, token, answer, until),
+                Err(wait_reason) => {
+                    self.waiting_count += 1;
+                    self.waiting_bytes += message.memory_bytes();
+                    queue.messages.push_front(message);
+                    queue.kept.push(ticket);
+                    self.queues.insert(token, queue);
+                    self.wait(token, wait_reason);
+                    self.assert_invariants();
+                    return true;
+                }
+            }
+            self.release_kept(&mut queue);
+        }
+        self.store.release(ticket);
+        self.assert_invariants();
+        true
+    }
+
+    /// Releases the held replies that have become durable. Call this after driving the store.
+    ///
+    /// # Panics
+    ///
+    /// Panics if a reply has not been polled yet.
+    pub fn settle(&mut self) {
+        assert!(self.replies.is_empty(), "all replies must be polled before the next event");
+        if self.held.is_empty() {
+            return;
+        }
+        let durable = self.store.durable();
+        while let Some(entry) = self.held.first_entry()
+            && entry.key().0 <= durable
+        {
+            self.replies.push_back(entry.remove());
+        }
+        if self.store.has_failed() {
+            self.held.clear();
+        }
+    }
+
+    /// Returns the next reply that may be sent.
+    pub fn poll_reply(&mut self) -> Option<Response<S>> {
+        self.replies.pop_front()
+    }
+
+    /// Returns true if no message or reply is waiting.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        self.queues.is_empty() && self.held.is_empty() && self.replies.is_empty()
+    }
+
+    /// Returns the number of waiting messages.
+    #[must_use]
+    pub const fn waiting_count(&self) -> usize {
+        self.waiting_count
+    }
+
+    /// Returns the memory used by the waiting messages, in bytes.
+    #[must_use]
+    pub const fn waiting_bytes(&self) -> usize {
+        self.waiting_bytes
+    }
+
+    /// Returns the number of held replies.
+    #[must_use]
+    pub fn held_count(&self) -> usize {
+        self.held.len()
+    }
+
+    /// Returns the number of per-key promises.
+    #[must_use]
+    pub fn promise_count(&self) -> usize {
+        self.replica.promise_count()
+    }
+
+    /// Returns the bytes needed by the most recent write that was rejected for lack of memory, or
+    /// `None` if no write was.
+    #[must_use]
+    pub const fn refused_bytes(&self) -> Option<u64> {
+        self.refused_bytes
+    }
+
+    /// Sets [`Replicated::refused_bytes`], for a write that did not come from a coordinator.
+    pub const fn note_refused(&mut self, needed_bytes: u64) {
+        self.refused_bytes = Some(needed_bytes);
+    }
+
+    /// Returns true if the store has neither values nor tombstones.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        let stats = self.store.stats();
+        stats.key_count == 0 && stats.tombstone_count == 0
+    }
+
+    /// Returns the highest version that the store has ever used, including promises.
+    #[must_use]
+    pub fn resume_after(&self) -> Version {
+        self.store.version_max().max(self.store.promised()).max(self.store.floor())
+    }
+
+    /// Permanently removes all records up to `version`, unless that has already been done.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Busy`] while the WAL has no space; nothing was removed, so retry. Otherwise the
+    /// same as [`Keyspace::clear`](crate::Keyspace::clear).
+    pub fn clear_through(&mut self, version: Version) -> Result<(), Error> {
+        if self.store.cleared() >= version {
+            return Ok(());
+        }
+        self.clear(version)
+    }
+
+    /// Removes all records up to `version`, and notifies the store's followers.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Keyspace::clear`](crate::Keyspace::clear).
+    pub fn clear(&mut self, version: Version) -> Result<(), Error> {
+        self.store.clear(version)?;
+        assert!(self.store.floor() >= version, "the floor covers the flush");
+        self.followers.notify(StoreEvent::Cleared);
+        if let Some(changes) = &mut self.followers.changes {
+            changes.push_cleared(version);
+        }
+        Ok(())
+    }
+
+    /// Applies a mutation that does not come from a coordinator, like
+    /// [`Records::apply`](crate::Records::apply), and notifies the followers.
+    ///
+    /// # Errors
+    ///
+    /// The same as [`Records::apply`](crate::Records::apply).
+    #[inline]
+    pub fn apply(
+        &mut self,
+        token: Token,
+        mutation: &Mutation<'_>,
+        now: WallTime,
+    ) -> Result<Applied, Error> {
+        let applied = self.store.apply(token, mutation, now)?;
+        if applied != Applied::Superseded {
+            self.followers.on_applied(token, mutation);
+        }
+        Ok(applied)
+    }
+
+    /// Modifies a value in place, like [`Records::patch`](crate::Records::patch), and notifies the
+    /// followers. Returns true if the store applied the patch.
+    #[inline]
+    pub fn patch(&mut self, token: Token, key: &[u8], patch: Patch<'_>, now: WallTime) -> bool {
+        let record = self.store.patch(token, key, patch, now);
+        record.inspect(|record| self.followers.on_applied(token, &record.mutation(key))).is_some()
+    }
+
+    /// Applies a batch atomically, after [`Records::admit`](crate::Records::admit) has accepted it.
+    /// See [`Records::apply_all`](crate::Records::apply_all).
+    pub fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
+        self.store.apply_all(mutations, now);
+        mutations.iter().for_each(|(token, mutation)| self.followers.on_applied(*token, mutation));
+    }
+
+    /// Purges records like [`Replicable::forget`](crate::Replicable::forget), and notifies the
+    /// observer.
+    pub fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
+        self.followers.notify(StoreEvent::Cleared);
+        self.store.forget(first, last, budget)
+    }
+
+    /// Registers `observer` for all subsequent changes. Expirations and evictions are included only
+    /// to the extent that the store reports them.
+    pub fn observe(&mut self, observer: Observer) -> Reporting {
+        self.followers.observer = Some(Observer::clone(&observer));
+        self.store.observe(observer)
+    }
+
+    /// Sets the change log that followers read.
+    pub fn set_changes(&mut self, changes: ChangeLog) {
+        self.followers.changes = Some(changes);
+    }
+
+    /// Makes the changes that may be acknowledged under the current durability visible to
+    /// followers. Returns true if any became visible.
+    pub fn publish_changes(&mut self) -> bool {
+        let Some(changes) = &mut self.followers.changes else { return false };
+        let appended = self.store.appended();
+        let is_sure = self.durability != Durability::Commit;
+        changes.settle(appended, if is_sure { appended } else { self.store.durable() })
+    }
+
+    /// Returns the replica's reply, and the WAL position that must be durable before it is sent.
+    fn answer(
+        &mut self,
+        clock: &mut HybridClock,
+        context: &Context<'_>,
+        token: Token,
+        ask: PeerRequest,
+        mutation: &Mutation<'_>,
+    ) -> Result<(quorum::Response, Option<LogPosition>), WaitReason> {
+        if ask.kind == PeerRequestKind::Compare {
+            let answer = comparison::answer(&mut *self.store, context, token, ask, mutation)?;
+            return Ok((answer, None));
+        }
+        let mut wait_reason = None;
+        let is_recovering = context.replica_state == ReplicaState::Behind;
+        let mut view = View {
+            store: &mut *self.store,
+            now: context.wall,
+            wait_reason: &mut wait_reason,
+            promise_at: &mut self.promise_at,
+            followers: &mut self.followers,
+            reserve: if is_recovering { Reserve::Recovery } else { Reserve::Repair },
+            refused_bytes: &mut self.refused_bytes,
+        };
+        match self.replica.handle(&mut view, clock, context, ask, token, mutation) {
+            Ok(answer) => {
+                let until = self.held_until(answer.hold, token, mutation.key);
+                Ok((answer, until))
+            }
+            Err(Busy) => Err(wait_reason.expect("a busy store records what it is waiting for")),
+        }
+    }
+
+    /// Returns the WAL position that a reply must wait for, or `None` if it need not wait.
+    fn held_until(&self, hold: Hold, token: Token, key: &[u8]) -> Option<LogPosition> {
+        if self.durability != Durability::Commit {
+            return None;
+        }
+        let record = || self.store.unsettled(token, key);
+        let position = match hold {
+            Hold::Nothing => return None,
+            Hold::Record => record()?,
+            Hold::Promise => record().unwrap_or_default().max(self.promise_at),
+            Hold::Appended => self.store.appended(),
+        };
+        (position > self.store.durable()).then_some(position)
+    }
+
+    fn queue_reply(
+        &mut self,
+        source: S,
+        token: Token,
+        answer: quorum::Response,
+        until: Option<LogPosition>,
+    ) {
+        assert!(
+            until.is_none_or(|until| until <= self.store.appended()),
+            "a held position was appended"
+        );
+        if until.is_some() && self.store_durability != Durability::Commit {
+            // Otherwise the store might defer the write.
+            self.store.request_commit();
+        }
+        let quorum::Response { reply: Some(reply), record, .. } = answer else { return };
+        let answer = Response { source, token, reply, record };
+        match until {
+            None => self.replies.push_back(answer),
+            Some(position) => {
+                self.held_count += 1;
+                self.held.insert((position, self.held_count), answer);
+            }
+        }
+    }
+
+    /// Rejects a message whose record cannot be read.
+    fn refuse(&mut self, token: Token, message: Message<S>) {
+        let PeerRequest { request, epoch, .. } = message.ask;
+        if request == 0 {
+            return;
+        }
+        let kind = ReplyKind::Refused { epoch, reason: Reason::Failed };
+        let reply = Reply::new(request, kind);
+        self.replies.push_back(Response { source: message.source, token, reply, record: None });
+    }
+
+    fn wait(&mut self, token: Token, wait_reason: WaitReason) {
+        let ticket = match wait_reason {
+            WaitReason::Ticket(ticket) => ticket,
+            WaitReason::Record(token, key) => self.store.load(token, &key),
+        };
+        let before = self.tickets.insert(ticket, token);
+        assert!(before.is_none(), "a ticket is issued only once");
+    }
+
+    /// Removes the first message from a queue.
+    fn next(&mut self, queue: &mut Queue<S>) -> Option<Message<S>> {
+        let message = queue.messages.pop_front()?;
+        self.waiting_count -= 1;
+        self.waiting_bytes -= message.memory_bytes();
+        Some(message)
+    }
+
+    fn release_kept(&mut self, queue: &mut Queue<S>) {
+        queue.kept.drain(..).for_each(|ticket| self.store.release(ticket));
+    }
+
+    fn assert_invariants(&self) {
+        assert_eq!(self.queues.len(), self.tickets.len(), "the first of each queue has a ticket");
+        assert!(self.waiting_count >= self.queues.len());
+        assert_eq!(self.waiting_count == 0, self.waiting_bytes == 0);
+        assert!(self.held.len() as u64 <= self.held_count);
+    }
+}
+
+impl<S> Message<S> {
+    fn new(source: S, ask: PeerRequest, mutation: &Mutation<'_>) -> Self {
+        Self { source, ask, mutation: mutation::encode(mutation) }
+    }
+
+    /// Returns the memory used by the message, in bytes.
+    fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + self.mutation.len()
+    }
+}

@@ -1,0 +1,145 @@
+//! Adapts a store to the [`Records`] interface of a replica.
+
+use gridkv_cluster::quorum::{Applied, Records, Unready};
+use gridkv_cluster::wire::message::Reason;
+use gridkv_cluster::{Mutation, Token, Version, WallTime};
+
+use crate::backend::{
+    self, Accepted, Error, LogPosition, Observer, OnDisk, Reserve, Storage, StoreEvent, Ticket,
+};
+use crate::changes::ChangeLog;
+
+/// What the store must wait for before a message can be processed.
+#[derive(Debug)]
+pub(super) enum WaitReason {
+    /// A ticket must become ready.
+    Ticket(Ticket),
+    /// The record of a key must be read from disk.
+    Record(Token, Vec<u8>),
+}
+
+/// The consumers of a store's changes.
+#[derive(Default)]
+pub(super) struct Followers {
+    /// The change log, read by other threads.
+    pub(super) changes: Option<ChangeLog>,
+    pub(super) observer: Option<Observer>,
+}
+
+impl Followers {
+    #[inline]
+    pub(super) fn on_applied(&mut self, token: Token, mutation: &Mutation<'_>) {
+        self.notify(StoreEvent::Applied(token, mutation));
+        if let Some(changes) = &mut self.changes {
+            changes.push(mutation);
+        }
+    }
+
+    #[inline]
+    pub(super) fn notify(&self, event: StoreEvent<'_>) {
+        if let Some(observer) = &self.observer {
+            observer(event);
+        }
+    }
+}
+
+/// A view of the store for the duration of one message.
+pub(super) struct View<'a> {
+    pub(super) store: &'a mut dyn Storage,
+    pub(super) now: WallTime,
+    /// Set if the message must wait.
+    pub(super) wait_reason: &'a mut Option<WaitReason>,
+    /// WAL position of the most recent promise watermark.
+    pub(super) promise_at: &'a mut LogPosition,
+    pub(super) followers: &'a mut Followers,
+    /// The reserve that a repair may use.
+    pub(super) reserve: Reserve,
+    /// See [`Replicated::refused_bytes`](super::Replicated::refused_bytes).
+    pub(super) refused_bytes: &'a mut Option<u64>,
+}
+
+impl View<'_> {
+    fn refused(&mut self, error: Error) -> Unready {
+        Unready::Refused(match error {
+            Error::Busy(ticket) => {
+                *self.wait_reason = Some(WaitReason::Ticket(ticket));
+                return Unready::Busy;
+            }
+            Error::DiskFull => Reason::DiskFull,
+            Error::LogFailed | Error::TooLarge { .. } => Reason::Failed,
+            Error::OutOfMemory { needed_bytes, .. } => {
+                *self.refused_bytes = Some(needed_bytes);
+                Reason::OutOfMemory
+            }
+        })
+    }
+
+    /// Notifies the followers if the store has applied a mutation.
+    fn applied(
+        &mut self,
+        token: Token,
+        mutation: &Mutation<'_>,
+        result: Result<backend::Applied, Error>,
+    ) -> Result<Applied, Unready> {
+        match result {
+            Ok(backend::Applied::Won { replaced }) => {
+                self.followers.on_applied(token, mutation);
+                Ok(Applied::Won { replaced })
+            }
+            Ok(backend::Applied::Superseded) => Ok(Applied::Superseded),
+            Err(error) => Err(self.refused(error)),
+        }
+    }
+}
+
+impl Records for View<'_> {
+    fn latest<'a>(
+        &'a mut self,
+        token: Token,
+        key: &'a [u8],
+    ) -> Result<Option<Mutation<'a>>, Unready> {
+        let (version, expires_at) = match self.store.accepted(token, key) {
+            Accepted::Nothing => return Ok(None),
+            Accepted::Value(record) => return Ok(Some(record.mutation(key))),
+            Accepted::Deleted(version) => (version, None),
+            Accepted::Ended(version, expires_at) => (version, Some(expires_at)),
+            Accepted::OnDisk(_) | Accepted::Unknown => {
+                *self.wait_reason = Some(WaitReason::Record(token, key.to_vec()));
+                return Err(Unready::Busy);
+            }
+        };
+        Ok(Some(Mutation::new(key, None, version).with_expiry(expires_at)))
+    }
+
+    fn version(&mut self, token: Token, key: &[u8]) -> Result<Version, Unready> {
+        self.store.accepted(token, key).version().map_err(|OnDisk| {
+            *self.wait_reason = Some(WaitReason::Record(token, key.to_vec()));
+            Unready::Busy
+        })
+    }
+
+    fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready> {
+        let result = self.store.apply(token, mutation, self.now);
+        self.applied(token, mutation, result)
+    }
+
+    fn repair(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready> {
+        let result = self.store.repair(token, mutation, self.now, self.reserve);
+        self.applied(token, mutation, result)
+    }
+
+    fn promise(&mut self, through: Version) -> Result<(), Unready> {
+        self.store.promise(through).map_err(|error| self.refused(error))?;
+        assert!(self.store.promised() >= through);
+        *self.promise_at = self.store.appended();
+        Ok(())
+    }
+
+    fn promised(&self) -> Version {
+        self.store.promised()
+    }
+
+    fn floor(&self) -> Version {
+        self.store.floor()
+    }
+}

@@ -1,0 +1,115 @@
+//! A client that repeatedly scans all keys in the cluster through random nodes.
+//!
+//! Time passes between the calls of a scan step, so slots can migrate and nodes can fail in
+//! between. The calls do not use network frames: a reachable, serving node replies directly from
+//! its stores.
+
+use std::time::Duration;
+
+use fastrand::Rng;
+use gridkv_cluster::quorum::{Quorums, ReplicaState};
+use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::wire::call::{Call, CallReply};
+use gridkv_cluster::{Instant, NodeId, Token};
+use gridkv_core::scan::replicated::{Candidate, ReplicatedStep};
+use gridkv_storage::backend::Step;
+
+use super::event::Event;
+use super::stream::stream;
+use super::world::World;
+
+/// A scan from the first token to the last.
+#[derive(Debug)]
+pub(super) struct Walk {
+    pub(super) begun: Instant,
+    pub(super) ended: Instant,
+    pub(super) shown: Vec<Candidate>,
+}
+
+pub(super) struct Walks {
+    rng: Rng,
+    pub(super) done: Vec<Walk>,
+    /// The scan in progress, and the token at which its next step starts.
+    in_progress: Option<(Walk, Token)>,
+    /// The step in progress, and the node that coordinates it.
+    step: Option<(usize, ReplicatedStep)>,
+}
+
+impl Walks {
+    pub(super) fn new(seed: u64) -> Self {
+        Self { rng: stream(seed, "walks"), done: Vec::new(), in_progress: None, step: None }
+    }
+}
+
+impl World {
+    /// Starts a step, makes one of its calls, or completes it. A failed step is retried, as a real
+    /// client would.
+    pub(super) fn advance_scan(&mut self) {
+        if !self.clients.is_on {
+            return;
+        }
+        // Occasionally model a call that waits for a timeout.
+        let millis_max = if self.walks.rng.u8(..16) == 0 { 1_000 } else { 30 };
+        let pause = Duration::from_millis(self.walks.rng.u64(1..millis_max));
+        self.after(pause, Event::Walk);
+        let new = || (Walk { begun: self.now, ended: self.now, shown: Vec::new() }, Token::MIN);
+        let (mut walk, mut from) = self.walks.in_progress.take().unwrap_or_else(new);
+        if let Some((node, mut step)) = self.walks.step.take().or_else(|| self.begin_step(from)) {
+            if let Some((member, call)) = step.poll_call() {
+                if let Some(answer) = self.answer_walk(node, member, &call) {
+                    step.on_answer(member, answer);
+                }
+                self.walks.step = Some((node, step));
+            } else if self.cluster_state(node).is_some_and(|state| !step.is_outdated(state))
+                && let Ok((shown, next)) = step.finish(|_| true)
+            {
+                walk.shown.extend(shown);
+                let Some((next, _)) = next else {
+                    return self.walks.done.push(Walk { ended: self.now, ..walk });
+                };
+                from = next;
+            }
+        }
+        self.walks.in_progress = Some((walk, from));
+    }
+
+    /// Returns a node's view of the cluster state, or `None` if the node is stopped or paused.
+    fn cluster_state(&self, node: usize) -> Option<&ClusterState> {
+        self.nodes[node].process.as_ref().filter(|_| !self.nodes[node].is_paused)?.cluster_state()
+    }
+
+    fn begin_step(&mut self, from: Token) -> Option<(usize, ReplicatedStep)> {
+        let node = self.walks.rng.usize(..self.nodes.len());
+        let state = self.cluster_state(node)?.clone();
+        let (quorums, budget) =
+            (Quorums { write: None, read: None }, self.walks.rng.usize(16..512));
+        Some((node, ReplicatedStep::by_token(state, quorums, from, budget, |_| true)))
+    }
+
+    fn answer_walk(&mut self, asker: usize, member: NodeId, call: &Call) -> Option<CallReply> {
+        let &Call::Walk { from, to, budget } = call else { unreachable!("walks go by token") };
+        let (node, _) = self.running().find(|(_, process)| process.own() == Some(member))?;
+        if self.nodes[node].is_paused || self.network.is_cut(asker, node) {
+            return None;
+        }
+        let wall = self.node_now(node).wall;
+        let process = self.nodes[node].process.as_mut()?;
+        if process.replica_state() != ReplicaState::Serving {
+            return Some(CallReply::NotServing);
+        }
+        let (from, mut keys) = (Token(from), Vec::new());
+        let after_shard = process.shard_range(from).last().next();
+        let store = process.store_mut(from);
+        match store.walk(from, budget as usize, wall, &mut |entry| keys.push(entry.key.to_vec())) {
+            Step::Done(next) => {
+                keys.retain(|key| crate::token_of(key).0 <= to);
+                let next = next.or(after_shard).map(|it| it.0).filter(|next| *next <= to);
+                Some(CallReply::Keys(keys, next))
+            }
+            Step::Loading(ticket) => {
+                store.release(ticket);
+                None
+            }
+        }
+    }
+}
