@@ -52,6 +52,11 @@ pub trait Job: Send {
         true
     }
 
+    /// Returns true if the job must take effect after earlier ordered jobs for its key, as the operations of a batch do.
+    fn is_ordered(&self) -> bool {
+        false
+    }
+
     /// Returns the consistency level.
     fn level(&self) -> Level {
         Level::Quorum

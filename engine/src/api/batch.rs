@@ -298,6 +298,10 @@ impl Job for DeferredItem {
         size_of::<Self>() + self.item.key.len() + value_bytes
     }
 
+    fn is_ordered(&self) -> bool {
+        true
+    }
+
     fn level(&self) -> Level {
         self.level
     }

@@ -1,6 +1,6 @@
 //! A write or delete wins over earlier writes, regardless of which nodes coordinated them.
 
-use gridkv_tests::client::{Client, bulk, ok};
+use gridkv_tests::client::{Client, bulk, encode, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::program::{command, run};
 
@@ -50,4 +50,29 @@ fn deletion_wins_over_a_write_on_one_replica() {
     let mut client = cluster.members[0].connect_at("all");
     assert_eq!(client.say("EXISTS a b c d"), client.say("EXISTS absent"));
     assert_eq!(client.ask("GET kept"), bulk("token"));
+}
+
+/// Read repair by the other clients carries a write to a replica ahead of its own connection.
+#[test]
+fn pipelined_read_never_sees_a_later_write() {
+    let mut cluster = Cluster::start(3, &Spec::memory());
+    let mut clients: Vec<Client> = (0..6).map(|at| cluster.members[at % 3].connect()).collect();
+    for _ in 0..60 {
+        for (own, client) in clients.iter_mut().enumerate() {
+            let pair =
+                |step| [encode(&["SET", "k", &format!("{own}:{step:02}")]), encode(&["GET", "k"])];
+            client.send_raw(&(0..20).flat_map(pair).collect::<Vec<_>>().concat());
+        }
+        for (own, client) in clients.iter_mut().enumerate() {
+            for step in 0..20 {
+                assert_eq!(client.reply(), ok());
+                let found = text(&client.reply());
+                let is_own = found.starts_with(&format!("{own}:"));
+                assert!(
+                    !is_own || found == format!("{own}:{step:02}"),
+                    "{found} after step {step}"
+                );
+            }
+        }
+    }
 }

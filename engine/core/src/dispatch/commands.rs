@@ -25,6 +25,7 @@ use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Now, Token, Version, mutation};
 
 use super::node_forwarding::{LocalKind, Route};
+use super::read_barriers::Sequence;
 use super::traces::SpanPart;
 use super::{CompletedRequest, Replication, ReplicationOutput};
 use crate::commands::failure::Failure;
@@ -86,6 +87,10 @@ pub(super) struct PendingRequest {
 }
 
 impl PendingRequest {
+    fn read_sequence(&self) -> Option<Sequence> {
+        self.request.sequence().filter(|_| self.step == Step::Read)
+    }
+
     fn local(&self) -> LocalKind {
         if self.request.is_from_peer() {
             LocalKind::Forwarded
@@ -153,6 +158,16 @@ impl ReplicatedRequest {
         })
     }
 
+    /// Returns the sequence in which the request is ordered. Separate API calls are not ordered, and a forwarded request
+    /// is ordered by the node that forwarded it.
+    fn sequence(&self) -> Option<Sequence> {
+        let is_ordered = match self {
+            Self::Request { .. } => !self.is_from_peer(),
+            Self::Job(job) => job.is_ordered(),
+        };
+        is_ordered.then(|| (self.token(), self.client()))
+    }
+
     pub(super) fn reply_to(&self) -> Option<ReplyTo> {
         match self {
             Self::Request { request, .. } => Some(request.reply_to),
@@ -210,10 +225,9 @@ impl Replication {
         }
     }
 
-    /// Starts a request: runs it as a dry run, then completes it, queues it behind earlier requests
-    /// for its key, forwards it, or passes it to the coordinator.
+    /// Starts a request, unless it is invalid, has expired, or has to wait for a read of its client.
     pub(super) fn begin(&mut self, now: Now, shards: &mut Shards, queued: QueuedRequest) {
-        let QueuedRequest { mut request, level, is_local_only } = queued;
+        let QueuedRequest { request, level, is_local_only } = queued;
         if let Some(ReplyTo::Peer { link, id, deadline }) = request.reply_to()
             && now.wall > deadline
         {
@@ -227,6 +241,18 @@ impl Replication {
             let error = Error::KeyTooLarge { bytes, max_bytes: KEY_BYTES_MAX };
             return self.finish(request, Err(error), Version::ZERO);
         }
+        let is_write = request.access() != Access::Read;
+        if let Some(held) = request.sequence().and_then(|it| self.barriers.queue_for(it, is_write))
+        {
+            return held.push_back(QueuedRequest { request, level, is_local_only });
+        }
+        self.route(now, shards, QueuedRequest { request, level, is_local_only });
+    }
+
+    /// Runs a request as a dry run, then completes it, queues it behind earlier requests for its key, forwards it, or
+    /// passes it to the coordinator.
+    fn route(&mut self, now: Now, shards: &mut Shards, queued: QueuedRequest) {
+        let QueuedRequest { mut request, level, is_local_only } = queued;
         let token = request.token();
         let version = self.coordinator.clock_mut().peek(now.wall);
         let effect = request.run(shards, DryRun::unknown(version));
@@ -282,6 +308,9 @@ impl Replication {
     fn begin_op(&mut self, now: Now, shards: &Shards, pending: PendingRequest, work: Work) {
         let (key, token) = (pending.request.key(), pending.request.token());
         self.forwarder.begin_local(token, pending.local());
+        if let Some(sequence) = pending.read_sequence() {
+            self.barriers.start_read(sequence);
+        }
         if shards.was_rekeyed() && shards.token_key().token(key) != token {
             // The request was made before the node joined the cluster.
             let error = Error::NotApplied { why: Why::NoCluster };
@@ -365,7 +394,10 @@ impl Replication {
     /// requests that were waiting for it.
     fn end(&mut self, pending: PendingRequest, result: Result<(), Error>, version: Version) {
         let waiting = self.forwarder.end_local(pending.request.token(), pending.local());
+        let held = pending.read_sequence().map(|sequence| self.barriers.end_read(sequence));
         self.finish(pending.request, result, version);
+        // A client's held requests arrived after those of its requests that wait for the key.
+        self.requeue_front(held.unwrap_or_default());
         self.requeue_front(waiting);
     }
 

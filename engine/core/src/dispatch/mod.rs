@@ -11,6 +11,7 @@
 //!
 //! - `commands`: turns client requests into coordinator operations
 //! - `node_forwarding`: forwards read-modify-writes to the preferred proposer
+//! - `read_barriers`: keeps a client's write behind its earlier read of the same key
 //! - `clearing`: applies a cluster-wide flush to the local shards
 //! - `replica_repair`: finds and repairs replicas that differ from those of peers
 //! - `slot_cleanup`: removes slots that have migrated to other nodes
@@ -34,6 +35,7 @@ mod clearing;
 mod commands;
 pub(crate) mod node_forwarding;
 mod output;
+mod read_barriers;
 pub mod readiness;
 mod replica_repair;
 mod replicas;
@@ -68,6 +70,7 @@ use smallvec::SmallVec;
 use self::clearing::Clearing;
 use self::commands::PendingRequest;
 use self::node_forwarding::{Forwarder, KNOWN_AFTER};
+use self::read_barriers::ReadBarriers;
 use self::slot_cleanup::SlotCleanup;
 use self::tombstone_gc::TombstoneGc;
 use self::traces::{SpanPart, Traces};
@@ -149,6 +152,7 @@ pub struct Replication {
     queued: VecDeque<QueuedRequest>,
     pending: FxHashMap<OpId, PendingRequest>,
     forwarder: Forwarder,
+    barriers: ReadBarriers<QueuedRequest>,
     /// Coordinator outputs that have not been executed yet.
     todo: VecDeque<CoordinatorOutput>,
     /// Requests from the coordinator to this core's local replicas. `own_replies` holds their
@@ -206,6 +210,7 @@ impl Replication {
             queued: VecDeque::new(),
             pending: FxHashMap::default(),
             forwarder: Forwarder::default(),
+            barriers: ReadBarriers::new(),
             todo: VecDeque::new(),
             local: VecDeque::new(),
             own_replies: VecDeque::new(),
