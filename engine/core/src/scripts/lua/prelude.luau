@@ -5,9 +5,9 @@
 local globals, helpers = ...
 
 local error, pcall, xpcall, select, type, tostring = error, pcall, xpcall, select, type, tostring
-local rawget, rawlen, unpack, pack, concat = rawget, rawlen, unpack, table.pack, table.concat
+local tonumber, rawget, rawlen, unpack, pack, concat = tonumber, rawget, rawlen, unpack, table.pack, table.concat
 local find, format, gmatch, gsub, match = string.find, string.format, string.gmatch, string.gsub, string.match
-local floor, log, random, frame_info = math.floor, math.log, math.random, debug.info
+local sign, floor, log, random, frame_info = math.sign, math.floor, math.log, math.random, debug.info
 
 -- Copies the named fields of a table.
 local function only(library, names, into)
@@ -82,18 +82,56 @@ end
 
 -- string
 
-local strings = only(string, "byte char gmatch len lower match rep reverse sub upper", { gfind = gmatch })
+local strings = only(string, "char len lower rep reverse upper", {})
+
+-- Luau converts positions to 32 bits, where Lua 5.1 uses 64.
+local function clamped(position)
+    local number = tonumber(position)
+    return if number and (number > 2 ^ 30 or number < -2 ^ 30) then sign(number) * 2 ^ 30 else position
+end
+
+local byte, sub = string.byte, string.sub
+function strings.byte(text, first, last)
+    return checked(pcall(byte, text, clamped(first), clamped(last)))
+end
+
+function strings.sub(text, first, last)
+    return checked(pcall(sub, text, clamped(first), clamped(last)))
+end
+
+-- The matcher cannot be interrupted while it repeats a set such as `[a-z]*`, which takes the length of the set for each
+-- character of the text.
+local SET_STEPS_MAX = 2 ^ 27
+local function check_cost(text, pattern)
+    if type(text) == "string" and type(pattern) == "string" and #text * #pattern > SET_STEPS_MAX then
+        if find(pattern, "[", 1, true) then
+            error("the pattern is too long for a string of this length", 3)
+        end
+    end
+end
+
+function strings.match(text, pattern, first)
+    check_cost(text, pattern)
+    return checked(pcall(match, text, pattern, clamped(first)))
+end
+
+function strings.gmatch(text, pattern)
+    check_cost(text, pattern)
+    return checked(pcall(gmatch, text, pattern))
+end
+strings.gfind = strings.gmatch
 
 local find_plain = helpers.find
 function strings.find(text, pattern, first, is_plain)
     if is_plain or type(pattern) ~= "string" or not find(pattern, "[%^%$%*%+%?%.%(%[%%%-]") then
         return checked(pcall(find_plain, text, pattern, first))
     end
+    check_cost(text, pattern)
     -- Lua 5.1 starts at the end of the text if `first` is beyond it.
     if type(first) == "number" and type(text) == "string" and first > #text then
         first = #text + 1
     end
-    return checked(pcall(find, text, pattern, first))
+    return checked(pcall(find, text, pattern, clamped(first)))
 end
 
 -- In a replacement of Lua 5.1, `%` before any other character than a digit stands for that character.
@@ -105,6 +143,7 @@ local function replacement_escape(character)
 end
 
 function strings.gsub(text, pattern, replacement, count)
+    check_cost(text, pattern)
     if type(replacement) == "function" then
         -- The errors of the function already have their position.
         return gsub(text, pattern, replacement, count)

@@ -134,6 +134,22 @@ fn time_limit_holds_within_native_calls() {
     }
 }
 
+/// The matcher cannot be interrupted within a repeated set.
+#[test]
+fn costly_character_set_is_rejected() {
+    let mut shard = shard(Duration::ZERO);
+    for call in ["match(p)", "find(p)", "gmatch(p)()", "gsub(p, '')"] {
+        let script = |len| {
+            format!(
+                "local p = '^[' .. ('b'):rep({len}) .. 'a]*$' return #{{('a'):rep(12000):{call}}}"
+            )
+        };
+        assert!(eval(&mut shard, &script(10), 0).starts_with(':'), "{call}");
+        let reply = eval(&mut shard, &script(12_000), 0);
+        assert!(reply.contains("the pattern is too long"), "{call}: {reply}");
+    }
+}
+
 #[test]
 fn writes_of_a_script_are_bounded() {
     let mut shard = shard(Duration::ZERO);
