@@ -122,6 +122,28 @@ fn transaction_memory_is_bounded() {
     }
 }
 
+#[test]
+fn transaction_reply_is_bounded() {
+    for shape in SHAPES {
+        let bounded = with(with(builder(shape), "storage", "memory"), "max_memory", "16MiB");
+        let node = Node::open(with(bounded, "max_value", "1MiB"));
+        let mut client = node.connect();
+        client.ask("SETRANGE source 999999 x");
+        for read in [&["GET", "source"][..], &["EVAL", "return ('x'):rep(1e6)", "1", "source"]] {
+            let mut requests = vec![read; 24];
+            requests.push(&["SET", "{source}written", "1"]);
+            let refusal = gridkv_tests::client::sentence(&client.try_exec(&requests));
+            assert!(
+                refusal.contains("OOM the reply of the transaction"),
+                "{read:?}: {refusal:.80}"
+            );
+            assert_eq!(client.ask("DBSIZE"), Value::Integer(1));
+            assert!(client.exec(&requests[..8]).is_some());
+        }
+        node.stop();
+    }
+}
+
 /// Only the last value of a key counts towards the limit, in both transactions and scripts.
 #[test]
 fn rewritten_values_count_once() {

@@ -234,6 +234,16 @@ impl Shard {
         allowed.max(self.value_bytes_max.saturating_mul(2).saturating_add(SMALL_TRANSACTION_BYTES))
     }
 
+    /// Returns the maximum size of a transaction's reply: the node's memory limit, or what it takes to return two values
+    /// of the maximum size if that is more.
+    pub(crate) fn reply_bytes_max(&self) -> usize {
+        let limit = self
+            .memory_limit
+            .map_or(u64::MAX, |(limit, _)| limit.saturating_mul(self.count.into()));
+        let least = self.value_bytes_max.saturating_mul(2).saturating_add(SMALL_TRANSACTION_BYTES);
+        usize::try_from(limit).unwrap_or(usize::MAX).max(least)
+    }
+
     /// Checks that a transaction may hold `bytes` of values while the others of this core hold `concurrent_bytes`.
     #[inline]
     pub(crate) fn check_transaction_bytes(

@@ -257,6 +257,13 @@ impl Execution {
         self.value_bytes = overlay.bytes();
         assert!(!shard.must_retry(), "a transaction accesses only its declared keys");
         self.check_size(self.progress.out.len())?;
+        if self.transaction.declined_above.is_none()
+            && self.progress.out.len() > shard.reply_bytes_max()
+        {
+            return Err(Failure::text(
+                "OOM the reply of the transaction exceeds 'maxmemory'; nothing was written",
+            ));
+        }
         if let Err(error) = ran {
             self.overlay = (error == Error::Busy).then_some(overlay);
             return Err(error.into());
