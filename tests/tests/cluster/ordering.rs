@@ -22,7 +22,7 @@ fn deletion_wins_over_a_write_on_one_replica() {
     cluster.members[1].kill();
     cluster.members[2].kill();
     let mut client = cluster.members[0].connect_at("one");
-    for key in ["a", "b", "c", "d", "kept"] {
+    for key in ["a", "b", "c", "d", "e", "kept"] {
         assert_eq!(client.ask(&format!("SET {key} token")), ok());
     }
     cluster.members[0].kill();
@@ -32,7 +32,9 @@ fn deletion_wins_over_a_write_on_one_replica() {
     cluster.members[2].wait_until_ready();
     let mut client = cluster.members[1].connect();
     let script = ["EVAL", "return redis.call('DEL', KEYS[1])", "1", "d"];
-    for request in [&["DEL", "a"][..], &["UNLINK", "b"], &["GETDEL", "c"], &script] {
+    for request in
+        [&["DEL", "a"][..], &["UNLINK", "b"], &["GETDEL", "c"], &script, &["EXPIRE", "e", "0"]]
+    {
         gridkv_tests::until("two replicas serve", || {
             client.send(request);
             !client.reply_bytes().starts_with(b"-")
@@ -48,7 +50,7 @@ fn deletion_wins_over_a_write_on_one_replica() {
         run(command(&["repair", "--admin", &admin])).status.success()
     });
     let mut client = cluster.members[0].connect_at("all");
-    assert_eq!(client.say("EXISTS a b c d"), client.say("EXISTS absent"));
+    assert_eq!(client.say("EXISTS a b c d e"), client.say("EXISTS absent"));
     assert_eq!(client.ask("GET kept"), bulk("token"));
 }
 

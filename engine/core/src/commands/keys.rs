@@ -87,6 +87,9 @@ fn set_expiry(call: &mut KeyCall<'_, '_>, unit: Unit, name: &str) -> Result {
         return Err(Failure::InvalidExpire(name.to_owned()));
     };
     let Some(record) = call.shard.look(call.key)? else {
+        if instant <= call.shard.now() && call.arguments.len() == 3 {
+            call.shard.note_nothing_deleted();
+        }
         call.reply.integer(0);
         return Ok(());
     };
