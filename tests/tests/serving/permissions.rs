@@ -261,3 +261,17 @@ fn read_only_scripts_write_nothing() {
     assert_eq!(client.call(&["EVALSHA", &digest, "1", "k"]), ok());
     node.stop();
 }
+
+#[test]
+fn client_kill_selects_by_user() {
+    let node =
+        gridkv_tests::node::Node::open(gridkv_tests::node::builder(gridkv_tests::node::SHAPES[1]));
+    let (mut admin, mut plain, mut alice) = (node.connect(), node.connect(), node.connect());
+    admin.ask("ACL SETUSER alice on nopass +@all");
+    alice.ask("AUTH alice any");
+    plain.ask("PING");
+    assert_eq!(admin.say("CLIENT KILL USER default"), "1");
+    assert_eq!(alice.say("PING"), "PONG");
+    assert_eq!(admin.say("CLIENT KILL USER alice"), "1");
+    node.stop();
+}

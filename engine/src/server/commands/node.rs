@@ -267,6 +267,7 @@ struct KillFilter {
     local_address: Option<Vec<u8>>,
     age_min: Option<Duration>,
     client_type: Option<&'static str>,
+    user: Option<String>,
     spared: Option<u64>,
 }
 
@@ -284,9 +285,11 @@ fn parse_kill(call: &TaskCall) -> Result<KillFilter, Failure> {
             _ if is_word(word, "LADDR") => filter.local_address = Some(value.clone()),
             _ if is_word(word, "TYPE") => filter.client_type = Some(parse_client_type(value)?),
             _ if is_word(word, "USER") => {
-                if value != b"default" {
-                    return Err(Failure::text(format!("ERR No such user '{}'", text(value))));
+                let name = text(value).to_string();
+                if call.handle.node().server().users.get(&name).is_none() {
+                    return Err(Failure::text(format!("ERR No such user '{name}'")));
                 }
+                filter.user = Some(name);
             }
             _ if is_word(word, "MAXAGE") => {
                 let age = u64::try_from(integer(value)?).map_err(|_| Failure::Syntax)?;
@@ -338,6 +341,7 @@ fn kill_on_core(runtime: &mut ServerCore, filter: &KillFilter, own: u64) -> usiz
     let is_meant = |session: &&crate::server::session::Session| {
         let client = &session.client;
         filter.client_type.is_none_or(|wanted| wanted == type_of(client))
+            && filter.user.as_ref().is_none_or(|name| *name == client.user.name)
             && filter.spared != Some(client.id)
             && filter.id.is_none_or(|id| id == client.id)
             && is_address(&filter.address, Some(&client.address))
