@@ -293,3 +293,19 @@ fn exported_file_has_all_keys() {
         node.stop();
     }
 }
+
+#[test]
+fn import_into_an_evicting_node_fails() {
+    use gridkv_tests::node::{SHAPES, builder, with};
+    let cache = with(with(builder(SHAPES[0]), "storage", "cache"), "max_memory", "2MiB");
+    let (node, directory) = (Node::open(cache), tempfile::tempdir().unwrap());
+    let file = directory.path().join("log.aof");
+    let commands: Vec<String> = (0..500).map(|key| format!("SETRANGE {key} 9999 x")).collect();
+    std::fs::write(&file, log(&commands.join("; "))).unwrap();
+    let ended = import(&node, &file);
+    assert!(
+        ended.status.code() == Some(1) && ended.out.contains("evicted by the node"),
+        "{ended:?}"
+    );
+    node.stop();
+}

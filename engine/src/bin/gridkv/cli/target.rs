@@ -95,6 +95,16 @@ impl Target {
         self.send(&[b"RESTORE", key, time.as_bytes(), payload, b"REPLACE", b"ABSTTL"], key)
     }
 
+    /// Returns the number of keys that the node has evicted since it started; 0 without permission for `INFO`.
+    pub(super) fn evicted_count(&mut self) -> Result<u64, String> {
+        let Value::Bulk(info) = self.ask(&[b"INFO", b"stats"])? else { return Ok(0) };
+        let info = String::from_utf8_lossy(&info);
+        Ok(info
+            .lines()
+            .find_map(|line| line.strip_prefix("evicted_keys:")?.parse().ok())
+            .unwrap_or(0))
+    }
+
     /// Returns the keys that the node has rejected since the last call.
     pub(super) fn take_refused(&mut self) -> Vec<Refused> {
         std::mem::take(&mut self.refused)

@@ -157,6 +157,7 @@ struct Import {
 
 impl Import {
     fn write_all(&mut self, source: &Source, recovered: Recovered) -> Result<(), String> {
+        let evicted_before = self.target.evicted_count()?;
         let has_commands = self.report.replayed_count > 0;
         source.for_each_entry(|entry| {
             match has_commands && source.touched.contains(&entry.key) {
@@ -168,6 +169,10 @@ impl Import {
         self.target.settle()?;
         for Refused { key, reason } in self.target.take_refused() {
             self.skip_key(&key, "too large", &reason);
+        }
+        let evicted_count = self.target.evicted_count()?.saturating_sub(evicted_before);
+        if evicted_count > 0 {
+            self.report.skipped.insert("evicted by the node".to_owned(), evicted_count);
         }
         Ok(())
     }
