@@ -197,7 +197,10 @@ impl LsmStorage {
         }
         let directory = disk.directory.join(LSM_DIRECTORY);
         let record_bytes = disk.cache_bytes_max / RECORDS_SHARE;
-        let trees = Trees::open(&directory, disk.cache_bytes_max - record_bytes)?;
+        // The size of the block cache is fixed when the trees are opened.
+        let allowed_bytes = options.memory_bytes_max.map_or(u64::MAX, |limit| limit / 8);
+        let trees =
+            Trees::open(&directory, (disk.cache_bytes_max - record_bytes).min(allowed_bytes))?;
         let state = trees.read_state()?.unwrap_or_default();
         if state.is_clearing {
             trees.clear()?;
