@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds a container image from a compiled binary:
 #
-#   cargo build --release && engine/dist/image.sh target/release/gridkv
+#   cargo build --profile dist && engine/dist/image.sh target/dist/gridkv
 #   podman run --security-opt seccomp=engine/dist/seccomp.json --env GRIDKV_PASSWORD=secret -p 7379:7379 gridkv
 #
 # Container runtimes block io_uring by default. seccomp.json allows the same system calls as the systemd unit.

@@ -93,7 +93,7 @@ macro_rules! links {
 [`seccomp.json`]: ../../../../../engine/dist/seccomp.json
 [own-parts]: ../../../../../engine/examples/own_parts/src/main.rs
 [`CONTRIBUTING.md`]: ../../../../../.github/CONTRIBUTING.md
-[tidy]: ../../../../../tests/tests/tidy.rs
+[tidy]: ../../../../../tests/tests/tidy/main.rs
 [three-commands]: ../../../../../README.md#run-a-server-or-a-cluster
 [sim]: ../../../../../tests/sim/src/lib.rs
 [properties]: ../../../../../tests/sim/src/properties/mod.rs

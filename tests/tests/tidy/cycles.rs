@@ -6,7 +6,7 @@
 //! To print the sizes:
 //!
 //! ```text
-//! cargo test -p gridkv-tests --test tidy circles -- --nocapture
+//! cargo test -p gridkv-tests --test tidy cycles -- --nocapture
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +15,7 @@ use super::{code_lines, sources, without_tests};
 
 /// The maximum number of modules in one cycle, by package.
 const BOUNDS: [(&str, usize); 5] =
-    [("cluster", 10), ("storage", 33), ("net", 10), ("engine/core", 10), ("engine", 39)];
+    [("cluster", 10), ("storage", 33), ("net", 10), ("engine/core", 10), ("engine", 15)];
 
 type Module = Vec<String>;
 

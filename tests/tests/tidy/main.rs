@@ -3,18 +3,25 @@
 //!
 //! The limits below are ratchets: they may only be lowered.
 
-#[path = "tidy/circles.rs"]
-mod circles;
-#[path = "tidy/guarantees.rs"]
+mod cycles;
 mod guarantees;
-#[path = "tidy/links.rs"]
+mod layout;
 mod links;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-const PACKAGES: [&str; 8] =
-    ["bench", "cluster", "engine", "engine/core", "net", "storage", "tests", "tests/sim"];
+const PACKAGES: [&str; 9] = [
+    "bench",
+    "cluster",
+    "engine",
+    "engine/core",
+    "net",
+    "storage",
+    "tests",
+    "tests/sim",
+    "tests/xtask",
+];
 
 /// Files with more lines than this must be split, or be listed in `LONG_FILES` with a reason.
 const FILE_LINES_WARN: usize = 700;
@@ -27,7 +34,7 @@ const LONG_FUNCTIONS: [&str; 0] = [];
 
 /// Files of `engine` that listen, serve the admin port, or belong to the command line.
 const SOCKET_PLACES: [&str; 5] = [
-    "engine/src/admin",
+    "engine/src/server/admin/",
     "engine/src/bin/gridkv/cli/",
     "engine/src/runtime/sockets/listen.rs",
     "engine/src/telemetry/otlp.rs",
@@ -36,7 +43,7 @@ const SOCKET_PLACES: [&str; 5] = [
 
 /// Files of `engine` that persist configuration, users, identity or membership, manage socket
 /// files, or read machine statistics.
-const FILE_PLACES: [&str; 12] = [
+const FILE_PLACES: [&str; 13] = [
     "engine/src/bin/gridkv/cli/",
     "engine/src/peers/identity_files.rs",
     "engine/src/peers/state_writer.rs",
@@ -46,6 +53,7 @@ const FILE_PLACES: [&str; 12] = [
     "engine/src/runtime/cpus.rs",
     "engine/src/runtime/sockets/listen.rs",
     "engine/src/bin/gridkv/main.rs",
+    "engine/src/server/metrics.rs",
     "engine/src/telemetry/metrics.rs",
     "engine/src/runtime/startup.rs",
     "engine/src/server/users/",
@@ -102,6 +110,7 @@ fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 fn packages_depend_only_downwards() {
     let allowed = BTreeMap::from([
         ("gridkv-cluster", vec![]),
+        ("gridkv-xtask", vec![]),
         ("gridkv-net", vec!["gridkv-cluster"]),
         ("gridkv-storage", vec!["gridkv-cluster"]),
         ("gridkv-core", vec!["gridkv-cluster", "gridkv-storage"]),
@@ -303,8 +312,14 @@ fn top_level_has_only_expected_entries() {
         .filter_map(|line| line.split('/').next())
         .filter(|it| !it.starts_with('.'))
         .collect();
-    let mut expected =
-        BTreeSet::from(["Cargo.lock", "Cargo.toml", "LICENSE", "README.md", "README.zh.md"]);
+    let mut expected = BTreeSet::from([
+        "Cargo.lock",
+        "Cargo.toml",
+        "LICENSE",
+        "README.md",
+        "README.zh.md",
+        "findings",
+    ]);
     expected.extend(PACKAGES.iter().filter(|package| !package.contains('/')));
     assert_eq!(entries, expected);
 }

@@ -1,0 +1,120 @@
+//! The layout of the source tree, and the vocabulary.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+
+use super::{code_lines, none, root, sources};
+
+const ENGINE: &str = "engine/src/";
+const ENGINE_FOLDERS: [&str; 8] =
+    ["api", "backup", "bin", "config", "peers", "runtime", "server", "telemetry"];
+const ENGINE_FILES_MAX: usize = 5;
+const FEATURE_LINES_MAX: usize = 40;
+
+/// Words for which the field has a standard term. See `.github/CONTRIBUTING.md`.
+const BANNED: [&str; 10] = [
+    "stranger",
+    "strangers",
+    "mend",
+    "mends",
+    "mended",
+    "agreed change",
+    "agreed changes",
+    "processor time",
+    "under way",
+    "handed",
+];
+
+/// Released metrics, fields and variants, which keep their names.
+const RELEASED: [&str; 4] = ["strangers_closed_total", "strangers_turned_away", "handed_over_total", "UnderWay"];
+
+/// Returns the sources of the engine, by their paths within it.
+fn engine() -> impl Iterator<Item = (String, String)> {
+    sources()
+        .into_iter()
+        .filter_map(|(name, text)| Some((name.strip_prefix(ENGINE)?.to_owned(), text)))
+}
+
+#[test]
+fn engine_has_its_folders_and_few_files() {
+    let names: Vec<String> = engine().map(|(name, _)| name).collect();
+    let folders: BTreeSet<&str> =
+        names.iter().filter_map(|it| Some(it.split_once('/')?.0)).collect();
+    assert_eq!(folders, ENGINE_FOLDERS.into());
+    let files: Vec<&String> = names.iter().filter(|name| !name.contains('/')).collect();
+    assert!(files.len() <= ENGINE_FILES_MAX, "{files:?}");
+}
+
+#[test]
+fn lower_layers_import_neither_server_nor_peers() {
+    let mut found = Vec::new();
+    for (name, text) in engine() {
+        let forbidden: &[&str] = match name.split_once('/').map(|(folder, _)| folder) {
+            None | Some("server" | "bin") => &[],
+            Some("peers") => &["server::"],
+            Some(_) => &["server::", "peers::"],
+        };
+        let imports =
+            code_lines(&text).filter(|(_, line)| forbidden.iter().any(|it| line.contains(it)));
+        found.extend(imports.map(|(number, _)| format!("{name}:{number}")));
+    }
+    none("imports from a higher layer; extend runtime/plugin.rs instead", &found);
+}
+
+#[test]
+fn handle_is_implemented_only_in_the_api() {
+    let outside =
+        engine().filter(|(name, text)| !name.starts_with("api/") && text.contains("impl Handle {"));
+    none("files that implement Handle", &outside.map(|(name, _)| name).collect::<Vec<_>>());
+}
+
+#[test]
+fn features_switch_few_lines() {
+    let mut count = 0;
+    for (name, text) in engine() {
+        assert!(!text.contains("allow(unused"), "{name} hides unused code");
+        count += code_lines(&text)
+            .filter(|(_, line)| line.contains("cfg") && line.contains("feature ="))
+            .count();
+    }
+    assert!(count <= FEATURE_LINES_MAX, "{count} lines depend on a feature");
+}
+
+#[test]
+fn modules_with_children_are_named_mod() {
+    let is_wrong = |name: &String| {
+        name.contains("/target/") || root().join(name.trim_end_matches(".rs")).is_dir()
+    };
+    let found: Vec<String> = sources().into_keys().filter(is_wrong).collect();
+    none("files next to a folder of their name, or in a folder called target", &found);
+}
+
+/// Converts text to lowercase words between single spaces. Splits `snake_case` and `CamelCase`.
+fn words(text: &str) -> String {
+    let (mut words, mut previous) = (String::from(" "), ' ');
+    for sign in text.chars().chain([' ']) {
+        let starts_word = sign.is_ascii_uppercase() && previous.is_ascii_lowercase();
+        if (starts_word || !sign.is_ascii_alphabetic()) && !words.ends_with(' ') {
+            words.push(' ');
+        }
+        words.extend(sign.is_ascii_alphabetic().then(|| sign.to_ascii_lowercase()));
+        previous = sign;
+    }
+    words
+}
+
+#[test]
+fn banned_words_do_not_occur() {
+    assert_eq!(words("is_UnderWay: 2 CPUs"), " is under way cpus ");
+    let listed = Command::new("git").arg("ls-files").current_dir(root()).output();
+    let listed = String::from_utf8(listed.map(|it| it.stdout).unwrap_or_default()).unwrap();
+    let mut found = Vec::new();
+    for name in listed.lines().filter(|name| !name.contains("/corpus/") && *name != file!()) {
+        let Ok(text) = std::fs::read_to_string(root().join(name)) else { continue };
+        let text = RELEASED.iter().fold(format!("{name} {text}"), |text, it| text.replace(it, ""));
+        let words = words(&text);
+        let used = BANNED.iter().filter(|word| words.contains(&format!(" {word} ")));
+        found.extend(used.map(|word| format!("{name}: {word}")));
+    }
+    none("words to replace with the standard term", &found);
+}

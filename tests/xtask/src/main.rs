@@ -1,0 +1,71 @@
+//! Named development tasks: `cargo xtask TASK [ARGUMENT..]`. The arguments are passed on to the task.
+
+#![expect(clippy::print_stderr, reason = "this is a command-line tool")]
+
+use std::process::{Command, ExitCode};
+
+const LINT: &str = r#"
+cargo clippy --workspace --all-targets -- -D warnings
+cargo clippy -p gridkv --lib --no-default-features --features embedded -- -D warnings
+RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps
+RUSTDOCFLAGS='-D rustdoc::broken_intra_doc_links' cargo doc --workspace --no-deps --document-private-items
+"#;
+
+const SOAK: &str = r#"
+cargo test --workspace --no-run
+built=$(realpath "${CARGO_TARGET_DIR:-target}")/debug
+TESTED_PROGRAM=$built/gridkv-tested "$built/soak" "$@"
+"#;
+
+const BENCH: &str = r#"
+cargo build --profile dist -p gridkv -p gridkv-bench
+PATH=$(realpath "${CARGO_TARGET_DIR:-target}")/dist:$PATH gridkv-bench "$@"
+"#;
+
+/// The name, description and shell script of each task.
+const TASKS: [(&str, &str, &str); 8] = [
+    ("fmt", "formats the code; --check only reports", r#"cargo fmt --all "$@""#),
+    ("lint", "runs Clippy and checks the documentation, including private links", LINT),
+    ("spell", "checks the spelling; requires `typos`", r#"typos "$@""#),
+    ("test", "runs all tests", r#"cargo test --workspace "$@""#),
+    (
+        "sim",
+        "runs the simulator; see --help",
+        r#"cargo run --release -p gridkv-sim --bin sim -- "$@""#,
+    ),
+    (
+        "mutants",
+        "checks that the tests catch each mutant: [SEEDS] [NAME..]",
+        r#"tests/mutants.sh "${CARGO_TARGET_DIR:-target}/mutants" "$@""#,
+    ),
+    ("soak", "runs real nodes under load and faults; see --help", SOAK),
+    ("bench", "runs gridkv-bench on a fully optimised build; see --help", BENCH),
+];
+
+fn main() -> ExitCode {
+    let mut arguments = std::env::args_os().skip(1);
+    let wanted = arguments.next().unwrap_or_default();
+    let Some((name, _, script)) = TASKS.iter().find(|(name, ..)| wanted == *name) else {
+        eprintln!("usage: cargo xtask TASK [ARGUMENT..]\n");
+        TASKS.iter().for_each(|(name, about, _)| eprintln!("  {name:8} {about}"));
+        return ExitCode::from(2);
+    };
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", script, name]).args(arguments);
+    shell.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
+    // Cargo sets these for this package. Build scripts that watch them would run again.
+    for (variable, _) in std::env::vars_os() {
+        let name = variable.to_string_lossy();
+        if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {
+            shell.env_remove(&variable);
+        }
+    }
+    match shell.status() {
+        Ok(status) if status.success() => ExitCode::SUCCESS,
+        Ok(_) => ExitCode::FAILURE,
+        Err(error) => {
+            eprintln!("cannot run sh: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
