@@ -71,10 +71,11 @@ pub(crate) struct Executor(Rc<dyn Scheduler>);
 impl Executor {
     /// Creates an executor for the current thread, and pins the thread to `cpu` if given.
     pub(crate) fn new(cpu: Option<usize>, has_io_uring: bool) -> io::Result<Self> {
-        if let Some(cpu) = cpu {
-            let mut mask = rustix::thread::CpuSet::new();
-            mask.set(cpu);
-            rustix::thread::sched_setaffinity(None, &mask)?;
+        if let Some(id) = cpu
+            && !core_affinity::set_for_current(core_affinity::CoreId { id })
+        {
+            // The crate returns only a flag, and leaves the reason in `errno`.
+            return Err(io::Error::last_os_error());
         }
         if has_io_uring {
             #[cfg(feature = "glommio")]
