@@ -13,12 +13,12 @@ HERE = pathlib.Path(__file__).parent
 ROWS = [
     ("In memory, beside Valkey", "GET, 50 connections, pipeline 1", "GET"),
     ("In memory, beside Valkey", "SET, 50 connections, pipeline 1", "SET"),
-    ("In memory, beside Valkey", "GET, 50 connections, pipeline 16", "GET, 16 in a pipeline"),
-    ("In memory, beside Valkey", "SET, 50 connections, pipeline 16", "SET, 16 in a pipeline"),
-    ("On disk, beside Valkey with appendfsync always", "SET, 50 connections, pipeline 1", "SET, on disk before the reply"),
-    ("On disk, beside Valkey with appendfsync always", "SET, 50 connections, pipeline 16", "the same, 16 in a pipeline"),
+    ("In memory, beside Valkey", "GET, 50 connections, pipeline 16", "GET, pipeline 16"),
+    ("In memory, beside Valkey", "SET, 50 connections, pipeline 16", "SET, pipeline 16"),
+    ("On disk, beside Valkey with appendfsync always", "SET, 50 connections, pipeline 1", "SET, durable"),
+    ("On disk, beside Valkey with appendfsync always", "SET, 50 connections, pipeline 16", "SET, durable, pipeline 16"),
     ("Three copies, beside Valkey with replicas and beside etcd",
-     "Writes of two of three copies: GridKV at quorum, Valkey with WAIT 1", "SET, on two of three nodes"),
+     "Writes of two of three copies: GridKV at quorum, Valkey with WAIT 1", "SET, 2 of 3 replicas"),
 ]
 COLOURS = {  # text, quiet text, lines, bars: contrast above 4.5 on white and on GitHub's dark grey
     "light": ("#1f2328", "#59636e", "#d1d9e0", "#0969da"),
@@ -46,7 +46,7 @@ def summary(text):
 
 
 def figures(text):
-    """For each row, how many times as much GridKV does in a second of processor time, with the interval of that."""
+    """For each row, the ratio of requests per CPU second to those of Valkey, with its confidence interval."""
     date = re.search(r"Written by `bench/results.sh` on (\S+),", text)[1]
     version = re.search(r"Peers: Valkey (\S+),", text)[1]
     found = []
@@ -65,8 +65,8 @@ def draw(colours, date, version, found):
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" height="{height}" '
         f'font-family="system-ui, sans-serif" font-size="13" role="img">',
-        "<title>Requests for the same processor time, beside Valkey</title>",
-        f'<text x="0" y="16" fill="{text}" font-size="15" font-weight="600">Requests for the same processor time, '
+        "<title>Requests per CPU second, compared with Valkey</title>",
+        f'<text x="0" y="16" fill="{text}" font-size="15" font-weight="600">Requests per CPU second, '
         f"Valkey {version} = 1</text>",
     ]
     for index, (name, ratio, low, high) in enumerate(found):
@@ -81,8 +81,8 @@ def draw(colours, date, version, found):
     parts += [
         f'<path d="M{x(1)} {TOP - 12}V{bottom}" stroke="{line}" stroke-width="2" stroke-dasharray="4 3"/>',
         f'<text x="{x(1)}" y="{TOP - 17}" text-anchor="middle" fill="{quiet}">Valkey</text>',
-        f'<text x="0" y="{bottom + 18}" fill="{quiet}" font-size="12">One core each, 50 connections, values of 64 B, in turn on one '
-        f"machine, {date}. Thin lines: 99 % intervals.</text>",
+        f'<text x="0" y="{bottom + 18}" fill="{quiet}" font-size="12">One core each, 50 connections, 64 B values, alternating runs on one '
+        f"machine, {date}. Thin lines: 99 % confidence intervals.</text>",
         "</svg>",
     ]
     return "\n".join(parts) + "\n"

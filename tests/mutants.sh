@@ -55,7 +55,7 @@ for patch in "$here"/mutants/*.patch; do
     fi
     git -C "$tree" checkout --quiet --force .
     if ! git -C "$tree" apply --recount -C1 "$patch"; then
-        echo "$name: does not apply any more"
+        echo "$name: the patch no longer applies"
         survived=1
         continue
     fi

@@ -27,10 +27,10 @@ if [ ${#files[@]} -eq 0 ]; then
     )
 fi
 known=$PWD/tests/mutation.survivors
-room=$(realpath -m "${CARGO_TARGET_DIR:-target}/mutation")
-tree=$room/tree
-rm -rf "$tree" "$room/out"
-mkdir -p "$tree" "$room/out"
+scratch=$(realpath -m "${CARGO_TARGET_DIR:-target}/mutation")
+tree=$scratch/tree
+rm -rf "$tree" "$scratch/out"
+mkdir -p "$tree" "$scratch/out"
 
 # Modification times are preserved to keep the build incremental. The package itself must be rebuilt, because its
 # last build was a mutant.
@@ -53,13 +53,13 @@ for file in "${files[@]}"; do
     selected+=(--file "$file")
 done
 # cargo-mutants fails if a mutant survives. Survivors are evaluated below.
-CARGO_TARGET_DIR=$room/build cargo mutants --dir "$tree" --in-place --output "$room/out" \
+CARGO_TARGET_DIR=$scratch/build cargo mutants --dir "$tree" --in-place --output "$scratch/out" \
     --package "gridkv-$package" "${selected[@]}" --no-shuffle --colors never --no-times \
     ${PART:+--shard "$PART"} --timeout "${MUTANT_SECONDS:-5}" --cargo-arg=--lib -- \
     "${TESTS:-replication}" -- --skip fuzz:: --skip paused_replica \
     --skip acknowledged_writes_survive_crashes || [ $? -eq 2 ] || [ $? -eq 3 ]
 
-cd "$room/out/mutants.out"
+cd "$scratch/out/mutants.out"
 # Format each survivor as in the list: file, mutation and line of code, without the line number.
 while IFS=: read -r file line column change; do
     code=$(sed -n "${line}p" "$tree/$file" | sed 's/^ *//')

@@ -134,10 +134,10 @@ fn publish_and_check(
 ) -> Result<(), ExitError> {
     publish(output, report).map_err(|error| format!("cannot write the report: {error}"))?;
     report.failure().map_or(Ok(()), Err)?;
-    let figures = report.threshold_metrics(is_ratio);
+    let metrics = report.threshold_metrics(is_ratio);
     for threshold in &output.fail_if {
         threshold
-            .evaluate(&figures, is_ratio)?
+            .evaluate(&metrics, is_ratio)?
             .map_or(Ok(()), |why| Err(ExitError::Threshold(why)))?;
     }
     Ok(())

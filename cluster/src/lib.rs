@@ -11,7 +11,7 @@
 //! - [`time`]: [`Instant`] and [`WallTime`], which callers pass in
 //! - [`topology`]: cluster members, replica placement, and Paxos consensus on both
 //! - [`wire`]: the inter-node wire format and its version
-//! - [`replication`]: coordinators and replicas for single-key reads, writes and read-modify-writes
+//! - [`quorum`]: coordinators and replicas for single-key reads, writes and read-modify-writes
 //! - [`anti_entropy`]: finds and repairs differences between replicas
 //! - [`hlc`]: [`HybridClock`], the source of versions
 //! - [`identity`]: node identity, trust and authentication

@@ -1,7 +1,7 @@
 rule_files: [alerts.yaml]
 evaluation_interval: 15s
 tests:
-  - name: a node that serves again within half a minute wakes nobody
+  - name: a node that recovers within 30 seconds raises no alert
     interval: 15s
     input_series:
       - {series: 'gridkv_cluster_serving{instance="a"}', values: "1 0 1 1 0 0 0 0 0"}
@@ -12,9 +12,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: a}
             exp_annotations:
-              summary: "a does not serve all keys at quorum"
-              description: "gridkv status --admin a says why."
-  - name: a dead member is told after a minute
+              summary: "a cannot serve all keys at quorum"
+              description: "Run gridkv status --admin a for the cause."
+  - name: a dead member raises an alert after a minute
     interval: 15s
     input_series:
       - {series: 'gridkv_cluster_members_dead{instance="a"}', values: "0 1x8"}
@@ -24,8 +24,8 @@ tests:
         alertname: GridKVMemberDead
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
-            exp_annotations: {summary: "1 members do not answer a"}
-  - name: slow writes are told with their time
+            exp_annotations: {summary: "1 members are unreachable from a"}
+  - name: slow writes raise an alert that includes their latency
     interval: 1m
     input_series:
       - {series: 'gridkv_request_seconds_bucket{instance="a",family="write",le="0.1"}', values: "0+0x20"}
@@ -37,4 +37,4 @@ tests:
         alertname: GridKVSlowWrites
         exp_alerts:
           - exp_labels: {severity: warning, instance: a}
-            exp_annotations: {summary: "one write of a hundred takes 248.5ms on a"}
+            exp_annotations: {summary: "p99 write latency is 248.5ms on a"}

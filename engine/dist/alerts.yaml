@@ -7,8 +7,8 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} does not serve all keys at quorum"
-          description: "gridkv status --admin {{ $labels.instance }} says why."
+          summary: "{{ $labels.instance }} cannot serve all keys at quorum"
+          description: "Run gridkv status --admin {{ $labels.instance }} for the cause."
       - alert: GridKVCoreStopped
         expr: gridkv_cores_stopped > 0
         labels: {severity: critical}
@@ -18,29 +18,29 @@ groups:
         expr: gridkv_log_failed_shards > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} takes no writes for some keys: a write to its disk has failed"
+          summary: "{{ $labels.instance }} rejects writes for some keys: a disk write failed"
       - alert: GridKVDiskFull
         expr: gridkv_log_full_shards > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} refuses writes: its disk is full"
+          summary: "{{ $labels.instance }} rejects writes: its disk is full"
       - alert: GridKVMemberDead
         expr: gridkv_cluster_members_dead > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} members do not answer {{ $labels.instance }}"
+          summary: "{{ $value }} members are unreachable from {{ $labels.instance }}"
       - alert: GridKVDamagedRecords
         expr: increase(gridkv_log_damages_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} has found damaged records: gridkv check names them"
+          summary: "{{ $labels.instance }} found damaged records: run gridkv check to list them"
       - alert: GridKVUploadFails
         expr: gridkv_snapshot_upload_failing > 0
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "snapshots of {{ $labels.instance }} do not leave the machine, or are damaged: its log says why"
+          summary: "snapshots of {{ $labels.instance }} fail to upload or are damaged: see its log for the cause"
       - alert: GridKVSlowWrites
         expr: |
           histogram_quantile(0.99, sum by (instance, le) (rate(gridkv_request_seconds_bucket{family="write"}[5m])))
@@ -48,15 +48,15 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "one write of a hundred takes {{ $value | humanizeDuration }} on {{ $labels.instance }}"
+          summary: "p99 write latency is {{ $value | humanizeDuration }} on {{ $labels.instance }}"
       - alert: GridKVClockSkew
         expr: gridkv_cluster_clock_skew_ms > 250
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "clocks differ by {{ $value }} ms: beyond max_clock_drift a node refuses writes"
+          summary: "clocks differ by {{ $value }} ms: beyond max_clock_drift a node rejects writes"
       - alert: GridKVCertificateEnds
         expr: gridkv_tls_certificate_end_timestamp_seconds - time() < 14 * 86400
         labels: {severity: warning}
         annotations:
-          summary: "the certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
+          summary: "the TLS certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"

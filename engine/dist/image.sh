@@ -7,7 +7,7 @@
 # Container runtimes block io_uring by default. seccomp.json allows the same system calls as the systemd unit.
 # Set BUILDER to podman, buildah or docker.
 set -euo pipefail
-program=$(realpath "${1:?the program gridkv}")
+program=$(realpath "${1:?path of the gridkv binary}")
 dist=$(cd "$(dirname "$0")" && pwd)
 place=$(mktemp -d)
 trap 'rm -rf "$place"' EXIT

@@ -5,7 +5,7 @@
 #
 # Writes the package to DIR and prints its path. Requires dpkg-deb, which every Debian system has.
 set -euo pipefail
-program=$(realpath "${1:?the program gridkv}")
+program=$(realpath "${1:?path of the gridkv binary}")
 out=$(realpath "${2:?where the package goes}")
 dist=$(cd "$(dirname "$0")" && pwd)
 version=${VERSION:-$("$program" --version | cut -d' ' -f2)}
@@ -52,8 +52,9 @@ Depends: libc6 (>= 2.36), libgcc-s1, libstdc++6
 Recommends: systemd
 Section: database
 Priority: optional
-Description: key-value store with a thread per core, on io_uring
- Redis clients can talk to it. It runs alone or as a cluster that heals itself.
+Description: replicated, Redis-compatible key-value store
+ GridKV is thread-per-core and built on io_uring. It runs as a single node or
+ as a self-healing cluster.
 END
 echo /etc/gridkv/gridkv.toml >"$root/DEBIAN/conffiles"
 cat >"$root/DEBIAN/postinst" <<'END'
@@ -89,7 +90,7 @@ cat >"$root/DEBIAN/postrm" <<'END'
 set -e
 [ -d /run/systemd/system ] && systemctl daemon-reload
 if [ "$1" = purge ] && [ -d /var/lib/gridkv ]; then
-    echo "gridkv: the data in /var/lib/gridkv is still there: remove it when nobody needs it"
+    echo "gridkv: the data in /var/lib/gridkv was kept; remove it if it is no longer needed"
 fi
 exit 0
 END

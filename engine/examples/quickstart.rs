@@ -30,7 +30,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Compare-and-set: the write succeeds only if the key still has the given version.
     let name = store.get_versioned("user:1:name")?.ok_or("the name was just written")?;
     store.compare_and_set("user:1:name", name.version, "Ada Lovelace")?;
-    let outcome = store.compare_and_set("user:1:name", name.version, "somebody else")?;
+    let outcome = store.compare_and_set("user:1:name", name.version, "Grace")?;
     assert_eq!(outcome, SetOutcome::ConditionFailed);
 
     let stats = store.stats()?;

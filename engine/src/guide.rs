@@ -52,13 +52,13 @@ macro_rules! links {
 [`NotAppliedReason`]: crate::NotAppliedReason
 [`Change`]: gridkv_cluster::topology::Change
 [`Config::lan`]: gridkv_cluster::swim::Config::lan
-[`Grants`]: ../../../src/gridkv_cluster/replication/lease.rs.html
+[`Grants`]: ../../../src/gridkv_cluster/quorum/lease.rs.html
 [`HybridClock`]: gridkv_cluster::HybridClock
 [`Member`]: gridkv_cluster::member::Member
 [`Mutation`]: gridkv_cluster::Mutation
 [`Swim`]: gridkv_cluster::swim::Swim
 [`Token`]: gridkv_cluster::Token
-[agreement]: gridkv_cluster::topology::agreement
+[agreement]: gridkv_cluster::topology::consensus
 [anti-entropy]: gridkv_cluster::anti_entropy
 [replication]: gridkv_cluster::quorum
 [slots]: gridkv_cluster::topology::slots
@@ -98,7 +98,7 @@ macro_rules! links {
 [sim]: ../../../../../tests/sim/src/lib.rs
 [properties]: ../../../../../tests/sim/src/properties/mod.rs
 [`tests/clients`]: ../../../../../tests/clients
-[commands]: ../../../src/gridkv_core/replication/commands.rs.html
+[commands]: ../../../src/gridkv_core/dispatch/commands.rs.html
 [machine]: ../../../src/gridkv_core/machine/mod.rs.html
 [strings]: ../../../src/gridkv_core/commands/strings.rs.html
 [table]: ../../../src/gridkv_core/commands/table.rs.html
@@ -106,10 +106,10 @@ macro_rules! links {
 [rights]: ../../../../../tests/tables/rights.txt
 [mailbox]: ../../../src/gridkv/runtime/mailbox.rs.html
 [core]: ../../../src/gridkv/runtime/mod.rs.html
-[pump]: ../../../src/gridkv/runtime/pump.rs.html
+[event-loop]: ../../../src/gridkv/runtime/event_loop.rs.html
 [server]: ../../../src/gridkv/server/mod.rs.html
-[waits]: ../../../src/gridkv_cluster/replication/coordinator/clocks.rs.html
-[skew]: ../../../src/gridkv_cluster/replication/coordinator/skew.rs.html
+[waits]: ../../../src/gridkv_cluster/quorum/coordinator/clocks.rs.html
+[skew]: ../../../src/gridkv_cluster/quorum/coordinator/skew.rs.html
 [layout]: ../../../src/gridkv_cluster/topology/layout.rs.html
 
 "

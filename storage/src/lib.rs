@@ -15,7 +15,7 @@
 //! other modules are:
 //!
 //! - [`registry`]: looks up backends by name.
-//! - [`replicated`]: combines a store with its replica.
+//! - [`replica`]: combines a store with its replica.
 //! - [`sync_log`]: a ring buffer of a shard's latest mutations, for its replicas.
 //! - [`changes`]: the mutations that a store has applied, for followers.
 //! - [`read_index`]: copies of records that other threads can read.

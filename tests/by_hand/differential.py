@@ -162,20 +162,20 @@ def repeats_option(words):
 
 # The intended differences: each reason, with a predicate that recognizes it.
 KNOWN = {
-    "Both refuse the words of a command: of two mistakes each names another, or in other words.": (
+    "Both reject the arguments, but report different mistakes or use different wording.": (
         lambda it: is_refusal(it.ours) and is_refusal(it.theirs)
     ),
-    "A command has wrong words and a key of the wrong type: each names another.": (
+    "A command has invalid arguments and a key of the wrong type; the servers report different errors.": (
         lambda it: any(str(a).startswith("WRONGTYPE") and is_refusal(b) for a, b in both_ways(it))
     ),
-    "Valkey takes any word in the place of FIELDS.": (
+    "Valkey accepts any argument in place of FIELDS.": (
         lambda it: str(it.ours).startswith("ERR numfields") and "FIELDS" not in it.words[2:]
         or is_refusal(it.ours) and re.match("H.*(TTL|TIME|PERSIST|GETDEL)", it.words[0]) and it.words[2] != "FIELDS"
     ),
-    "A cursor of HSCAN means something only to the server that has made it.": (
+    "An HSCAN cursor is valid only on the server that issued it.": (
         lambda it: it.words[0] == "HSCAN" and it.words[2] != "0" and type(it.ours) is type(it.theirs) is list
     ),
-    "HSETEX refuses a wrong time here even if its condition fails.": (
+    "HSETEX rejects an invalid time here even if its condition fails.": (
         lambda it: it.words[0] == "HSETEX" and is_refusal(it.ours) and it.theirs == 0
     ),
     "An unknown subcommand is queued here, and fails when it runs.": (
@@ -184,7 +184,7 @@ KNOWN = {
     "An expiry has 48 bits here: later ones become the year 10889.": (
         lambda it: re.search("TTL|EXPIRE", it.words[0]) and any(is_far(words) for words in it.before)
     ),
-    "An option that stands twice is refused here; there the last one counts.": (
+    "GridKV rejects a repeated option; Valkey uses the last occurrence.": (
         lambda it: is_refusal(it.ours) and repeats_option(it.words)
     ),
     "INCRBYFLOAT counts with 28 decimal digits here, and with 64 binary ones there.": (
@@ -201,16 +201,16 @@ KNOWN = {
     "Lua 5.1's string.format cuts a short string at its first zero byte.": (
         lambda it: it.words[0] == "EVAL" and "string.format, '%s', '\\0" in it.words[1]
     ),
-    "WATCH within MULTI lets the transaction go on, as in Redis 8.": (
+    "WATCH within MULTI does not abort the transaction, as in Redis 8.": (
         lambda it: it.ours == "ERR WATCH inside MULTI is not allowed"
     ),
     "EXEC with arguments is refused like any command, and does not end the transaction.": (
         lambda it: it.ours == "ERR wrong number of arguments for 'exec' command"
     ),
-    "WATCH does not hold beside commands over all keys, which take several steps.": (
+    "WATCH cannot be combined with commands over all keys, which take several steps.": (
         lambda it: type(it.ours) is Error and "multi-step commands" in it.ours
     ),
-    "WATCH compares versions: it does not notice a key that was absent, came, and went again.": (
+    "WATCH compares versions: it does not notice a key that was absent, then created, then deleted again.": (
         lambda it: it.words == ["EXEC"] and type(it.ours) is list and it.theirs in ("_", "*-1") and is_back(it)
     ),
     "Valkey's BITFIELD saturates a SET of the smallest integer to the field's largest number.": (

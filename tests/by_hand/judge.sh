@@ -72,7 +72,7 @@ impl Specification for Key {
             "cas" => {
                 (tells(state), if *state == argument(0) { argument(1) } else { state.clone() })
             }
-            other => panic!("nobody knows {other}"),
+            other => panic!("unrecognized: {other}"),
         }
     }
 }
@@ -119,7 +119,7 @@ fn is_linearizable(text: &str, spoils: bool) -> bool {
                 op.result = is_told.then_some(value);
                 if f == "read" && !spoilt {
                     spoilt = true;
-                    op.result = Some(vec![Some("what nobody has written".to_owned())]);
+                    op.result = Some(vec![Some("never written".to_owned())]);
                 }
                 actions.push((process, Action::Response(op)));
             }

@@ -48,7 +48,7 @@ store=$!
 eventually rclone mkdir s3:backups
 eventually rclone touch s3:backups/probe
 
-echo "a wrong key is told, and not shown"
+echo "a wrong key is reported without being revealed"
 at=s3://backups/some/where
 AWS_SECRET_ACCESS_KEY=wrong-secret node 1 alone --snapshot-to $at
 eventually ready 1
@@ -58,13 +58,13 @@ grep -m1 SignatureDoesNotMatch alone.log
 if grep -e wrong-secret -e trial-access alone.log; then exit 1; fi
 stop
 
-echo "the next run sends it, and a larger one; two are kept"
+echo "the next run uploads it, and a larger one; two are kept"
 node 1 alone --snapshot-to $at --snapshot-to-keep 2 --snapshot-to-timeout 20s
 eventually lists $at auto-1
 for n in $(seq 8); do head -c 15000000 /dev/urandom | redis-cli -p 17701 -x SET "large:$n" >/dev/null; done
 fill 1 second && take auto-2 && eventually lists $at 'auto-1 auto-2'
 
-echo "a store that stands still delays no client, and loses no snapshot"
+echo "a stalled store delays no client, and loses no snapshot"
 kill -STOP $store
 fill 1 third && take auto-3
 eventually has 1 'upload_failing 1'
@@ -85,7 +85,7 @@ file=s3:backups/$(rclone lsf -R s3:backups --files-only | grep 'auto-2.*log' | s
 rclone cat "$file" | tr f g >changed && rclone copyto --ignore-times changed "$file"
 if "$gridkv" restore --at $at --from auto-2 --data changed-data; then exit 1; fi
 
-echo "three members send, one of them through rclone, and four restore at the same time"
+echo "three members upload, one of them through rclone, and four restore at the same time"
 at=s3://backups/cluster
 member() { node "$1" "$2$1" --node-id "$2$1" --cluster "127.0.0.1:1772$1" --segment 1MiB "${@:3}"; }
 member 1 old --bootstrap --snapshot-to $at
@@ -105,4 +105,4 @@ seq 4 | xargs -P4 -I{} "$gridkv" restore --at $at --plan plan --identity key{} -
 for n in 1 2 3 4; do member $n new; done
 for n in 1 2 3 4; do eventually ready $n && holds $n shared || exit 1; done
 stop
-echo "all is well"
+echo "all checks passed"

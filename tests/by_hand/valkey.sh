@@ -61,7 +61,7 @@ for suite in "${suites[@]}"; do
         said=$(TERM=dumb run "$suite" --skipfile skipped)
         count() { grep -acE "^\[($1)\]" <<< "$said" || true; }
         grep -aE -A2 '^\[(err|exception)\]' <<< "$said" | cut -c1-200 || true
-        grep -aqF '/1 done]' <<< "$said" || { echo "$suite has not come to its end"; failed=$((failed + 1)); }
+        grep -aqF '/1 done]' <<< "$said" || { echo "$suite did not finish"; failed=$((failed + 1)); }
         echo "$suite: $(count ok) passed"
         passed=$((passed + $(count ok))) skipped=$((skipped + $(count 'skip|ignore'))) failed=$((failed + $(count err)))
         continue

@@ -47,14 +47,14 @@ pub fn path() -> &'static Path {
             }
         }
         let output = build.stderr(Stdio::inherit()).output().expect("cargo runs");
-        assert!(output.status.success(), "the program builds");
+        assert!(output.status.success(), "the binary builds");
         let text = String::from_utf8_lossy(&output.stdout);
         let messages = text.lines().filter_map(|line| serde_json::from_str::<Json>(line).ok());
         let is_program = |message: &Json| message["target"]["name"] == NAME;
         let path = messages
             .filter(is_program)
             .find_map(|message| message["executable"].as_str().map(PathBuf::from));
-        path.expect("cargo names the program it has built")
+        path.expect("cargo prints the path of the binary")
     })
 }
 
@@ -95,7 +95,7 @@ pub struct Ended {
 /// Panics if the command cannot be started.
 #[must_use]
 pub fn run(mut command: Command) -> Ended {
-    let output = command.stdin(Stdio::null()).output().expect("the program starts");
+    let output = command.stdin(Stdio::null()).output().expect("the binary starts");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     Ended { status: output.status, out: text(&output.stdout), err: text(&output.stderr) }
 }
@@ -155,7 +155,7 @@ impl Program {
         command.args(["--listen", &any_port, "--admin", &any_port]);
         command.args(["--log-format", "json"]).args(arguments);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-        let mut child = command.spawn().expect("the program starts");
+        let mut child = command.spawn().expect("the binary starts");
         let errors = child.stderr.take().expect("it was asked for");
         let (sender, log) = channel();
         std::thread::spawn(move || {

@@ -58,7 +58,7 @@ impl Redis {
         command.args(["--save", "", "--appendonly", "no", "--enable-debug-command", "yes"]);
         command.args(arguments);
         let spawned = command.stdin(Stdio::null()).stdout(Stdio::null()).spawn();
-        let redis = Self { child: spawned.expect("redis-server has told its version"), address };
+        let redis = Self { child: spawned.expect("redis-server reported its version"), address };
         until("redis-server answers", || {
             Client::try_connect(address)
                 .is_ok_and(|mut it| it.ask("PING") == crate::client::value(b"+PONG\r\n"))

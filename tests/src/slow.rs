@@ -69,7 +69,7 @@ impl std::fmt::Debug for Control {
 
 impl Control {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("nobody panics with it")
+        self.0.lock().expect("the mutex is not poisoned")
     }
 
     /// Registers the backend with a builder and selects it.
@@ -363,7 +363,7 @@ impl Records for Slow {
 impl Log for Slow {
     fn turn(&mut self, now: Instant) {
         self.turned_at = now;
-        let state = self.control.0.lock().expect("nobody panics with it");
+        let state = self.control.0.lock().expect("the mutex is not poisoned");
         self.has_failed |= state.has_failed && self.durable < self.appended;
         let is_holding = state.is_holding || state.held_shard == Some(self.range.shard().0);
         if !is_holding && !self.has_failed {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// A target.
+/// The system under test, as named on the command line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TargetName {
     /// Servers given by a URL: `resp://`, `resps://`, `unix://` or `memcached://`.

@@ -26,6 +26,7 @@ pub(super) fn format_of(figure: Metric) -> fn(f64) -> String {
     if figure == Metric::Rate { digits } else { time }
 }
 
+/// Builds the table of a run's latency percentiles, overall and per operation.
 pub(super) fn latencies(run: &RunMetrics) -> Table {
     let all = if run.latency_service.is_some() { "response" } else { "all" };
     let operations = run.operations.iter().map(|it| (it.operation.as_str(), Some(&it.latency)));
@@ -46,7 +47,7 @@ pub(super) fn latencies(run: &RunMetrics) -> Table {
     )
 }
 
-/// Builds a table with one line per run of each row.
+/// Builds a table that lists every run in `rows`.
 pub(super) fn runs(rows: &[&Row]) -> Table {
     let cells = |name: String, run: &RunMetrics| {
         let metrics = Metric::ALL.map(|it| or_absent(it.of(run), format_of(it)));

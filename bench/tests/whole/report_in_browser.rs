@@ -241,7 +241,7 @@ fn everything() -> Page {
     Page {
         title: "GridKV under load".to_owned(),
         command: "gridkv-bench run --target resp:127.0.0.1:6379 --keys 1000000 --reads 0.9 --rate 500000 --connections 64 --pipeline 8 --html report.html".to_owned(),
-        answer: vec!["GridKV answered 500,000 requests a second.".to_owned(), HOSTILE.to_owned()],
+        answer: vec!["GridKV answered 500,000 requests per second.".to_owned(), HOSTILE.to_owned()],
         facts: vec![
             fact("machine", "a CPU of some make, 16 CPUs, Linux 6.1, load average 0.12"),
             fact("workload", "90 % GET, others SET; 1000000 keys of 16 B, zipfian 0.99; values of 64 to 1024 B; seed 42"),
@@ -419,7 +419,7 @@ fn page_of(arguments: &[&str]) -> String {
         .args(["--html".as_ref(), page.as_os_str()])
         .stdin(Stdio::null())
         .output()
-        .expect("the program starts");
+        .expect("the binary starts");
     let stderr = String::from_utf8_lossy(&output.stderr);
     std::fs::read_to_string(&page).unwrap_or_else(|_| panic!("no page: {stderr}"))
 }

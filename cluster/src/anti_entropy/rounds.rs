@@ -37,7 +37,7 @@ pub struct Garbage {
     pub key_count: u64,
     /// Number of deleted keys, plus expired keys whose values were freed.
     pub tombstone_count: u64,
-    /// True when memory or disk space is running out.
+    /// True if memory or disk space is running out.
     pub is_urgent: bool,
 }
 

@@ -41,9 +41,10 @@ pub(super) struct Peer {
     pub(super) failed_count: u8,
     /// The reason why the local store rejected a record in the last comparison.
     pub(super) refusal: Option<Reason>,
-    /// True when tombstones of this peer were [skipped](super::full).
+    /// True if this peer's tombstones were [skipped](super::full).
     pub(super) has_skipped: bool,
-    /// True when a value below the fence was fetched from this peer since the last successful comparison.
+    /// True if a value below the fence was fetched from this peer since the last successful
+    /// comparison.
     pub(super) has_sent_old_value: bool,
 }
 
@@ -298,6 +299,6 @@ mod tests {
         assert!(of_five(&[Complete, Behind, Behind, Behind]), "there is nothing more to be had");
         let alone =
             sections(&view(1, 3, 1), &[ShardRange::WHOLE], Quorums::default(), 256, Instant::ZERO);
-        assert!(alone.iter().all(|it| it.is_whole(true)), "there is nobody else");
+        assert!(alone.iter().all(|it| it.is_whole(true)), "there are no peers");
     }
 }

@@ -588,6 +588,6 @@ fn damaged_store_prefers_peers_that_lost_nothing() {
         let mut cluster = Cluster::new(topology, &all, Timestamp::ZERO);
         cluster.behind = vec![2];
         cluster.run();
-        assert_eq!(cluster.copies[&1].0.contains_key(&Token(5)), is_taken, "{count} copies");
+        assert_eq!(cluster.copies[&1].0.contains_key(&Token(5)), is_taken, "{count} replicas");
     }
 }

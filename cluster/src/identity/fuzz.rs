@@ -64,7 +64,7 @@ fn whoever_shakes_hands(source: &mut Source<'_>) {
             Ok(Step::Send(bytes)) => Some(bytes),
             Ok(Step::Finished { send, peer }) => {
                 let is_trusted = peer.key != identity(4).public() || !local.security.is_signing();
-                assert!(is_trusted, "nobody trusts it");
+                assert!(is_trusted, "the peer is not trusted");
                 assert_ne!(peer.id, local.identity.id());
                 send
             }
@@ -101,7 +101,7 @@ fn whoever_sends_datagrams(source: &mut Source<'_>) {
         let arrival = Arrival { wall, from: ([10, 0, 0, 1], 7_000).into() };
         if let Ok((sender, _)) = receiving.open(&receiver, arrival, &bytes) {
             let is_trusted = sender != Sender::Proven(identity(4).id());
-            assert!(is_trusted, "nobody trusts it");
+            assert!(is_trusted, "the peer is not trusted");
             let is_first = !taken.contains(&(sender, bytes.clone()));
             assert!(is_first || kind == 0, "a datagram is taken once");
             taken.push((sender, bytes));
@@ -131,7 +131,7 @@ fn fuzz_reasons_and_certificates_reject_arbitrary_bytes() {
         if let Some(bytes) = bytes.first_chunk::<CERTIFICATE_BYTES>() {
             let certificate = Certificate::from_bytes(*bytes);
             let (key, node) = (identity(9).public(), identity(1).public());
-            assert!(!certificate.certifies(key, node, "blue"), "nobody has signed it");
+            assert!(!certificate.certifies(key, node, "blue"), "the certificate is not signed");
         }
     });
 }

@@ -2,7 +2,7 @@
 //!
 //! A member is identified by its key. Only the member itself announces its address: it is included
 //! in everything the member sends, and other nodes gossip it. Nodes therefore find each other even
-//! if all of them restart at new addresses at the same time. The agreed topology holds the
+//! if all of them restart at new addresses at the same time. The committed topology holds the
 //! addresses from the time it was chosen and is updated once a majority is reachable. Until then it
 //! only provides the first address to try.
 //!
@@ -25,7 +25,7 @@ use crate::time::Now;
 use crate::topology::endpoint::Endpoint;
 use crate::topology::{self, Topology, consensus, is_nowhere, nowhere};
 
-/// Address information that is newer than the agreed topology.
+/// Address information that is newer than the committed topology.
 #[derive(Debug, Default)]
 pub(super) struct AddressBook {
     /// The latest known process of each member.
@@ -127,7 +127,7 @@ impl Member {
         self.new_members = Some(self.others());
     }
 
-    /// Returns all addresses where other nodes may be: the members' agreed and current addresses,
+    /// Returns all addresses where other nodes may be: the members' committed and current addresses,
     /// and the seeds.
     pub(super) fn others(&self) -> Vec<SocketAddr> {
         let own = self.consensus.own();

@@ -278,7 +278,7 @@ fn state_follows_members_leaving_and_returning() {
     assert_eq!(net.state(1).replica_state, ReplicaState::Serving);
     assert_eq!(net.state(1).suspected.len(), 0, "that is no suspicion any more");
     net.start(3, 1, kept);
-    assert_eq!(net.state(3).topology.members.len(), 3, "what was kept holds at once");
+    assert_eq!(net.state(3).topology.members.len(), 3, "the stored topology applies immediately");
     net.run(Duration::from_secs(10));
     assert_eq!((net.state(1).alive.len(), net.state(3).alive.len()), (3, 3));
 }
@@ -457,7 +457,7 @@ fn eviction_removes_unreachable_members_but_keeps_enough() {
     assert_eq!(members(&net), [address(1), address(2), address(3)]);
     net.nodes.remove(&address(3));
     net.run(Duration::from_secs(200));
-    assert_eq!(members(&net).len(), 3, "as many stay as there are to be copies");
+    assert_eq!(members(&net).len(), 3, "the member count stays at the replication factor");
     // With data, the second eviction waits until the first member's data is re-replicated.
     let five = topology::tests::topology(5, 3);
     let one = five.after(&Change::Evict(five.members[4].id)).unwrap().unwrap();
@@ -612,7 +612,7 @@ fn members_follow_each_other_without_a_majority() {
         let present: Vec<_> = state.topology.members.iter().map(|it| it.address).collect();
         assert_eq!(present, [address(1), address(2), address(3), places[0], places[1]]);
         let is_shown = |it: &topology::Member| it.clients == Some(it.address.into());
-        assert!(state.topology.members.iter().all(is_shown), "clients are told");
+        assert!(state.topology.members.iter().all(is_shown), "client addresses are published");
         assert_eq!(state.alive.len(), 2);
     }
 }

@@ -57,16 +57,16 @@ use crate::token::{Slot, Token};
 use crate::wire::VERSION_LEASES;
 use crate::wire::message::{Lease, PeerRequestKind, Reason, ReplyKind};
 
-/// Most bytes of the leases that one core holds. Beyond that, reads ask for none.
+/// Maximum memory for the leases that one core holds. At the limit, reads request no new leases.
 const HELD_BYTES_MAX: usize = 16 << 20;
 
-/// Bytes of a held lease besides its key, with the room that its map and its queue leave empty.
+/// Memory per held lease in bytes, excluding its key but including unused map and queue capacity.
 const HELD_BYTES: usize = 192;
 
 /// The holder of the leases that an earlier process may have granted.
 const UNKNOWN: NodeId = NodeId(0);
 
-/// True when `node` may get a lease for the token.
+/// Returns true if `node` may obtain a lease for `token`.
 pub(super) fn may_hold(view: &View, node: NodeId, token: Token) -> bool {
     view.topology.version >= VERSION_LEASES
         && !view.placement.is_moving()
@@ -75,40 +75,44 @@ pub(super) fn may_hold(view: &View, node: NodeId, token: Token) -> bool {
 
 /// The leases that the replicas of one core have granted, by slot.
 ///
-/// The first replica of a key asks for one with a linearizable read. For the rest of the lease it answers such reads of
-/// that key by itself while its copy stays the same, and every operation on the slot waits for its answer.
+/// The first replica of a key requests a lease with a linearizable read. Until the lease expires,
+/// it serves such reads of that key locally as long as its record is unchanged, and every operation
+/// on the slot waits for its reply.
 #[derive(Debug)]
 pub struct Grants {
-    /// Length of a lease; `None` when none are granted.
+    /// The duration of a lease, or `None` if leases are disabled.
     term: Option<Duration>,
     by_slot: FxHashMap<Slot, (NodeId, Instant)>,
-    /// End of the leases of an earlier process; `None` until this node is a member.
+    /// The expiry of leases that an earlier process may have granted. `None` until this node is a
+    /// member.
     unknown_until: Option<Instant>,
-    /// End of all leases.
+    /// The time by which all leases have expired.
     last_end: Instant,
 }
 
 impl Grants {
-    /// Grants leases of this length, or none.
+    /// Creates an empty table that grants leases of duration `term`, or none if it is `None`.
     #[must_use]
     pub fn new(term: Option<Duration>) -> Self {
         Self { term, by_slot: FxHashMap::default(), unknown_until: None, last_end: Instant::ZERO }
     }
 
-    /// Takes a view of the cluster, before any request is answered by it.
+    /// Handles a new cluster view. Must be called before any request is served under that view.
     pub fn on_view(&mut self, now: Instant, view: &View) {
         let Some(term) = self.term.filter(|_| view.own.is_some()) else { return };
-        // A member that has lost its directory does not even know that it was restarted.
+        // Assume a restart, because a member that has lost its directory cannot detect one.
         let may_have_granted = view.topology.version >= VERSION_LEASES;
         let until = if may_have_granted { now + term } else { Instant::ZERO };
         self.last_end = self.last_end.max(*self.unknown_until.get_or_insert(until));
     }
 
-    /// Takes a request of another node before the replica gets it, and grants the lease that it asks for.
+    /// Checks a peer's request before the replica handles it, and grants a lease if it requests
+    /// one.
     ///
     /// # Errors
     ///
-    /// The reason with which the request has to be refused.
+    /// Returns `Reason::Frozen` if the lease cannot be granted, or if the request is for
+    /// anti-entropy while slots are migrating and a lease is still active.
     #[inline]
     pub fn admit(
         &mut self,
@@ -123,7 +127,8 @@ impl Grants {
             PeerRequestKind::ReadForLease => {
                 let is_taken = self.running(now, token).is_some_and(|(holder, _)| holder != from);
                 if is_taken || !may_hold(view, from, token) {
-                    // A plain answer could name an earlier lease of the asker, and be taken for a new one.
+                    // A plain reply could name the requester's earlier lease, which it would
+                    // mistake for a new one.
                     return Err(Reason::Frozen);
                 }
                 self.last_end = now + term;
@@ -138,7 +143,7 @@ impl Grants {
         }
     }
 
-    /// The lease that an answer has to name when it leaves.
+    /// Returns the lease that a reply must name if it is sent at `now`.
     #[must_use]
     #[inline]
     pub fn lease_for(&self, now: Instant, token: Token, kind: ReplyKind) -> Option<Lease> {
@@ -155,6 +160,7 @@ impl Grants {
         counts.then(|| Lease { holder, left_ms: u32::try_from(left_ms).unwrap_or(u32::MAX) })
     }
 
+    /// Returns the holder and the expiry of the active lease on the token's slot.
     #[inline]
     fn running(&self, now: Instant, token: Token) -> Option<(NodeId, Instant)> {
         if now >= self.last_end {
@@ -165,7 +171,7 @@ impl Grants {
     }
 }
 
-/// The version of a key on which a majority has agreed when it granted a lease.
+/// A held lease: the version of a key on which a majority agreed when it granted the lease.
 #[derive(Debug)]
 struct Held {
     key: Rc<[u8]>,
@@ -180,13 +186,15 @@ struct Held {
 #[derive(Debug, Default)]
 pub(super) struct Holdings {
     by_token: FxHashMap<Token, Held>,
-    /// In the order in which they were got, which is nearly that of their ends.
+    /// The expiry, token and size of each lease, in order of acquisition. That is nearly expiry
+    /// order.
     ends: VecDeque<(Instant, Token, usize)>,
     bytes: usize,
 }
 
 impl Holdings {
-    /// The version that the own copy must have to be read alone; `None` without a lease.
+    /// Returns the version that the local replica must have to serve a read by itself, or `None` if
+    /// no valid lease is held.
     pub(super) fn version(
         &self,
         now: Now,
@@ -199,9 +207,9 @@ impl Holdings {
         (is_running && held.since == since && *held.key == *key).then_some(held.version)
     }
 
-    /// Forgets a few leases that have ended. Returns true when there is room for one more.
+    /// Removes a few expired leases. Returns true if there is capacity for another one.
     pub(super) fn make_room(&mut self, now: Instant) -> bool {
-        // More than one, so that the number falls when fewer keys are read.
+        // Remove more than one per call, so that the table shrinks when fewer keys are read.
         for _ in 0..4 {
             let Some((until, token, bytes)) = self.ends.front().copied() else { break };
             if now < until {
@@ -216,7 +224,7 @@ impl Holdings {
         self.bytes < HELD_BYTES_MAX
     }
 
-    /// Keeps the lease of a read that was sent at `sent`.
+    /// Stores the lease obtained by a read that was sent at `sent`.
     pub(super) fn hold(
         &mut self,
         (token, key): (Token, Rc<[u8]>),
@@ -225,7 +233,7 @@ impl Holdings {
         sent: Now,
         term: Duration,
     ) {
-        // The rest is for clocks that run faster than this one.
+        // The last fifth is a margin for replicas whose clocks run faster than this one.
         let usable = term * 4 / 5;
         let (until, wall_until) = (sent.at + usable, sent.wall + usable);
         let bytes = HELD_BYTES + key.len();

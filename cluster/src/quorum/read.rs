@@ -357,7 +357,7 @@ mod tests {
     fn stale_replica_is_repaired_once() {
         let mut silent = read(2, false);
         silent.on_timeout();
-        assert!(silent.take_stale().is_none(), "nobody has told anything");
+        assert!(silent.take_stale().is_none(), "no replica has replied");
         let mut read = read(2, false);
         read.on_replica_record(received(1, 5, Some(b"old")));
         read.on_replica_record(received(2, 7, Some(b"new")));

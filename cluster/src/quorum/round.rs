@@ -63,12 +63,12 @@ use crate::probe;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Between two tries.
+    /// Backing off between two attempts.
     Pausing,
     Preparing,
-    /// A majority has promised, and the driver computes the new value.
+    /// A majority has promised, and the driver is computing the new value.
     Computing,
-    /// A deletion has found nothing, and the remaining replicas are to confirm that.
+    /// A deletion found no record, and the round waits for the remaining replicas to confirm that.
     Confirming,
     Accepting,
     Ended,
@@ -77,15 +77,16 @@ pub(super) enum Phase {
 #[derive(Clone, Debug)]
 pub(super) enum RoundProgress {
     Pending,
-    /// A majority has promised: compute the changes from this record.
+    /// A majority has promised. The caller computes the new value from this record.
     Compute(Option<Archive>, Version),
-    /// A majority has promised, and the value of the newest record was left out.
+    /// A majority has promised, but the promise with the newest record omitted its value.
     ValueMissing,
-    /// Propose this record unchanged: that of an earlier try, or one that a deletion could not confirm.
+    /// The caller proposes this record unchanged. It comes from an uncertain attempt, or from a
+    /// deletion that could not be confirmed.
     Adopt(Archive),
     /// A majority has accepted.
     Done,
-    /// Another proposer has a larger ballot: try again.
+    /// Another proposer has a higher ballot. The caller retries after a backoff.
     Preempted,
     Failed(Why),
 }
@@ -93,25 +94,26 @@ pub(super) enum RoundProgress {
 #[derive(Debug)]
 pub(super) struct Round {
     pub(super) common: Common,
-    /// The changes in this round.
+    /// The operations that share this round.
     pub(super) ops: SmallVec<[OpId; 2]>,
     pub(super) targets: Targets,
     pub(super) quorum: Quorum,
     pub(super) phase: Phase,
     pub(super) ballot: Version,
-    /// Versions of the changes whose results a later change of the round has replaced.
+    /// The versions of intermediate results, which a later operation of the round has replaced.
     pub(super) superseded: BTreeMap<OpId, Version>,
     pub(super) attempt: u8,
     pub(super) tries: u32,
-    /// The replicas of the key have changed while the driver computes the new value.
+    /// True if the key's replica set changed while the driver was computing the new value.
     pub(super) is_moved: bool,
-    /// The first phase waits for nothing but the value of the newest record.
+    /// True if the prepare phase is waiting only for the value of the newest record.
     pub(super) is_value_missing: bool,
+    /// The promises of the current attempt, each with the replica's record.
     told: SmallVec<[ReplicaCopy; 5]>,
-    /// The proposed record, in the second phase.
+    /// The proposed record, during the accept phase.
     pub(super) proposed: Option<Archive>,
-    /// Ballots that some replica may have accepted, the record that all of them proposed, and the
-    /// version that it was computed from.
+    /// The ballots that some replica may have accepted. All of them proposed `kept`, which was
+    /// computed from the version `base`.
     uncertain: SmallVec<[Version; 2]>,
     kept: Option<Archive>,
     base: Version,
@@ -139,7 +141,7 @@ impl Round {
         }
     }
 
-    /// Begins a try.
+    /// Starts the prepare phase of a new attempt.
     pub(super) fn prepare(&mut self, targets: Targets, ballot: Version) {
         assert!(ballot > self.ballot);
         assert_eq!(self.phase, Phase::Pausing, "one try at a time");
@@ -154,13 +156,13 @@ impl Round {
         self.phase = Phase::Preparing;
     }
 
-    /// The version of a result after which the round makes `later_count` more changes.
+    /// Returns the version of a result that is followed by `later_count` more writes in this round.
     pub(super) fn version_before(&self, later_count: usize) -> Version {
         let timestamp = Timestamp(self.ballot.timestamp.0 - later_count as u64);
         Version { timestamp, ..self.ballot }
     }
 
-    /// Begins the second phase of a try.
+    /// Starts the accept phase of the current attempt.
     pub(super) fn accept(&mut self, targets: Targets, proposed: Archive) {
         assert_eq!(self.phase, Phase::Computing);
         self.targets = targets;
@@ -169,18 +171,18 @@ impl Round {
         self.phase = Phase::Accepting;
     }
 
-    /// True when a record of this rank may be the newest, so that it has to be kept.
+    /// Returns true if a record of this rank may be the newest, and must therefore be kept.
     pub(super) fn wants(&self, rank: Rank) -> bool {
         newest(&self.told)
             .is_none_or(|newest| (newest.rank, newest.record.is_some()) < (rank, true))
     }
 
-    /// The record from which the changes of this try begin.
+    /// Returns the record to which the operations of this attempt are applied.
     pub(super) fn base_record(&self) -> Option<&Archive> {
         newest(&self.told)?.record.as_ref()
     }
 
-    /// Takes the promise of a replica, with its record.
+    /// Handles a replica's promise, which includes its record.
     pub(super) fn on_promise(&mut self, told: ReplicaCopy) -> RoundProgress {
         let is_asked = matches!(self.targets.status(told.from), Some(Status::Asked));
         if !matches!(self.phase, Phase::Preparing | Phase::Confirming) || !is_asked {
@@ -221,15 +223,15 @@ impl Round {
         RoundProgress::Compute(newest.record, newest.rank.version)
     }
 
-    /// True when all replicas that promised have the same version and are sure of it, so that no
-    /// proposal is needed.
+    /// Returns true if all replicas that promised have accepted the same version, so that no accept
+    /// phase is needed.
     pub(super) fn is_agreed(&self) -> bool {
         assert_eq!(self.phase, Phase::Computing, "a majority has promised");
         self.told.iter().all(|it| it.is_in_order && it.rank.version == self.told[0].rank.version)
     }
 
-    /// Waits for all replicas to confirm that they have nothing newer than the majority. `record` is proposed
-    /// if they do not.
+    /// Waits for all replicas to confirm that they have nothing newer than the majority. If they do
+    /// not, `record` is proposed.
     pub(super) fn confirm(&mut self, record: Archive) -> RoundProgress {
         assert!(self.is_agreed() && self.uncertain.is_empty());
         self.kept = Some(record);
@@ -257,7 +259,7 @@ impl Round {
         RoundProgress::Done
     }
 
-    /// Notes that a replica has accepted the proposal.
+    /// Records that a replica has accepted the proposal.
     pub(super) fn on_accepted(&mut self, from: NodeId) -> RoundProgress {
         if self.phase != Phase::Accepting {
             return RoundProgress::Pending;
@@ -266,7 +268,7 @@ impl Round {
         self.evaluate()
     }
 
-    /// Notes that a replica has refused, or will not answer.
+    /// Records that a replica has rejected the request or is unreachable.
     pub(super) fn on_failure(&mut self, from: NodeId, status: Status) -> RoundProgress {
         self.targets.set(from, status);
         self.evaluate()
@@ -292,7 +294,7 @@ impl Round {
         else {
             return RoundProgress::Pending;
         };
-        // The answer of the last replica decides whether the try may be repeated, so it is worth waiting for.
+        // Wait for the last replica, because its reply determines whether the attempt is uncertain.
         let is_waiting = self.targets.count(|it| it == Status::Asked) > 0;
         if self.phase == Phase::Accepting && is_waiting {
             return RoundProgress::Pending;
@@ -307,15 +309,15 @@ impl Round {
         RoundProgress::Failed(self.targets.refusal().map_or(too_few, Why::Refused))
     }
 
-    /// Ends the present try because the replicas of the key have changed: its promises and
-    /// acceptances do not count.
+    /// Aborts the current attempt, for example because the key's replica set has changed. Its
+    /// promises and acceptances no longer count.
     pub(super) fn start_over(&mut self) {
         assert!(!matches!(self.phase, Phase::Ended));
         self.note_uncertain();
         self.phase = Phase::Pausing;
     }
 
-    /// Notes the ballot of a try that ends here, if a replica may have accepted it.
+    /// Records the ballot of the current attempt as uncertain if a replica may have accepted it.
     pub(super) fn note_uncertain(&mut self) {
         if self.phase == Phase::Accepting && self.targets.may_be_done() {
             assert!(self.proposed.is_some(), "a possibly accepted round has a proposal");
@@ -326,12 +328,12 @@ impl Round {
         }
     }
 
-    /// True when a removal of everything covers an uncertain try.
+    /// Returns true if a flush with the cutoff `through` covers an uncertain attempt.
     pub(super) fn was_removed(&self, through: Version) -> bool {
         self.uncertain.iter().any(|ballot| *ballot <= through)
     }
 
-    /// True when a replica may have accepted a proposal, or still may.
+    /// Returns true if a replica may have accepted a proposal, or may still accept one.
     pub(super) fn may_be_done(&self) -> bool {
         !self.uncertain.is_empty() || (self.phase == Phase::Accepting && self.targets.may_be_done())
     }
@@ -378,7 +380,7 @@ mod tests {
         targets
     }
 
-    /// A round that has asked three replicas for promises.
+    /// Returns a round that has sent `Prepare` to three replicas.
     fn preparing() -> Round {
         let common = Common {
             token: Token::MIN,
@@ -402,11 +404,11 @@ mod tests {
         round
     }
 
-    /// The progress of a round in words.
+    /// Formats the progress of a round for assertions.
     fn says(progress: &RoundProgress) -> String {
         let value = |record: &Archive| mutation::access(record).unwrap().value.unwrap().to_vec();
         match progress {
-            RoundProgress::ValueMissing => "lacks value".into(),
+            RoundProgress::ValueMissing => "value missing".into(),
             RoundProgress::Pending => "pending".into(),
             RoundProgress::Compute(record, version) => {
                 let of = record.as_ref().map_or(0, |record| value(record)[0]);
@@ -416,7 +418,7 @@ mod tests {
                 format!("adopt {}", String::from_utf8(value(record)).unwrap())
             }
             RoundProgress::Done => "done".into(),
-            RoundProgress::Preempted => "outbid".into(),
+            RoundProgress::Preempted => "preempted".into(),
             RoundProgress::Failed(why) => format!("failed: {why}"),
         }
     }
@@ -464,7 +466,7 @@ mod tests {
     fn round_retries_only_when_preempted() {
         let mut preempted = preparing();
         assert_eq!(says(&preempted.on_failure(NodeId(1), Status::Preempted)), "pending");
-        assert_eq!(says(&preempted.on_failure(NodeId(2), Status::Preempted)), "outbid");
+        assert_eq!(says(&preempted.on_failure(NodeId(2), Status::Preempted)), "preempted");
         assert_eq!(says(&preempted.on_failure(NodeId(3), FULL)), "pending", "until it is");
 
         let mut refused = preparing();
@@ -477,42 +479,43 @@ mod tests {
         let too_few = "failed: 1 replicas can be reached and 2 are needed";
         assert_eq!(says(&lost.on_failure(NodeId(2), Status::Lost)), too_few);
 
-        // A replica that may be asked again and one that was outbid form a majority; one of each kind does not.
+        // The replica that has not replied and the one that preempted the round could still form a
+        // majority, so the round is retried.
         let mut mixed = preparing();
         mixed.on_failure(NodeId(1), FULL);
-        assert_eq!(says(&mixed.on_failure(NodeId(2), Status::Preempted)), "outbid");
+        assert_eq!(says(&mixed.on_failure(NodeId(2), Status::Preempted)), "preempted");
         let mut gone = preparing();
         gone.on_failure(NodeId(1), Status::Preempted);
         gone.on_failure(NodeId(2), Status::Lost);
         assert_eq!(says(&gone.on_failure(NodeId(3), FULL)), "pending", "it was decided before");
     }
 
-    /// Who may yet accept is waited for before a try is given up.
+    /// An attempt is not abandoned while a replica may still accept it.
     #[test]
     fn round_waits_for_replicas_that_may_accept() {
         let mut round = accepting();
         assert_eq!(says(&round.on_failure(NodeId(1), Status::Preempted)), "pending");
         assert_eq!(says(&round.on_failure(NodeId(2), Status::Preempted)), "pending", "the third");
-        assert_eq!(says(&round.on_failure(NodeId(3), Status::Preempted)), "outbid");
-        assert!(!round.may_be_done(), "nobody has accepted it");
-        // So the next try is computed from any record found.
+        assert_eq!(says(&round.on_failure(NodeId(3), Status::Preempted)), "preempted");
+        assert!(!round.may_be_done(), "no replica has accepted it");
+        // No replica accepted, so the next attempt is computed from whichever record it finds.
         round.prepare(asked(), version(200));
         round.on_promise(told(1, 9));
         assert_eq!(says(&round.on_promise(told(2, 9))), "compute 9 of 9");
     }
 
-    /// What one may have accepted is proposed again while nothing came between.
+    /// A value that a replica may have accepted is proposed again unless another write intervened.
     #[test]
     fn possibly_accepted_value_is_proposed_again() {
         for status in [Status::Yes, Status::Lost] {
-            // The version in the next majority, and the progress that follows.
+            // Each case has the version that the next majority reports, and the expected progress.
             let contended = "failed: a concurrent write to the key intervened";
             for (found, then) in [(5, "adopt new"), (100, "adopt new"), (101, contended)] {
                 let mut round = accepting();
                 assert!(round.may_be_done(), "all were asked");
                 round.on_failure(NodeId(1), Status::Preempted);
                 round.on_failure(NodeId(2), Status::Preempted);
-                assert_eq!(says(&round.on_failure(NodeId(3), status)), "outbid");
+                assert_eq!(says(&round.on_failure(NodeId(3), status)), "preempted");
                 assert!(round.may_be_done(), "the third {status:?}");
                 round.prepare(asked(), version(200));
                 assert!(round.may_be_done(), "a try before has left something");
@@ -522,7 +525,7 @@ mod tests {
         }
     }
 
-    /// A round that starts over has left something where it had proposed something.
+    /// A restarted round is uncertain only if it had sent a proposal.
     #[test]
     fn restarted_round_remembers_that_it_proposed() {
         let mut early = preparing();
@@ -539,7 +542,7 @@ mod tests {
         assert_eq!(says(&late.on_promise(told(2, 5))), "adopt new");
     }
 
-    /// Each phase of each try has a number of its own.
+    /// Each phase of each attempt has a distinct number.
     #[test]
     fn phases_and_tries_have_distinct_numbers() {
         let mut round = preparing();

@@ -160,7 +160,7 @@ mod tests {
             }
         }
         let told = Quorums { write: Some(3), read: Some(1) };
-        assert_eq!((told.to_write(3, 2), told.to_read(3)), (3, 1), "what was told holds");
+        assert_eq!((told.to_write(3, 2), told.to_read(3)), (3, 1), "configured quorums apply");
     }
 
     #[test]

@@ -122,7 +122,7 @@ mod tests {
         assert_eq!(unconfirmed.pop_late(at(2)), Some((PEER, 12)));
         assert_eq!(unconfirmed.on_lost(NodeId(3)), None);
         assert_eq!(unconfirmed.on_lost(PEER), Some(13));
-        assert_eq!(unconfirmed.take(PEER, 3), None, "it was given up");
+        assert_eq!(unconfirmed.take(PEER, 3), None, "it was abandoned");
         assert_eq!(unconfirmed.due_at(), None);
     }
 

@@ -8,10 +8,10 @@ use crate::token::Token;
 use crate::topology::Topology;
 use crate::topology::placement::Placement;
 
-/// One node's view of its cluster: the agreed topology and the currently reachable members.
+/// One node's view of its cluster: the committed topology and the currently reachable members.
 #[derive(Clone, Debug)]
 pub struct View {
-    /// The latest agreed topology that this node knows.
+    /// The latest committed topology that this node knows.
     pub topology: Arc<Topology>,
     /// The replica placement of that topology.
     pub placement: Arc<Placement>,

@@ -443,7 +443,7 @@ mod tests {
             |one: Topology, number| one.after(&Change::Join(keyed(number))).unwrap().unwrap();
         let three = joined(joined(Topology::first(7, [7; 16], 3, keyed(1)), 2), 3);
         let two = three.after(&Change::Revoke([3; 32])).unwrap().unwrap();
-        assert_eq!(two.members.len(), 2, "it has no copies yet");
+        assert_eq!(two.members.len(), 2, "it has no replicas yet");
         assert_eq!(two.after(&Change::Revoke([3; 32])), Ok(None));
         let with_unknown_revoked = two.after(&Change::Revoke([9; 32])).unwrap().unwrap();
         assert_eq!(with_unknown_revoked.after(&Change::Join(keyed(9))), Err(Refusal::Revoked));

@@ -299,7 +299,7 @@ mod tests {
         assert_eq!(steps(vec![1, 2, 3], &[4, 2, 3], &[]), [vec![2, 3, 4]]);
         assert_eq!(steps(vec![1, 2, 3], &[4, 5, 1], &[3]), [vec![1, 2, 4], vec![1, 4, 5]]);
         assert_eq!(steps(vec![1, 2, 3, 4, 5], &[5, 4, 3], &[]), [vec![2, 3, 4, 5], vec![3, 4, 5]]);
-        assert_eq!(steps(vec![1], &[], &[1]), Vec::<Vec<u16>>::new(), "nobody else is there");
+        assert_eq!(steps(vec![1], &[], &[1]), Vec::<Vec<u16>>::new(), "there is no other member");
     }
 
     #[test]

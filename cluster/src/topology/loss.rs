@@ -72,8 +72,8 @@ mod tests {
         let joiner = Member { name: "new".to_owned(), ..member(6) };
         assert_eq!(first.lost_by(&Change::Replace(joiner, member(3).id)), lost);
         assert_eq!(first.lost_by(&Change::Evict(member(3).id)), lost);
-        assert_eq!(first.lost_by(&remove(2)), 0, "it is given up already");
-        assert_eq!(settled(first).lost_by(&remove(3)), 0, "others have its copies");
+        assert_eq!(first.lost_by(&remove(2)), 0, "it is already marked as lost");
+        assert_eq!(settled(first).lost_by(&remove(3)), 0, "its data is re-replicated");
     }
 
     #[test]

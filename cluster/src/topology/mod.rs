@@ -407,7 +407,7 @@ pub(crate) mod tests {
         assert_eq!(before.after(&back).unwrap().unwrap().members.len(), 3);
         let after = settled(before.after(&Change::Remove(member(2).id)).unwrap().unwrap());
         assert_eq!(after.after(&back), Err(Refusal::WasRemoved));
-        assert!(after.after(&Change::Join(member(2))).is_ok(), "as a newcomer");
+        assert!(after.after(&Change::Join(member(2))).is_ok(), "as a joining node");
     }
 
     fn since(topology: &Topology) -> Vec<u64> {
@@ -420,7 +420,7 @@ pub(crate) mod tests {
     fn slots_migrate_as_joining_node_backfills() {
         let before = topology(3, 3);
         let joined = before.after(&Change::Join(member(4))).unwrap().unwrap();
-        assert!((8_000..16_000).contains(&joined.moving_count()), "three of four copies");
+        assert!((8_000..16_000).contains(&joined.moving_count()), "three of four replicas");
         let (filled, next) = moving(&joined).next().unwrap();
         assert!(next.contains(&4) && next.len() == 3);
         assert_eq!(joined.after(&Change::Fill(vec![(member(1).id, filled)])), Ok(None), "it stays");

@@ -19,9 +19,9 @@
 //!   state derived from the stores
 //! - [`disk_queue`]: work that cannot run yet; [`core_forwarding`]: requests to other cores; [`job`]:
 //!   embedded API calls
-//! - [`transaction`]: atomic multi-key operations; [`walk`]: incremental key scans
+//! - [`transaction`]: atomic multi-key operations; [`scan`]: incremental key scans
 //! - [`pubsub`]: messages for subscribers, and invalidations for client-side caches
-//! - [`replication`]: dispatch of requests to the replicas in a cluster
+//! - [`dispatch`]: dispatch of requests to the replicas in a cluster
 //! - [`resp`]: the client protocol; [`replies`]: per-client reply ordering; [`rdb`], [`aof`]: Redis
 //!   file formats
 

@@ -64,7 +64,8 @@ impl Engine {
         if is_portable { RuntimeKind::Portable } else { RuntimeKind::IoUring }
     }
 
-    /// The processor of each core. Without [`pinned`](crate::Builder::pinned), the processors that were free for them.
+    /// Returns the CPU of each core. Without [`pinned`](crate::Builder::pinned), returns the CPUs
+    /// that were available to the cores.
     #[must_use]
     pub fn cpus(&self) -> &[usize] {
         &self.threads.node.places.cpus

@@ -329,7 +329,7 @@ fn unready_lines(reasons: impl Iterator<Item = Unready>) -> Vec<String> {
                 "verifying with the other replicas that no acknowledged writes were lost"
             }
             Unready::Empty => "this node has lost its data and serves no keys",
-            Unready::Behind(lacking, count) => {
+            Unready::Recovering(lacking, count) => {
                 behind = (behind.0 + lacking, behind.1 + count);
                 continue;
             }

@@ -42,8 +42,8 @@ const SWEEP_BATCH: usize = 256;
 /// A node's in-memory state for keyspaces.
 #[derive(Default)]
 pub(crate) struct Keyspaces {
-    /// The catalog as last written by this process. It replaces a catalog that was evicted, which
-    /// can happen only on a standalone node.
+    /// The catalog as last written by this process. It is the fallback if the catalog key was
+    /// evicted, which can happen only on a standalone node.
     written: Arc<Mutex<Option<String>>>,
     /// Number of sweeps requested and not yet completed.
     sweep_count: AtomicUsize,
@@ -214,7 +214,7 @@ impl Handle {
 
     /// Starts a sweep, or makes the running sweep run again.
     async fn start_sweep(&self) {
-        // Unlike a task's handle, this one fails at shutdown, which stops the sweep.
+        // Unlike a task's handle, this handle's calls fail at shutdown, which stops the sweep.
         let handle = Self::new(self.node()).at_level(Level::Linearizable);
         let sweeps = move |_| async move {
             let count = &handle.node().keyspaces.sweep_count;

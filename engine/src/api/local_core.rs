@@ -85,7 +85,7 @@ impl LocalCore {
     /// [`Error::CoreStopped`] if the core has stopped after a panic.
     pub fn poll(&mut self) -> Result<Duration, Error> {
         let core = self.hosted.id();
-        self.hosted.turn().ok_or(Error::CoreStopped { core })
+        self.hosted.run_iteration().ok_or(Error::CoreStopped { core })
     }
 
     /// Runs a future to completion while driving the core, like an executor's `block_on`. The core

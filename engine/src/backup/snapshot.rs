@@ -580,7 +580,7 @@ fn is_complete(state: &mut CoreState) -> bool {
     let now = state.time();
     let core = &state.core;
     let lacks =
-        |it: &Unready| matches!(it, Unready::Verifying | Unready::Empty | Unready::Behind(..));
+        |it: &Unready| matches!(it, Unready::Verifying | Unready::Empty | Unready::Recovering(..));
     core.replication.as_ref().is_none_or(|it| !it.unready(now, &core.shards).iter().any(lacks))
 }
 

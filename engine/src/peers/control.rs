@@ -166,7 +166,7 @@ pub(super) struct ControlContext<'a> {
 
 impl Control {
     /// Handles sockets and timers.
-    pub(super) fn turn(&mut self, context: &mut ControlContext<'_>, ready: &[u32]) {
+    pub(super) fn run_iteration(&mut self, context: &mut ControlContext<'_>, ready: &[u32]) {
         self.is_new = false;
         for token in ready {
             match *token {
@@ -180,7 +180,7 @@ impl Control {
         if self.member.poll_timeout().is_some_and(|at| at <= context.now.at) {
             self.notify_member(context, Input::Timeout);
         }
-        self.seeds.turn(context.now.at, context.node, self.member.needs_seeds());
+        self.seeds.run_iteration(context.now.at, context.node, self.member.needs_seeds());
         self.propose_bans(context);
         self.close_unproven_links(context);
         self.expire_calls(context.now.at);

@@ -9,8 +9,8 @@
 //!
 //! - [`replicas`]: executes the outputs of [`gridkv_core::dispatch`]
 //! - [`links`], [`link`], [`batches`], [`traffic`]: peer connections and their frames
-//! - [`transport`]: the underlying transport; [`link_log`]: logging of link failures; [`peers`]:
-//!   link metrics
+//! - [`transport`]: the underlying transport; [`link_log`]: logging of link failures;
+//!   [`link_metrics`]: statistics per member
 //! - [`arrivals`]: incoming connections until they have authenticated
 //! - [`control`]: membership and failure detection; [`seeds`]: peer discovery; [`state_writer`]:
 //!   persists Paxos promises before they are sent

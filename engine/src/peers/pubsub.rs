@@ -95,7 +95,7 @@ impl PeerHost {
                 state.alive.iter().copied().filter(|it| Some(*it) != state.own).collect()
             };
             let alive: Option<BTreeSet<NodeId>> = state_of(core).map(others);
-            if announcer.turn(now.at, directory, alive.as_ref(), |to, message| {
+            if announcer.run_iteration(now.at, directory, alive.as_ref(), |to, message| {
                 send(links, core, to, message)
             }) {
                 node.ports.iter().for_each(|port| port.bell().ring());

@@ -55,13 +55,13 @@ impl Seeds {
         self.seeds.iter().flat_map(|seed| seed.addresses.iter().copied()).collect()
     }
 
-    /// Returns the time at which [`Seeds::turn`] is next due.
+    /// Returns the time at which [`Seeds::run_iteration`] is next due.
     pub(super) const fn due_at(&self) -> Option<Instant> {
         self.due_at
     }
 
     /// Starts resolving the host names if that is due. The results are posted to the control core.
-    pub(super) fn turn(&mut self, now: Instant, node: &Arc<Node>, needs_contact: bool) {
+    pub(super) fn run_iteration(&mut self, now: Instant, node: &Arc<Node>, needs_contact: bool) {
         if self.due_at.is_none_or(|due_at| now < due_at) {
             return;
         }

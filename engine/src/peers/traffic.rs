@@ -61,7 +61,7 @@ impl PeerHost {
         let control = self.cluster().and_then(|cluster| cluster.control.as_ref());
         let is_due = |at: Instant| at <= now.at;
         if control.is_some_and(|it| !ready.is_empty() || it.due_at().is_some_and(is_due)) {
-            self.with_control(|control, context| control.turn(context, &ready));
+            self.with_control(|control, context| control.run_iteration(context, &ready));
         }
         let (links, ring) = self.links();
         if links.due_at().is_some_and(|at| at <= now.at) {
@@ -219,8 +219,8 @@ impl PeerHost {
             kind @ (Kind::Consensus | Kind::Exchange | Kind::Command) => {
                 let body = body()?;
                 let taken = self.with_control(|it, context| it.take_frame(context, id, kind, body));
-                let nobody = "the peer sent a control message to a data core";
-                taken.unwrap_or(Err(nobody))?;
+                let unexpected = "the peer sent a control message to a data core";
+                taken.unwrap_or(Err(unexpected))?;
                 Ok(1)
             }
         }

@@ -45,7 +45,7 @@ impl Data {
         }
         let method = match config.sync {
             Some(method) => method,
-            // Only the identity and the topology are stored there.
+            // The directory holds only the identity and the topology, so skip the benchmark.
             None if !config.is_on_disk() => SyncMethod::Fdatasync,
             None => {
                 let failed = |source| {
@@ -96,7 +96,7 @@ impl Data {
     }
 }
 
-/// Reshards a `file` directory to one shard per core if it has fewer. If the copy fails, the engine
+/// Reshards a `file` directory to `count` shards if it has fewer. If the copy fails, the engine
 /// runs with the existing shards.
 #[cfg(feature = "file")]
 fn add_shards(directory: &mut Directory, count: u16, method: SyncMethod) -> Result<(), OpenError> {

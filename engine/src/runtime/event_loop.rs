@@ -118,7 +118,7 @@ pub(crate) async fn run(
     };
     let mut wait = Wait::No;
     while !event_loop.driver.state().node.quit.load(Ordering::Acquire) {
-        let is_busy = event_loop.turn(wait);
+        let is_busy = event_loop.run_iteration(wait);
         if event_loop.driver.state().tasks.are_running() || event_loop.host.is_some() {
             event_loop.run_tasks(is_busy).await;
             wait = Wait::No;
@@ -133,7 +133,7 @@ pub(crate) async fn run(
 
 impl<D: Driver> EventLoop<'_, D> {
     /// Runs one iteration. Returns true if more work is ready.
-    fn turn(&mut self, wait: Wait) -> bool {
+    fn run_iteration(&mut self, wait: Wait) -> bool {
         let (state, ring) = self.driver.parts();
         state.submit_io(ring);
         let turned = ring.turn(wait);
@@ -141,7 +141,7 @@ impl<D: Driver> EventLoop<'_, D> {
         bell.wake_up();
         turned.expect("the data ring is valid");
         state.io.reap_threads();
-        state.counters.turns += 1;
+        state.counters.iteration_count += 1;
         state.now = Instant::now();
         let turns = Rc::clone(&state.turns);
         let mut submitting = Duration::ZERO;
@@ -211,11 +211,12 @@ impl<D: Driver> EventLoop<'_, D> {
         has_unposted
     }
 
-    /// Lets the stores write the records of this iteration. Returns whether they may have more to do.
+    /// Lets the stores write the records of this iteration. Returns whether they may have more to
+    /// do.
     fn run_stores(&mut self) -> bool {
         let (state, _) = self.driver.parts();
         let now = state.time();
-        let has_run = state.core.turn(now) || state.core.has_work();
+        let has_run = state.core.run_iteration(now) || state.core.has_work();
         self.driver.drain(now);
         if has_run {
             self.driver.handle(DriverEvent::SpaceFreed);
@@ -223,8 +224,8 @@ impl<D: Driver> EventLoop<'_, D> {
         has_run
     }
 
-    /// Submits disk writes ahead of the replies. If both were in one submission, the kernel would start the writes only
-    /// after all sends, which take as long as a commit.
+    /// Submits disk writes ahead of the replies. If both were in one submission, the kernel would
+    /// start the writes only after all sends, which take as long as a commit.
     fn start_io(&mut self) {
         if self.driver.state().io.has_submissions() && self.driver.has_work() {
             let (state, ring) = self.driver.parts();
@@ -250,7 +251,7 @@ impl<D: Driver> EventLoop<'_, D> {
             event_loop.driver.state().core.is_settled() && event_loop.deferred.is_empty()
         };
         while !is_over(self) && Instant::now() < deadline {
-            self.turn(Wait::AtMost(FINISH_STEP));
+            self.run_iteration(Wait::AtMost(FINISH_STEP));
         }
         let (state, ring) = self.driver.parts();
         state.finish_io(ring);

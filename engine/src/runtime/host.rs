@@ -102,7 +102,7 @@ impl Host {
 
     /// Runs one event loop iteration. Returns how long the core may stay idle, or `None` if it has
     /// stopped.
-    async fn turn(&self) -> Option<Duration> {
+    async fn run_iteration(&self) -> Option<Duration> {
         self.rest.set(None);
         self.mode.set(RunMode::SingleIteration);
         wake(&self.core);
@@ -177,7 +177,7 @@ impl Hosted {
                 host.end();
             };
             executor::spawn(Priority::Client, core);
-            hosted.host.turn().await
+            hosted.host.run_iteration().await
         });
         Some(hosted)
     }
@@ -201,8 +201,8 @@ impl Hosted {
 
     /// Runs one event loop iteration. Returns how long the core may stay idle, or `None` if it has
     /// stopped.
-    pub(crate) fn turn(&self) -> Option<Duration> {
-        self.run(self.host.turn())
+    pub(crate) fn run_iteration(&self) -> Option<Duration> {
+        self.run(self.host.run_iteration())
     }
 
     /// Runs a future to completion while driving the core.

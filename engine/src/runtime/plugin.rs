@@ -1,7 +1,8 @@
 //! The interface through which the RESP server and the cluster plug into the runtime.
 //!
-//! The runtime and the embedded API do not know about sessions or peers. A [`Plugin`] adds them to the node, and its
-//! [`Driver`] adds them to the event loop of each core. The default methods describe a node that has neither.
+//! The runtime and the embedded API do not know about sessions or peers. A [`Plugin`] adds them to
+//! the node, and its [`Driver`] adds them to the event loop of each core. The default methods
+//! describe a node that has neither.
 
 use std::any::Any;
 use std::net::SocketAddr;
@@ -34,7 +35,7 @@ pub(crate) type Guard = Box<dyn Any + Send + Sync>;
 /// The keys that one step of a scan found, and the position of the next step.
 pub(crate) type ScanStep<P> = (Vec<Vec<u8>>, Option<P>);
 
-/// What [`Plugin::open`] contributes to a node.
+/// The resources that [`Plugin::open`] adds to a node.
 #[derive(Default)]
 pub(crate) struct Opened {
     /// Node-wide state of the plugin, at most one value per type.
@@ -43,7 +44,8 @@ pub(crate) struct Opened {
     pub(crate) listeners: Vec<OwnedFd>,
     /// Released after the last core has stopped listening.
     pub(crate) guard: Option<Guard>,
-    /// The secret from which the node's cluster computes tokens, if the node has been a member before.
+    /// The secret from which the node's cluster computes tokens, if the node has been a member
+    /// before.
     pub(crate) token_secret: Option<[u8; TokenKey::BYTES]>,
     /// `None` unless the node is configured for a cluster.
     pub(crate) cluster: Option<&'static dyn Cluster>,
@@ -63,8 +65,8 @@ pub(crate) trait Plugin: Send + Sync {
     /// Opens the admin port, after all cores have started. Dropping the guard closes the port.
     fn start_admin(&self, address: SocketAddr, handle: Handle) -> Result<Guard, OpenError>;
 
-    /// Applies new values of the options `names` before the cores adopt `settings`. An error has the index of the
-    /// rejected option and the reason.
+    /// Applies new values of the options `names` before the cores adopt `settings`. An error has
+    /// the index of the rejected option and the reason.
     fn reconfigure<'a>(
         &self,
         _handle: &'a Handle,
@@ -96,8 +98,8 @@ pub(crate) trait Cluster: Send + Sync {
     /// Returns the reason why this node is not a member yet, if it is not.
     fn join_problem<'a>(&self, handle: &'a Handle) -> Pending<'a, Result<Option<String>, Error>>;
 
-    /// Describes the unreachable members. If `is_serving`, also describes under-replication and the problems that
-    /// other members report.
+    /// Describes the unreachable members. If `is_serving`, also describes under-replication and the
+    /// problems that other members report.
     fn problems<'a>(
         &self,
         handle: &'a Handle,
@@ -123,7 +125,8 @@ pub(crate) trait Cluster: Send + Sync {
         budget: usize,
     ) -> Pending<'a, Result<Option<ScanStep<Vec<u8>>>, Error>>;
 
-    /// Starts a scheduled snapshot on all members, unless `is_over` turns true because another member did. Blocks.
+    /// Starts a scheduled snapshot on all members, unless `is_over` returns true because another
+    /// member has already started it. Blocks the calling thread.
     fn start_scheduled_snapshot(
         &self,
         handle: &Handle,
@@ -131,10 +134,12 @@ pub(crate) trait Cluster: Send + Sync {
         is_over: &dyn Fn() -> bool,
     ) -> Result<(), String>;
 
-    /// Announces to the other members that this node is stopping. Blocks, at most until shortly after `deadline`.
+    /// Announces to the other members that this node is stopping. Blocks, at most until shortly
+    /// after `deadline`.
     fn leave(&self, node: &Node, deadline: Instant);
 
-    /// Releases the cluster address after the cores have stopped. `is_clean` is false if one panicked or hangs.
+    /// Releases the cluster address after the cores have stopped. `is_clean` is false if one
+    /// panicked or hangs.
     fn close(&self, node: &Node, is_clean: bool);
 }
 
@@ -165,7 +170,8 @@ pub(crate) enum DriverEvent {
 
 /// The part of a plugin that runs on one core. It owns the core's state and ring.
 ///
-/// The ring must be dropped before the state: the kernel has to release the stores' buffers before they are freed.
+/// The ring must be dropped before the state: the kernel has to release the stores' buffers before
+/// they are freed.
 pub(crate) trait Driver: 'static {
     /// Takes over a newly built core, on the core's thread.
     fn new(state: CoreState, ring: DataRing) -> Result<Self, OpenError>
@@ -176,7 +182,8 @@ pub(crate) trait Driver: 'static {
 
     fn parts(&mut self) -> (&mut CoreState, &mut DataRing);
 
-    /// Handles the ring's events, and serves the clients that are ready. Returns whether there was any work.
+    /// Handles the ring's events, and serves the clients that are ready. Returns whether there was
+    /// any work.
     fn serve(&mut self) -> bool;
 
     /// Exchanges messages with other nodes. Returns whether there was any work.
@@ -184,7 +191,7 @@ pub(crate) trait Driver: 'static {
         false
     }
 
-    /// Carries out the outputs of the core's state machine, in order.
+    /// Executes the outputs of the core's state machine, in order.
     fn drain(&mut self, now: Now);
 
     fn handle(&mut self, _event: DriverEvent) {}
@@ -212,7 +219,8 @@ pub(crate) trait Driver: 'static {
         None
     }
 
-    /// Returns how many requests are expected within `window`, if waiting for them as one batch is worthwhile.
+    /// Returns how many requests are expected within `window`, if waiting for them as one batch is
+    /// worthwhile.
     fn expected_batch(&mut self, _window: Duration) -> Option<u32> {
         None
     }

@@ -18,7 +18,7 @@ use crate::telemetry::loop_timings::{Longest, LoopTimings};
 use crate::telemetry::rates::{PerSecond, Rates};
 use crate::telemetry::waits::Queues;
 
-/// The state of one core that exists with every plugin.
+/// The state of one core that every build has, with or without the server.
 pub(crate) struct CoreState {
     pub(crate) id: usize,
     pub(crate) node: Arc<Node>,
@@ -32,10 +32,12 @@ pub(crate) struct CoreState {
     pub(crate) queues: Queues,
     pub(crate) rates: Rates,
     pub(crate) tasks: Rc<Tasks>,
+    /// The durations of event loop iterations, by phase.
     pub(crate) turns: Rc<LoopTimings>,
+    /// The time at which the current iteration started.
     pub(crate) now: Instant,
-    /// With read leases, the time at which the latest message was received. It may be later than
-    /// the start of the iteration, and than the expiry of a lease.
+    /// The time at which the latest mailbox message was received. Updated only with read leases,
+    /// because a lease may expire between the start of the iteration and the message.
     pub(crate) mail_at: Instant,
 }
 
@@ -62,9 +64,9 @@ pub(crate) struct Snapshot {
     /// `None` if the stores have no WAL.
     pub(crate) log: Option<LogStats>,
     pub(crate) client_count: u64,
-    /// The number of subscribed clients; then the numbers of tracking clients, tracked keys and
-    /// tracked prefixes.
+    /// The number of subscribed clients.
     pub(crate) subscriber_count: usize,
+    /// The numbers of tracking clients, tracked keys and tracked prefixes.
     pub(crate) tracking_counts: [usize; 3],
     /// Bytes of client buffers.
     pub(crate) client_bytes: u64,
@@ -75,10 +77,12 @@ pub(crate) struct Snapshot {
     pub(crate) copied_bytes: u64,
     /// Bytes of replies that clients have not read.
     pub(crate) unread_bytes: u64,
+    /// The longest event loop iteration.
     pub(crate) longest: Longest,
 }
 
 impl CoreState {
+    /// Collects the metrics of the core and its shards. The driver adds those of the clients.
     pub(crate) fn snapshot(&self) -> Snapshot {
         let (mut store, mut log) = (Stats::default(), None);
         for shard in self.core.shards.iter() {

@@ -85,6 +85,7 @@ fn timed<T>(
     })
 }
 
+/// The tasks of one core, and the replies of those that have completed.
 pub(crate) struct Tasks {
     running: Cell<usize>,
     panicked: Cell<bool>,
@@ -93,8 +94,9 @@ pub(crate) struct Tasks {
     turns: Rc<LoopTimings>,
     /// The core's shards, while tasks run.
     lent: RefCell<LentShards>,
-    /// The shutdown flag, and the wakers of the tasks waiting for it.
+    /// True once shutdown has started.
     is_stopping: Cell<bool>,
+    /// The wakers of the tasks that wait for shutdown.
     wakers: RefCell<Vec<Waker>>,
 }
 
@@ -112,7 +114,7 @@ impl Tasks {
         }
     }
 
-    /// Counts a new task.
+    /// Registers a new task, so that the executor keeps running.
     fn begin(self: &Rc<Self>) {
         if self.running.replace(self.running.get() + 1) == 0 {
             let tasks = Rc::clone(self);

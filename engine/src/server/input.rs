@@ -53,7 +53,7 @@ mod tests {
             let (before, reserved) = (input.len(), input.capacity());
             append(&mut input, &CHUNK, announced_len(before));
             copied += if input.capacity() == reserved { 0 } else { before };
-            assert!(input.capacity() <= 8 * input.len(), "room follows what has arrived");
+            assert!(input.capacity() <= 8 * input.len(), "capacity grows with the input");
             input = rest_of(input, 0);
         }
         copied

@@ -264,7 +264,7 @@ impl Server {
             Pause::Input
         } else {
             let plain = session.unseal(bytes);
-            feed(state, &mut session, &plain)
+            serve_input(state, &mut session, &plain)
         };
         self.ring.recycle(received);
         self.end_intake(session, before, pause);
@@ -637,7 +637,7 @@ impl Server {
 }
 
 /// Serves a session from its buffered input followed by `bytes`.
-fn feed(state: &mut ServerState, session: &mut Session, bytes: &[u8]) -> Pause {
+fn serve_input(state: &mut ServerState, session: &mut Session, bytes: &[u8]) -> Pause {
     if session.input.is_empty() {
         let (consumed, pause) = session.advance(state, bytes);
         session.input.extend_from_slice(&bytes[consumed..]);

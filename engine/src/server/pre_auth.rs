@@ -1,4 +1,5 @@
-//! Clients that have not logged in, where a password is needed: [strangers](crate::runtime::sockets::pre_auth).
+//! Handles [unauthenticated connections](crate::runtime::sockets::pre_auth): clients that have not
+//! logged in to a node that requires a password.
 //!
 //! - They may use half of the client connections (`max_clients`). When the node is at
 //!   `max_clients`, a new connection evicts an unauthenticated one.

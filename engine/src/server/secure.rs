@@ -76,7 +76,7 @@ impl Server {
         if std::mem::take(&mut session.is_paused) {
             self.ring.resume(id);
         }
-        let pause = super::feed(state, &mut session, &plain);
+        let pause = super::serve_input(state, &mut session, &plain);
         self.end_intake(session, sealed.len(), pause);
         true
     }

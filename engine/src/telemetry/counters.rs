@@ -21,7 +21,7 @@ pub(crate) struct Counters {
     pub(crate) pre_auth_disconnects: u64,
     /// Batches of pub/sub messages dropped because a peer link was full or lost.
     pub(crate) unsent_messages: u64,
-    pub(crate) turns: u64,
+    pub(crate) iteration_count: u64,
     pub(crate) sleeps: u64,
     /// Time spent in event loop iterations that had work, in nanoseconds.
     pub(crate) busy_nanos: u64,
@@ -43,7 +43,7 @@ impl Counters {
         self.output_disconnects += other.output_disconnects;
         self.pre_auth_disconnects += other.pre_auth_disconnects;
         self.unsent_messages += other.unsent_messages;
-        self.turns += other.turns;
+        self.iteration_count += other.iteration_count;
         self.sleeps += other.sleeps;
         self.busy_nanos += other.busy_nanos;
         self.waits.add(&other.waits);

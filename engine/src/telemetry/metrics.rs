@@ -153,7 +153,7 @@ fn write_sums(out: &mut String, totals: &Totals) {
         ("shared_reads_total", "Reads on caller threads (estimate).", store.shared_read_count),
         ("expired_total", "Records that expired.", store.expired_count),
         ("evicted_total", "Records evicted to free memory.", store.evicted_count),
-        ("turns_total", "Event loop iterations.", counters.turns),
+        ("turns_total", "Event loop iterations.", counters.iteration_count),
         ("sleeps_total", "Times a core went to sleep.", counters.sleeps),
     ];
     for (name, help, value) in sums {

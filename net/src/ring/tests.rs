@@ -510,7 +510,7 @@ fn failed_submitted_operation_reports_its_error() {
     // SAFETY: the entry points to nothing.
     unsafe { world.ring.submit(nowhere, 7) };
     let Event::Completed(Completed { token: 7, result }) = world.next() else {
-        panic!("it is told")
+        panic!("it is reported")
     };
     assert_eq!(result, -libc::EBADF);
 }

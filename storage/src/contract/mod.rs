@@ -239,7 +239,7 @@ pub fn step(
         }
     };
     tickets.into_iter().for_each(|ticket| store.release(ticket));
-    assert!(next.is_none_or(|next| next > from), "a walk makes progress");
+    assert!(next.is_none_or(|next| next > from), "a scan makes progress");
     next
 }
 
@@ -280,7 +280,7 @@ pub fn scan_all(
         });
     }
     let with_value = |(token, key): (Token, Vec<u8>)| {
-        let value = value_of(store, &key, now).expect("what a walk shows is live");
+        let value = value_of(store, &key, now).expect("a scanned key is live");
         (token, key, value)
     };
     keys.into_iter().map(with_value).collect()
@@ -542,7 +542,7 @@ pub fn clear_removes_only_older_records(open: Open<'_>) {
         for number in 1..=3_000 {
             apply(&mut *store, &set(&key(number), b"v", number), START);
         }
-        store.clear(version(2_990)).expect("there is room");
+        store.clear(version(2_990)).expect("there is free space");
         let mut left: Vec<_> =
             scan_all(&mut *store, 100, START).into_iter().map(|it| it.1).collect();
         left.sort_unstable();
@@ -591,7 +591,7 @@ pub fn batch_is_applied_atomically(open: Open<'_>) {
         (token_of(&keys[2]), delete(&keys[2], 11)),
         (token_of(&keys[3]), set(&keys[3], b"new", 12)),
     ];
-    admit(&mut *store, &few).expect("there is room for three");
+    admit(&mut *store, &few).expect("three records fit");
     store.apply_all(&few, START);
     let found = [1, 2, 3].map(|number: usize| value_of(&mut *store, &keys[number], START));
     assert_eq!(found, [Some(b"new".to_vec()), None, Some(b"new".to_vec())]);

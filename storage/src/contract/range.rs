@@ -137,7 +137,7 @@ fn range_omits_cleared_keys(open: Open<'_>) {
             apply(&mut *store, &set(&key(number), b"v", version), START);
         }
         super::wait_until_durable(&mut *store);
-        store.clear(version(5_000)).expect("there is room");
+        store.clear(version(5_000)).expect("there is free space");
         apply(&mut *store, &set(b"after", b"v", 9_001), START);
         let Some(found) = scan_range(&mut *store, &KeyRange::default(), START, |_, _| {}) else {
             return;

@@ -78,7 +78,7 @@ fn scan_accepted(store: &mut dyn Storage, budget: usize, visit: &mut dyn FnMut(&
             }
         };
         tickets.into_iter().for_each(|ticket| store.release(ticket));
-        assert!(next.is_none_or(|next| next > token), "a walk makes progress");
+        assert!(next.is_none_or(|next| next > token), "a scan makes progress");
         from = next;
     }
 }
@@ -105,7 +105,7 @@ fn version_scan_matches_mutation_scan(open: Open<'_>) {
                 versions.push((token, version));
             },
         );
-        assert!(from.is_none_or(|next| next > token), "a walk makes progress");
+        assert!(from.is_none_or(|next| next > token), "a scan makes progress");
     }
     assert_eq!(versions.len() as u64, KEY_COUNT);
     assert_eq!(versions, accepted);
@@ -150,7 +150,7 @@ fn purged_range_leaves_no_trace(open: Open<'_>) {
     let mut from = Some(first);
     while let Some(at) = from {
         from = store.forget(at, last, 100);
-        assert!(from.is_none_or(|next| next > at && next <= last), "the walk advances");
+        assert!(from.is_none_or(|next| next > at && next <= last), "the scan advances");
     }
     let is_gone = |token: Token| (first..=last).contains(&token);
     let mut left = 0;
@@ -214,7 +214,7 @@ fn accepted_records_include_tombstones(open: Open<'_>) {
     let mortal = Some((version(1), Some(b"v".to_vec()), Some(expires_at)));
     assert_eq!(accepted_of(&mut *store, b"k"), mortal);
     assert_eq!(get(&mut *store, b"k", expires_at), Lookup::Absent);
-    assert_eq!(accepted_of(&mut *store, b"k"), mortal, "whoever finds it dead");
+    assert_eq!(accepted_of(&mut *store, b"k"), mortal, "regardless of which reader finds it expired");
     let late = Mutation { expires_at: Some(START), ..set(b"late", b"v", 1) };
     apply(&mut *store, &late, expires_at);
     let late = Some((version(1), Some(b"v".to_vec()), Some(START)));
@@ -335,7 +335,7 @@ fn clearing_sets_the_floor(open: Open<'_>) {
         apply(&mut *store, &mutation, START);
     }
     assert_eq!(store.floor(), Version::ZERO);
-    store.clear(version(90)).expect("there is room");
+    store.clear(version(90)).expect("there is free space");
     assert_eq!(store.floor(), version(90));
     for number in 1..=100 {
         let known = accepted_of(&mut *store, &key(number));
@@ -350,7 +350,7 @@ fn clearing_sets_the_floor(open: Open<'_>) {
     assert_eq!(apply(&mut *store, &set(b"key:93", b"v", 91), START), Applied::Superseded);
     assert_eq!(apply(&mut *store, &set(b"key:93", b"v", 94), START), WON_NEW);
     assert_eq!(apply(&mut *store, &set(b"late", b"v", 91), START), WON_NEW);
-    store.clear(version(50)).expect("there is room");
+    store.clear(version(50)).expect("there is free space");
     assert_eq!(store.floor(), version(90));
 }
 
@@ -376,7 +376,7 @@ fn tombstones_are_counted(open: Open<'_>) {
         apply(&mut *store, &set(&key(number + 10), b"w", 3), START);
     }
     assert_eq!(count(&mut *store), (40, 50));
-    store.clear(version(2)).expect("there is room");
+    store.clear(version(2)).expect("there is free space");
     assert_eq!(count(&mut *store), (10, 10));
     for _ in 0..100 {
         collect(&mut *store, 1_000, START);
@@ -389,12 +389,12 @@ fn promise_never_decreases(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     assert_eq!(store.promised(), Version::ZERO);
     for (promise, promised) in [(5, 5), (3, 5), (5, 5), (9, 9)] {
-        store.promise(version(promise)).expect("there is room");
+        store.promise(version(promise)).expect("there is free space");
         assert_eq!(store.promised(), version(promised));
     }
     assert_eq!((store.version_max(), store.floor()), (Version::ZERO, Version::ZERO));
     assert_eq!(apply(&mut *store, &set(b"k", b"v", 1), START), WON_NEW);
-    store.clear(version(20)).expect("there is room");
+    store.clear(version(20)).expect("there is free space");
     assert_eq!(store.promised(), version(9));
 }
 

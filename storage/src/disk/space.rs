@@ -75,7 +75,7 @@ mod tests {
         let shared = SharedSpace::default();
         let (mut one, other) = (SpaceHandle::new(shared.clone()), SpaceHandle::new(shared));
         let now = Instant::from_nanos(5);
-        assert!(!one.is_wanted(now) && !other.want(now), "nobody has any");
+        assert!(!one.is_wanted(now) && !other.want(now), "no shard has space");
         assert!(one.is_wanted(now));
         one.set_can_release(true);
         assert!(other.want(now));

@@ -15,7 +15,7 @@ pub(super) const STEP_COUNT_MAX: usize = 256;
 /// A step ends after this many bytes of separately stored values.
 const STEP_BYTES_MAX: usize = 8 << 20;
 
-/// Steps end at multiples of this, which client cursors can represent.
+/// A step ends at a token that is a multiple of this, so that a client cursor can represent it.
 const CURSOR_ALIGNMENT: u64 = 1 << 11;
 
 /// Sorts after every key in `expiries`.
@@ -40,8 +40,8 @@ impl ScannedRecord {
 }
 
 impl LsmStorage {
-    /// Returns the records of a token range in order, until about `budget` have been examined, and
-    /// the token at which to resume.
+    /// Returns the records of a token range in order, and the token at which to resume. Stops after
+    /// examining about `budget` records.
     pub(super) fn scan(
         &self,
         span: Stretch,
@@ -119,6 +119,8 @@ impl LsmStorage {
         }
     }
 
+    /// Has a reader thread load the blocks of `count` records into the cache, and returns the
+    /// ticket to wait for.
     pub(super) fn fetch_blocks(&mut self, from: Token, count: usize) -> Ticket {
         let ticket = self.loads.wait_for_blocks(from);
         let request = ReadRequest::Blocks { from, count, ticket: Some(ticket) };
@@ -188,6 +190,7 @@ impl InTree {
         Self { records, next: None }
     }
 
+    /// Returns the next record without consuming it.
     fn fill(&mut self) -> fjall::Result<Option<&ScannedRecord>> {
         if self.next.is_none()
             && let Some(guard) = self.records.next()

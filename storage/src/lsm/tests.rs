@@ -38,7 +38,7 @@ fn lsm_satisfies_the_contract() {
     let registry = Registry::new();
     let directories = std::cell::RefCell::new(Vec::new());
     contract::check(&|asked| {
-        let directory = tempfile::tempdir().expect("there is room for a directory");
+        let directory = tempfile::tempdir().expect("a temporary directory can be created");
         let options = options(directory.path(), Durability::None, asked);
         directories.borrow_mut().push(directory);
         registry.open("lsm", &options).expect("the directory is empty")
@@ -46,7 +46,7 @@ fn lsm_satisfies_the_contract() {
 }
 
 fn apply(store: &mut dyn Storage, mutation: &Mutation<'_>) {
-    contract::try_apply(store, mutation, START).expect("there is room");
+    contract::try_apply(store, mutation, START).expect("there is free space");
 }
 
 fn set(store: &mut dyn Storage, key: &[u8], value: &[u8], number: u64) {

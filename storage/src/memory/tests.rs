@@ -397,7 +397,7 @@ fn idle_core_frees_a_cleared_store_incrementally() {
         store.turn(Instant::ZERO);
         turns += 1;
     }
-    assert!((10..200).contains(&turns), "{turns} turns");
+    assert!((10..200).contains(&turns), "{turns} ticks");
     assert_eq!(store.stats().memory_bytes, empty);
 }
 

@@ -34,7 +34,7 @@ def long_key(cluster, name):
 
 
 def fill(cluster, expiring=False):
-    """Writes new keys through all nodes at once until most writes fail. Returns the reply for each key."""
+    """Writes new keys through all nodes concurrently until most writes fail. Returns the reply for each key."""
     replies, full, start = {}, set(), time.monotonic()
 
     def step(worker, i):
@@ -119,7 +119,7 @@ def write_refused_for_space_is_never_seen(cluster):
     """
     nodes = start_small(cluster, request_timeout="10s")  # A timeout would be a valid reason for UNKNOWN.
     replies = fill(cluster)
-    large = {f"large{i}": cluster.any()("SET", f"large{i}", "v" * 900_000) for i in range(6)}  # No replica has room.
+    large = {f"large{i}": cluster.any()("SET", f"large{i}", "v" * 900_000) for i in range(6)}  # No replica has free space.
     stored = {key for node in nodes for key, value in node.client.values(large, "one").items() if value}
     ambiguous = [reply for key, reply in large.items() if key not in stored and not re.match("OOM|DISKFULL", reply)]
     replies |= large

@@ -31,11 +31,11 @@ def redis_py(protocol):
     assert sorted(reader.scan_iter("key:*", count=50)) == sorted(KEYS)
     assert reader.dbsize(target_nodes=RedisCluster.PRIMARIES) == len(KEYS)
     reader.close()
-    told = store.mset_nonatomic({"a": 1, "b": 2}), store.mget_nonatomic("a", "b")
-    assert told[0] and told[1] == ["1", "2"], told
+    replies = store.mset_nonatomic({"a": 1, "b": 2}), store.mget_nonatomic("a", "b")
+    assert replies[0] and replies[1] == ["1", "2"], replies
     with store.pipeline(transaction=True) as pipe:
-        told = pipe.set("{tag}a", 1).incr("{tag}a").execute()
-    assert told[1] == 2, told
+        replies = pipe.set("{tag}a", 1).incr("{tag}a").execute()
+    assert replies[1] == 2, replies
     assert store.delete("a", "b", "{tag}a") == 3
     return store
 

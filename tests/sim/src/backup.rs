@@ -130,7 +130,7 @@ impl World {
         let before = self.backups.done.len();
         if self.begin_backup() {
             assert!(self.run_until(TAKEN_MAX, is_idle), "a backup is never taken");
-            assert!(self.backups.done.len() > before, "a healthy cluster gives up a backup");
+            assert!(self.backups.done.len() > before, "a healthy cluster abandons a backup");
         }
     }
 
@@ -146,11 +146,11 @@ impl World {
                 stores.into_iter().flatten().for_each(|(_, store)| store.unpin());
             } else if is_same && !self.nodes[node].is_paused {
                 self.back_up_node(node, &mut backup);
-                self.turn(node);
+                self.run_iteration(node);
             }
         }
         if !is_same {
-            self.report.count("backups that were given up");
+            self.report.count("abandoned backups");
         } else if backup.parts.iter().all(|it| matches!(it, Part::Taken)) {
             backup.ended = self.now;
             self.report.count("backups");

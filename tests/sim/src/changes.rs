@@ -287,7 +287,7 @@ impl World {
         let now = self.node_now(at);
         let accepts_loss = !self.options.is_within_tolerance;
         self.nodes[at].process.as_mut().expect("it runs").order(now, change, accepts_loss);
-        self.turn(at);
+        self.run_iteration(at);
     }
 
     /// Raises the replication factor by one until all slots have the extra replica or the operator

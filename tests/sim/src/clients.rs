@@ -311,7 +311,7 @@ impl World {
         }
         self.ledger.operations.push(operation);
         if is_begun {
-            self.turn(node);
+            self.run_iteration(node);
         } else {
             self.on_ended(index);
         }

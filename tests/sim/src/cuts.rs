@@ -103,7 +103,7 @@ fn second_removal_loses_nothing_unless_accepted() {
             let (now, id) = (world.node_now(0), world.nodes[node].id(node));
             let process = world.nodes[0].process.as_mut().expect("it runs");
             process.order(now, Change::Remove(id.0), accepts_loss);
-            world.turn(0);
+            world.run_iteration(0);
             world.run_for(Duration::from_secs(10));
         }
         world.network.set_calm(true);

@@ -511,11 +511,11 @@ impl Core {
     }
 
     /// Runs one event loop iteration, including the stores' work. Call it after all other events.
-    pub(crate) fn turn(&mut self, now: Now) {
+    pub(crate) fn run_iteration(&mut self, now: Now) {
         self.core.shards.set_now(now.wall);
         self.turn_machine(now);
         self.core.collect_expired(now, EXPIRY_BUDGET);
-        self.core.turn(now);
+        self.core.run_iteration(now);
         self.turn_machine(now);
     }
 
@@ -524,7 +524,7 @@ impl Core {
         self.core.shards.set_now(now.wall);
     }
 
-    /// Returns when to call [`Core::turn`] if no event arrives first. Disk deadlines are not
+    /// Returns when to call [`Core::run_iteration`] if no event arrives first. Disk deadlines are not
     /// included.
     #[must_use]
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
@@ -538,7 +538,7 @@ impl Core {
 
     fn turn_machine(&mut self, now: Now) {
         self.shared_reads.step(&mut self.core);
-        while self.with_replication(|it, shards| it.turn(now, shards)) {
+        while self.with_replication(|it, shards| it.run_iteration(now, shards)) {
             self.drain();
         }
         self.drain();
@@ -587,7 +587,7 @@ fn replied(reply_slot: ReplySlot, part: ReplyPart, bytes: Vec<u8>) -> Effect {
         ReplyPart::Reply => Ok(bytes.strip_prefix(b"*1\r\n").unwrap_or(&bytes).to_vec()),
         ReplyPart::Count(counted) => Ok(format!(":{}\r\n", u8::from(counted)).into_bytes()),
         ReplyPart::Failed => Err(String::from_utf8_lossy(&bytes).into_owned()),
-        ReplyPart::Wait => unreachable!("what waits is not told"),
+        ReplyPart::Wait => unreachable!("a waiting request has no reply"),
     };
     Effect::Replied { tag: reply_slot.sequence, reply }
 }

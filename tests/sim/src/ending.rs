@@ -111,7 +111,7 @@ impl World {
             let now = self.node_now(at);
             let process = self.nodes[at].process.as_mut().expect("it runs");
             process.order(now, Change::Remove(id.0), accepts_loss);
-            self.turn(at);
+            self.run_iteration(at);
             self.abandon_replacement(id);
         }
     }
@@ -125,7 +125,7 @@ impl World {
             }
         }
         for node in 0..self.nodes.len() {
-            self.turn(node);
+            self.run_iteration(node);
         }
         let started = self.now;
         let has_compared =

@@ -72,7 +72,7 @@ impl World {
         };
         let end = self.now + MOVED_MAX;
         while !is_done(self) {
-            assert!(self.now < end, "slots do not get {count} copies: {:?}", self.epochs());
+            assert!(self.now < end, "slots do not get {count} replicas: {:?}", self.epochs());
             self.ask_any(Change::Replicas(count, 0), None);
             self.run_until(Duration::from_secs(2), is_done);
         }

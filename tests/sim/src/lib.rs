@@ -15,7 +15,7 @@
 //! | `lifecycle` | starting and stopping nodes |
 //! | `process`, `effect` | a node's process (membership and cores), and the effects it requests |
 //! | `driver` | delivers events to one core, as the engine's event loop does |
-//! | `walks` | a client that scans all keys in the cluster |
+//! | `scans` | a client that scans all keys in the cluster |
 //! | [`standalone`] | a separate simulation of one node with transactions, scans and snapshots |
 //! | `mail` | messages between the cores of a node |
 //! | `store` | the stores of a node's shards |
@@ -279,7 +279,7 @@ pub fn assert_coverage(report: &Report, seed_count: u64) {
     for what in ["faults: Outage", "power cuts", "stores lost when a peer had missed", "backups"] {
         at_least(what, seed_count / 50);
     }
-    for what in ["quorums", "keys of walks", "refused copies", "confirmations", "votes"] {
+    for what in ["quorums", "keys of scans", "rejected repairs", "confirmations", "votes"] {
         at_least(&format!("checked: {what}"), seed_count / 50);
     }
     at_least("moves", seed_count / 2);

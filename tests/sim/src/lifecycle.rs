@@ -88,7 +88,7 @@ impl World {
                 link.is_up = true;
             }
         }
-        self.turn(node);
+        self.run_iteration(node);
     }
 
     /// Assigns an address to a starting node. In some runs the address changes often, possibly to

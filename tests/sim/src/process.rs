@@ -420,7 +420,7 @@ impl Process {
         let core = core_of_shard(shard, self.shard_count, self.cores.len());
         self.take_frame(now, core, link, remote, &frame.messages);
         let taken = self.core_mut(core).on_commands(now, link, &frame.commands);
-        taken.expect("nobody damages what is delivered");
+        taken.expect("delivered messages are intact");
         self.drain_core(core);
     }
 
@@ -435,7 +435,7 @@ impl Process {
         self.take_frame(now, core, 0, remote, &frame.messages);
         let Some(node) = self.number_of(core, remote.0) else { return };
         let taken = self.core_mut(core).on_command_replies(now, node, &frame.commands);
-        taken.expect("nobody damages what is delivered");
+        taken.expect("delivered messages are intact");
         self.drain_core(core);
     }
 
@@ -453,7 +453,7 @@ impl Process {
         let mut aligned: AlignedVec = AlignedVec::with_capacity(body.len());
         aligned.extend_from_slice(body);
         let taken = self.core_mut(core).on_messages(now, (node, link, wall), &aligned);
-        taken.expect("nobody damages what is delivered");
+        taken.expect("delivered messages are intact");
         self.drain_core(core);
     }
 
@@ -503,7 +503,7 @@ impl Process {
     }
 
     /// Runs all work that is due, and returns its effects.
-    pub(super) fn turn(&mut self, now: Now) -> Vec<Effect> {
+    pub(super) fn run_iteration(&mut self, now: Now) -> Vec<Effect> {
         // Drain the initial outputs of a node that has just started.
         self.drain_member(now);
         if self.member.poll_timeout().is_some_and(|at| at <= now.at) {
@@ -554,7 +554,7 @@ impl Process {
             Item::State(state) => {
                 if self.is_joining && self.cores[core].state().is_none() {
                     for (_, store) in self.cores[core].stores_mut() {
-                        assert!(store.rekey(state.placement.token_key()), "a newcomer has keys");
+                        assert!(store.rekey(state.placement.token_key()), "a joining node has keys");
                     }
                 }
                 self.core_mut(core).on_state(now, *state);
@@ -599,7 +599,7 @@ impl Process {
         if !self.rests[core].is_over(now.at) {
             return self.cores[core].set_now(now);
         }
-        self.cores[core].turn(now);
+        self.cores[core].run_iteration(now);
         self.drain_core(core);
         let inboxes = &mut self.inboxes;
         let is_held_up =

@@ -79,7 +79,7 @@ impl World {
             self.ledger.repeats.insert(index, count + 1);
             self.ledger.pending.insert(index);
             self.report.count("operations: repeated with their id");
-            self.turn(node);
+            self.run_iteration(node);
         } else if operation.ending == Ending::NotApplied {
             // "Not applied" refers only to the last attempt. An earlier one may have been applied.
             operation.ending = Ending::Unknown;

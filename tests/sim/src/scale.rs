@@ -79,7 +79,7 @@ pub fn measure(seed: u64, count: usize) -> [Cost; 4] {
         let (now, id) = (world.node_now(0), world.nodes[count / 2].id(count / 2));
         let process = world.nodes[0].process.as_mut().expect("it runs");
         process.order(now, Change::Leave(id.0, false), false);
-        world.turn(0);
+        world.run_iteration(0);
     });
     [starts, rests, joins, leaves]
 }

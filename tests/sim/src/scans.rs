@@ -53,7 +53,7 @@ impl World {
         let pause = Duration::from_millis(self.walks.rng.u64(1..millis_max));
         self.after(pause, Event::Walk);
         let new = || (Walk { begun: self.now, ended: self.now, shown: Vec::new() }, Token::MIN);
-        let (mut walk, mut from) = self.walks.in_progress.take().unwrap_or_else(new);
+        let (mut current, mut from) = self.walks.in_progress.take().unwrap_or_else(new);
         if let Some((node, mut step)) = self.walks.step.take().or_else(|| self.begin_step(from)) {
             if let Some((member, call)) = step.poll_call() {
                 if let Some(answer) = self.answer_walk(node, member, &call) {
@@ -63,14 +63,14 @@ impl World {
             } else if self.cluster_state(node).is_some_and(|state| !step.is_outdated(state))
                 && let Ok((shown, next)) = step.finish(|_| true)
             {
-                walk.shown.extend(shown);
+                current.shown.extend(shown);
                 let Some((next, _)) = next else {
-                    return self.walks.done.push(Walk { ended: self.now, ..walk });
+                    return self.walks.done.push(Walk { ended: self.now, ..current });
                 };
                 from = next;
             }
         }
-        self.walks.in_progress = Some((walk, from));
+        self.walks.in_progress = Some((current, from));
     }
 
     /// Returns a node's view of the cluster state, or `None` if the node is stopped or paused.
@@ -87,7 +87,7 @@ impl World {
     }
 
     fn answer_walk(&mut self, asker: usize, member: NodeId, call: &Call) -> Option<CallReply> {
-        let &Call::Walk { from, to, budget } = call else { unreachable!("walks go by token") };
+        let &Call::Walk { from, to, budget } = call else { unreachable!("scans use tokens") };
         let (node, _) = self.running().find(|(_, process)| process.own() == Some(member))?;
         if self.nodes[node].is_paused || self.network.is_cut(asker, node) {
             return None;

@@ -39,15 +39,15 @@ fn run_all(
     let failed: Mutex<Option<Failure>> = Mutex::new(None);
     let sum = Mutex::new((Report::default(), 0));
     let work = || {
-        while failed.lock().expect("nobody panics with it").is_none() {
-            let Some(seed) = seeds.lock().expect("nobody panics with it").next() else { return };
+        while failed.lock().expect("the mutex is not poisoned").is_none() {
+            let Some(seed) = seeds.lock().expect("the mutex is not poisoned").next() else { return };
             match run(seed) {
                 Ok(done) => {
-                    let mut sum = sum.lock().expect("nobody panics with it");
+                    let mut sum = sum.lock().expect("the mutex is not poisoned");
                     sum.0.merge(&done.report);
                     sum.1 += 1;
                 }
-                Err(failure) => *failed.lock().expect("nobody panics with it") = Some(failure),
+                Err(failure) => *failed.lock().expect("the mutex is not poisoned") = Some(failure),
             }
         }
     };
@@ -57,10 +57,10 @@ fn run_all(
             scope.spawn(work);
         }
     });
-    if let Some(Failure { seed, reason }) = failed.into_inner().expect("nobody panics with it") {
+    if let Some(Failure { seed, reason }) = failed.into_inner().expect("the mutex is not poisoned") {
         panic!("seed {seed:#x}: {reason}");
     }
-    sum.into_inner().expect("nobody panics with it")
+    sum.into_inner().expect("the mutex is not poisoned")
 }
 
 /// Returns a number derived from the current commit hash.

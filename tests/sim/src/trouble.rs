@@ -253,7 +253,7 @@ impl World {
                 let now = self.node_now(node);
                 let process = self.nodes[node].process.as_mut().expect("it runs");
                 process.flush(now);
-                self.turn(node);
+                self.run_iteration(node);
             }
             Fault::Change => return self.change_members(node),
             Fault::RollBack => return self.copy_disks(node),

@@ -32,11 +32,11 @@ impl World {
     }
 
     /// Runs the work that is due in a process, and executes its effects.
-    pub(super) fn turn(&mut self, node: usize) {
+    pub(super) fn run_iteration(&mut self, node: usize) {
         let now = self.node_now(node);
         let Some(process) = &mut self.nodes[node].process else { return };
         let mut has_answered = false;
-        for effect in process.turn(now) {
+        for effect in process.run_iteration(now) {
             has_answered |= effect.is_answer();
             self.perform(node, now, effect);
         }

@@ -227,7 +227,7 @@ impl World {
                 if self.nodes[node].wake_at.take_if(|at| *at == self.now).is_some()
                     && !self.wait_for_disks(node)
                 {
-                    self.turn(node);
+                    self.run_iteration(node);
                 }
             }
             Event::Datagram { from, to, bytes } => self.on_datagram(from, to, &bytes),
@@ -263,7 +263,7 @@ impl World {
         let Some(process) = &mut self.nodes[to].process else { return };
         self.trace.note(self.now, [1, to as u64, xxh3_64(bytes)]);
         process.on_member(now, member::Input::Datagram { from: source, sender, bytes });
-        self.turn(to);
+        self.run_iteration(to);
     }
 
     fn on_control(&mut self, from: usize, to: usize, control: &Control) {
@@ -298,7 +298,7 @@ impl World {
                 process.on_member(now, member::Input::Response(source, sender, answer));
             }
         }
-        self.turn(to);
+        self.run_iteration(to);
     }
 
     fn on_lane(&mut self, ends: (Port, Port), lane: usize, generation: u64) {
@@ -381,7 +381,7 @@ impl World {
             process.on_replied(now, ends.0.1, remote, frame);
             self.end_tap(to);
         }
-        self.turn(to);
+        self.run_iteration(to);
     }
 
     /// Breaks a connection. The initiator detects that within `noticed`.
@@ -412,7 +412,7 @@ impl World {
         self.trace.say(self.now, || format!("n{initiator:?} notices that n{acceptor:?} is gone"));
         let peer = (peer, acceptor.1);
         process.on_link(now, initiator.1, peer, false);
-        self.turn(initiator.0);
+        self.run_iteration(initiator.0);
         let pause = self.network.up_to(self.options.network.pause_max);
         self.after(pause, Event::Connect { initiator, acceptor, generation });
     }
@@ -435,7 +435,7 @@ impl World {
         self.trace.note(self.now, [8, initiator.0 as u64, acceptor.0 as u64]);
         self.network.links.get_mut(&(initiator, acceptor)).expect("it was made").is_up = true;
         process.on_link(now, initiator.1, (peer, acceptor.1), true);
-        self.turn(initiator.0);
+        self.run_iteration(initiator.0);
     }
 
     /// Schedules delivery of the frames that were blocked by partitions that have healed.
@@ -480,7 +480,7 @@ impl World {
         it.kept = Some(bytes);
         let process = it.process.as_mut().expect("it was looked at");
         process.on_member(now, member::Input::Persisted);
-        self.turn(node);
+        self.run_iteration(node);
     }
 
     pub(super) fn perform(&mut self, node: usize, now: Now, effect: Effect) {
@@ -564,11 +564,11 @@ impl World {
         if !std::mem::take(&mut self.nodes[node].is_paused) {
             return;
         }
-        self.trace.say(self.now, || format!("n{node} goes on"));
+        self.trace.say(self.now, || format!("n{node} resumes"));
         let backlog = std::mem::take(&mut self.nodes[node].backlog);
         // Its wake-up time may have passed during the pause.
         self.nodes[node].wake_at = None;
-        self.turn(node);
+        self.run_iteration(node);
         for event in backlog {
             self.dispatch(event);
         }

@@ -76,7 +76,7 @@ pub struct Summary {
 /// Returns the first lost or torn write, or any other failure of the node. The data directory is
 /// left unchanged for inspection.
 pub fn run(options: &Options, say: &mut dyn FnMut(&str)) -> Result<Summary, String> {
-    assert!(options.client_count > 0, "somebody writes");
+    assert!(options.client_count > 0, "there is at least one writer");
     if std::fs::read_dir(&options.data).is_ok_and(|mut it| it.next().is_some()) {
         let data = options.data.display();
         return Err(format!("{data} is not empty; use a new or empty directory"));

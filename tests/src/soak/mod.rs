@@ -328,7 +328,7 @@ fn check_rest(board: &Board, node: &Endpoint, writers: &[Writer]) -> Result<(), 
     }
     let mut caller = Caller::new(vec![node.clone()], None);
     // Retry until the short-lived keys have expired.
-    board.until("a walk with the right keys", || {
+    board.until("a scan with the expected keys", || {
         let mut shown = scan_all("*", |words| Ok(caller.ask(words)))?.ok_or("SCAN fails")?;
         writers.iter().try_for_each(|writer| writer.check_shown(&mut shown))?;
         let stray = shown.iter().find(|it| !it.starts_with("told:") && !it.starts_with("shared:"));

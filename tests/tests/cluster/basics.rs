@@ -214,7 +214,7 @@ fn writes_follow_reads() {
             ];
             client.send_raw(&requests.map(encode).concat());
             let replies = requests.map(|_| client.reply());
-            assert_eq!(replies[4], bulk(&value), "{replicas} copies: {replies:?}");
+            assert_eq!(replies[4], bulk(&value), "{replicas} replicas: {replies:?}");
             // Another client reads the value and then overwrites it.
             let client = &mut clients[(number + 1) % 3];
             assert_eq!(client.ask(&format!("GET {key}")), bulk(format!("{value}+")));

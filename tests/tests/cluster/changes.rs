@@ -58,7 +58,7 @@ impl Clients {
 fn wait_until_settled(cluster: &mut Cluster) {
     let count = cluster.members.len();
     for member in &mut cluster.members {
-        member.wait_for_status("copies that have moved", |status| {
+        member.wait_for_status("migrated replicas", |status| {
             let members = status["members"].as_array().expect("a list");
             let member_count = members.iter().filter(|it| it["node"] != 0).count();
             status["moving"] == 0 && member_count == count && alive_count(status) == count
@@ -191,7 +191,7 @@ fn last_replica_is_not_removed_by_mistake() {
     refused(&order(&mut cluster, 0, &["remove", "n3"]), why);
     // If a node has not learned of the first removal yet, consensus rejects the request instead,
     // with a different message.
-    refused(&order(&mut cluster, 3, &["remove", "n3", "--force"]), "copies");
+    refused(&order(&mut cluster, 3, &["remove", "n3", "--force"]), "a majority of the");
     join(&mut cluster, &["--replace", "n3"]);
     cluster.members[5]
         .wait_for_log(&["not admitted to the cluster", "a majority of the replicas of some keys"]);
@@ -225,7 +225,7 @@ fn accepted_loss_removes_a_sole_replica() {
 fn replication_factor_changes_while_clients_write() {
     let mut clients = Clients { accounts: Vec::new(), seed: seed(0xd2) };
     let mut cluster = Cluster::start(4, &Spec::memory().with("--replicas 2"));
-    clients.go_on(&mut cluster, "four copies", |cluster| {
+    clients.go_on(&mut cluster, "four replicas", |cluster| {
         done(&order(cluster, 0, &["replicas", "4"]));
         wait_until_settled(cluster);
     });
@@ -279,7 +279,7 @@ fn tombstones_are_collected_once_all_know_them() {
     let status = order(&mut cluster, 0, &["status"]);
     assert!(status.out.contains("gridkv remove n3"), "{}", status.out);
     let round = cluster.members[0].metric("gridkv_cluster_compared_total");
-    until("copies are compared a few times more", || {
+    until("a few more anti-entropy passes have run", || {
         cluster.members[0].metric("gridkv_cluster_compared_total") > round + 10 * 64
     });
     assert_eq!(kept(&mut cluster, 0), 600, "one may have the old values");

@@ -15,7 +15,7 @@ fn build_directory(language: &str) -> PathBuf {
     let target = std::env::var("CARGO_TARGET_DIR").unwrap_or_else(|_| "target".to_owned());
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let build_directory = repository.join(target).join("clients").join(language);
-    std::fs::create_dir_all(&build_directory).expect("there is room");
+    std::fs::create_dir_all(&build_directory).expect("there is free space");
     build_directory.canonicalize().expect("it is there")
 }
 

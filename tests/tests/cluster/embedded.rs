@@ -179,7 +179,7 @@ fn two_engines_of_one_cluster_serve_same_keys() {
         let others = scope.spawn(|| (0..20).filter(|_| longer(&second).is_ok()).count());
         let done = (0..20).filter(|_| longer(&first).is_ok()).count() + others.join().unwrap();
         let length = first.get("long").unwrap().map_or(0, |value| value.len());
-        assert!(done > 0 && (done..=40).contains(&length), "{length}: {done} were told");
+        assert!(done > 0 && (done..=40).contains(&length), "{length}: {done} were acknowledged");
     });
 
     // With this many keys, each node is the preferred proposer for some of them.

@@ -49,7 +49,7 @@ fn node_without_a_majority_is_not_ready() {
     };
     verdict(0, "OK");
     cluster.members[1].kill();
-    verdict(1, "every key has 2 of 3 copies; one more loss stops writes");
+    verdict(1, "every key has 2 of 3 replicas; one more loss stops writes");
     until("two of three are enough", || ready(&mut cluster, 0).0 == 200);
     cluster.members[2].kill();
     wait_until_unready(&mut cluster, 0, "too few replicas of 16384 of 16384 slots");

@@ -174,7 +174,7 @@ fn replicas_lead_a_dead_nodes_slots() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     let mut client = cluster.members[0].connect();
     let all = shards(&mut client);
-    assert!(all.values().all(|(_, count)| *count == 3), "all have copies of all slots: {all:?}");
+    assert!(all.values().all(|(_, count)| *count == 3), "all have replicas of all slots: {all:?}");
     let before = slots(&mut client);
     let gone = cluster.members[2].program().address.port();
     cluster.members[2].kill();

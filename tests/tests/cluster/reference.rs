@@ -15,14 +15,14 @@ use gridkv_tests::cluster::{Cluster, Spec};
 /// Appends a table row, escaping any `|` within cells.
 fn row(text: &mut String, cells: &[&str]) {
     let cells: Vec<String> = cells.iter().map(|cell| cell.replace('|', "\\|")).collect();
-    writeln!(text, "| {} |", cells.join(" | ")).expect("a text takes it");
+    writeln!(text, "| {} |", cells.join(" | ")).expect("writing to a String cannot fail");
 }
 
 /// Appends a heading and a table header.
 fn table(text: &mut String, heading: &str, columns: &[&str]) {
-    writeln!(text, "\n{heading}\n").expect("a text takes it");
+    writeln!(text, "\n{heading}\n").expect("writing to a String cannot fail");
     row(text, columns);
-    writeln!(text, "|{}", "---|".repeat(columns.len())).expect("a text takes it");
+    writeln!(text, "|{}", "---|".repeat(columns.len())).expect("writing to a String cannot fail");
 }
 
 fn options(text: &mut String) {
@@ -77,9 +77,9 @@ fn metrics(text: &mut String, page: &str) {
 fn reference_has_all_options_commands_and_metrics() {
     let mut cluster = Cluster::start(1, &Spec::memory());
     let member = &mut cluster.members[0];
-    let mut text = "# Reference\n\nAll that a node of a cluster has, written by a test from the program itself. \
-                    Options are flags (`--max-clients`), variables\n(`GRIDKV_MAX_CLIENTS`) or lines of a TOML \
-                    file (`max_clients`).\n\n## Options\n"
+    let mut text = "# Reference\n\nAll options, commands and metrics of a cluster node. A test generates this file \
+                    from the server itself.\nSet an option as a flag (`--max-clients`), an environment variable \
+                    (`GRIDKV_MAX_CLIENTS`) or a key in a TOML file\n(`max_clients`).\n\n## Options\n"
         .to_owned();
     options(&mut text);
     text.push_str("\n## Commands\n");
@@ -102,7 +102,7 @@ fn reference_has_all_options_commands_and_metrics() {
     if std::env::var_os("UPDATE_REFERENCE").is_some() {
         return std::fs::write(path, text).expect("the file can be written");
     }
-    let written = std::fs::read_to_string(path).expect("it is there");
+    let written = std::fs::read_to_string(path).expect("the reference file exists");
     let other = written.lines().zip(text.lines()).find(|(written, now)| written != now);
     assert_eq!(other, None, "regenerate the file with UPDATE_REFERENCE=1");
     assert_eq!(written.len(), text.len(), "regenerate the file with UPDATE_REFERENCE=1");

@@ -27,7 +27,7 @@ fn missed_writes_are_fetched_after_coordinator_restart() {
     }
     cluster.members[2].start();
     cluster.wait_until_healthy();
-    until("it has compared its copies", || {
+    until("anti-entropy has completed", || {
         let status = cluster.members[2].status();
         let compared = status["compared"].as_array().expect("a list");
         compared.len() == 2 && compared.iter().all(|it| it["compared"] == it["parts"])

@@ -28,7 +28,7 @@ fn count(
 ) -> i64 {
     let (mut at, mut done) = (client % MEMBER_COUNT, 0);
     let connect = |at: usize| {
-        let address = endpoints[at].address().expect("it runs, or clients are told to go");
+        let address = endpoints[at].address().expect("the node is running or draining");
         Client::connect(address)
     };
     let mut connection = None;
@@ -84,7 +84,7 @@ fn rolling_upgrade_fails_no_request() {
             .collect();
         for at in 0..MEMBER_COUNT {
             let before = total.load(Ordering::Acquire);
-            until("clients go on", || total.load(Ordering::Acquire) > before + 50);
+            until("clients make progress", || total.load(Ordering::Acquire) > before + 50);
             assert_eq!(
                 cluster.members[at].metric("gridkv_cluster_protocol_version"),
                 u64::from(VERSION_MIN)

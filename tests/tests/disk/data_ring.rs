@@ -80,7 +80,7 @@ impl Records for Blocks {
 impl Log for Blocks {
     fn turn(&mut self, _: Instant) {
         while let Some(ended) = self.disk.poll() {
-            ended.result.expect("the disk does what it is told");
+            ended.result.expect("the disk operation succeeds");
             self.is_ready = true;
             self.durable = self.writing.take().unwrap_or(0);
         }

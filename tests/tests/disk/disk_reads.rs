@@ -219,7 +219,7 @@ fn writes_wait_for_wal_space() {
         client.send(&["MSET", here, "2", there, "3", "other", "4"]);
         client.send(&["DEL", here, "absent"]);
         client.send(&["GET", there]);
-        until("a write has found no room", || control.waiting_for_room() > 0);
+        until("a write waits for capacity", || control.waiting_for_room() > 0);
         wait_for_cores(&node);
         assert!(client.has_no_input());
         assert_eq!(node.connect().call(&["GET", "absent"]), Value::Null);
@@ -243,13 +243,13 @@ fn multi_write_commands_run_once_under_backpressure() {
         assert_eq!(client.call(&["SET", &keys[0], "value"]), ok());
         control.fill_log();
         client.send(&["RENAMENX", &keys[0], &keys[1]]);
-        until("the write has found no room", || control.waiting_for_room() > 0);
+        until("the write waits for capacity", || control.waiting_for_room() > 0);
         control.make_room();
         assert_eq!(client.reply(), Value::Integer(1));
         let before = control.waiting_for_room();
         control.fill_log();
         client.send(&["MSETNX", &keys[2], "1", &keys[3], "2", &keys[2], "3"]);
-        until("the write has found no room", || control.waiting_for_room() > before);
+        until("the write waits for capacity", || control.waiting_for_room() > before);
         control.make_room();
         assert_eq!(client.reply(), Value::Integer(1));
         let expected = [Value::Null, bulk("value"), bulk("3"), bulk("2")].to_vec();

@@ -307,7 +307,7 @@ fn flush_waits_for_every_log() {
         control.fill_log_of(last_of_first_core);
         control.hold_commits_of(last_of_first_core.saturating_sub(2));
         client.send(&["FLUSHALL"]);
-        until("a shard has no room", || control.waiting_for_room() == 1);
+        until("a shard is at capacity", || control.waiting_for_room() == 1);
         wait_for_cores(&node);
         assert!(client.has_no_input());
         // The other shards are already empty. Later writes to them are not affected by the flush.

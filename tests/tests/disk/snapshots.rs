@@ -304,7 +304,7 @@ fn scheduled_snapshots_are_taken_and_pruned() {
     until("one is taken", || names().len() > 1);
     let first = names()[0].clone();
     assert!(first.starts_with("auto-"), "{first}");
-    until("it has made room for others", || !names().contains(&first));
+    until("the first snapshot is removed", || !names().contains(&first));
     until("there are as many as may be", || names().len() == 4);
     assert!(names().contains(&"mine".to_owned()));
     node.stop();

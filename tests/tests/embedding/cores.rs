@@ -129,7 +129,7 @@ fn msetnx_sets_all_keys_or_none() {
         let delete: Vec<String> = std::iter::once("DEL".to_owned()).chain(keys.clone()).collect();
         reader.call(&delete);
     }
-    assert!(win_count > 0, "in 400 rounds nobody has ever won");
+    assert!(win_count > 0, "no client won in 400 rounds");
     node.stop();
 }
 
@@ -363,7 +363,7 @@ fn slow_core_delays_only_its_callers() {
     let key = far.clone();
     let blocker = std::thread::spawn(move || {
         store.run_on(key, move |_| {
-            blocked.send(()).expect("somebody waits");
+            blocked.send(()).expect("the receiver is waiting");
             // A closed channel also means "continue".
             let _ = released.recv();
         })

@@ -281,7 +281,7 @@ fn shutdown_leaves_no_call_waiting() {
         until("the callers have begun", || store.stats().unwrap().key_count == 6);
         assert_eq!(engine.shutdown(), Ok(()));
         for caller in callers {
-            let error = caller.join().unwrap().expect("they go on until an error");
+            let error = caller.join().unwrap().expect("the calls continue until an error");
             assert!(matches!(error, Error::Closed | Error::Interrupted), "{error}");
         }
     }

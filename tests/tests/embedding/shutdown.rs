@@ -29,7 +29,7 @@ fn block_core(node: &Node, key: String) -> std::sync::mpsc::Sender<()> {
     let (release, released) = channel::<()>();
     std::thread::spawn(move || {
         store.run_on(key, move |_| {
-            blocked.send(()).expect("somebody waits");
+            blocked.send(()).expect("the receiver is waiting");
             // A closed channel also means "continue".
             let _ = released.recv();
         })

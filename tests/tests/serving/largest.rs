@@ -107,7 +107,7 @@ fn others_are_served_during_long_transactions() {
             let combine = [&["BITOP", "OR", "to"][..], &sources].concat();
             let len = Value::Integer(4 << 20);
             let served = served_during(&node, || assert_eq!(client.call(&combine), len));
-            assert!(served >= 8, "{shape:?}: {served} served beside BITOP");
+            assert!(served >= 8, "{shape:?}: {served} served concurrently with BITOP");
             let counts: Vec<[&str; 2]> = sources.iter().map(|key| ["STRLEN", key]).collect();
             let mut block: Vec<&[&str]> = counts.iter().map(|words| &words[..]).collect();
             block.extend([&["SET", "a", "1"][..], &combine, &["INCR", "a"]]);
@@ -116,7 +116,7 @@ fn others_are_served_during_long_transactions() {
                 assert_eq!(replies[..SOURCE_COUNT], vec![len.clone(); SOURCE_COUNT]);
                 assert_eq!(replies[SOURCE_COUNT..], [ok(), len.clone(), Value::Integer(2)]);
             });
-            assert!(served >= 8, "{shape:?}: {served} served beside EXEC");
+            assert!(served >= 8, "{shape:?}: {served} served concurrently with EXEC");
             node.stop();
         }
     });

@@ -92,7 +92,7 @@ fn slow_log_shows_waits_for_stalled_core() {
                     store.run_on(key, move |_| std::thread::sleep(long)).expect("it runs");
                 }
             });
-            until("somebody has waited", || {
+            until("a wait was recorded", || {
                 for client in &mut clients {
                     assert_eq!(client.call(&["GET", key]), Value::Null);
                 }
@@ -173,7 +173,7 @@ fn hot_and_large_keys_are_named() {
 
 /// Returns the next server-sent event of the status page.
 fn next_event(lines: &mut impl Iterator<Item = std::io::Result<String>>) -> serde_json::Value {
-    let mut data = lines.by_ref().map(|line| line.expect("the stream goes on"));
+    let mut data = lines.by_ref().map(|line| line.expect("the stream continues"));
     let data = data.find_map(|line| line.strip_prefix("data: ").map(str::to_owned));
     serde_json::from_str(&data.expect("an event")).expect("it is JSON")
 }
@@ -200,7 +200,7 @@ fn status_page_is_self_contained_and_live() {
     // The new keys are counted in this event or in the next.
     let keys = |event: &serde_json::Value| event["overview"]["live_keys"].as_u64();
     assert!(keys(&event) == Some(1) || keys(&next_event(&mut lines)) == Some(1));
-    until("samples are told", || !next_event(&mut lines)["samples"].as_array().unwrap().is_empty());
+    until("samples are sent", || !next_event(&mut lines)["samples"].as_array().unwrap().is_empty());
     let ended = run(command(&["status", "--admin", &admin.to_string()]));
     assert!(ended.status.success() && ended.out.starts_with("OK\n"), "{ended:?}");
     // An open status page does not delay shutdown.

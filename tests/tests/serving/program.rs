@@ -22,7 +22,7 @@ fn refusal(ended: &Ended) -> String {
 
 fn config_file(text: &str) -> tempfile::NamedTempFile {
     let mut file = tempfile::NamedTempFile::new().expect("a directory for files");
-    file.write_all(text.as_bytes()).expect("room for a file");
+    file.write_all(text.as_bytes()).expect("the file can be written");
     file
 }
 

@@ -182,5 +182,5 @@ fn cluster_node_counts_only_local_keys() {
         })
         .collect();
     counts.sort_unstable();
-    assert_eq!(counts, [0, 50, 50], "each key has two copies");
+    assert_eq!(counts, [0, 50, 50], "each key has two replicas");
 }

@@ -158,7 +158,7 @@ fn client_beyond_max_clients_gets_an_error() {
     }
     assert_eq!(info(&mut clients[0], "rejected_connections"), 3);
     drop(clients.pop());
-    until("there is room for one again", || {
+    until("a connection can be accepted again", || {
         let mut client = node.connect();
         client.send_raw(b"PING\r\n");
         client.try_reply_bytes().is_ok_and(|reply| reply == b"+PONG\r\n")

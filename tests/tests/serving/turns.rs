@@ -27,7 +27,7 @@ fn long_iteration_is_reported_with_its_cause() {
             store.run_on("key", move |_| std::thread::sleep(long)).unwrap();
             // The closure's result is returned during the iteration, which is recorded only when it
             // ends.
-            until("the turn has ended", || longest(&node, "turn") >= long.as_secs_f64());
+            until("the iteration has ended", || longest(&node, "turn") >= long.as_secs_f64());
             for _ in 0..3 {
                 assert!(longest(&node, "mailbox") >= long.as_secs_f64());
                 assert!(longest(&node, "turn") >= long.as_secs_f64());
@@ -35,7 +35,7 @@ fn long_iteration_is_reported_with_its_cause() {
             let report = text(&node.connect().ask("INFO turns"));
             let line =
                 report.lines().find_map(|it| it.strip_prefix("gridkv_turn_usec_max_mailbox:"));
-            assert!(line.expect("it is told").parse::<u128>().unwrap() >= long.as_micros());
+            assert!(line.expect("it is reported").parse::<u128>().unwrap() >= long.as_micros());
             // The iteration is not attributed to unrelated causes.
             assert!(longest(&node, "timers") < long.as_secs_f64());
             node.stop();

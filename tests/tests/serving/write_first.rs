@@ -86,7 +86,7 @@ fn non_reading_clients_delay_no_other() {
             let line = report.lines().find_map(|line| line.strip_prefix("gridkv_unread_bytes:"));
             line.and_then(|it| it.parse().ok()).expect("a figure of that name")
         };
-        until("they have taken the room", || unread(&mut other) > 12 << 20);
+        until("the replies have filled the buffer", || unread(&mut other) > 12 << 20);
         write_first(&mut node.connect(), &keys);
         // Allow twice the limit on each core, plus the minimum that is sent to each client.
         let most = unread(&mut other);

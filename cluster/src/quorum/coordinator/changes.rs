@@ -27,7 +27,7 @@ use crate::topology::replica_set::ReplicaSet;
 use crate::wire::VERSION_HASHES;
 use crate::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKind, encode_key};
 
-/// The longest pause before a retry.
+/// Maximum backoff before a retry.
 const PAUSE_MAX: Duration = Duration::from_millis(64);
 
 /// The source of the new value.
@@ -35,34 +35,34 @@ const PAUSE_MAX: Duration = Duration::from_millis(64);
 pub(super) enum ChangeKind {
     /// The driver computes it from the old value.
     Driver,
-    /// No new value: the change is a linearizable read.
+    /// The operation is a linearizable read, and has no new value.
     Read,
     /// The client has supplied the new value.
     Put(Draft),
 }
 
-/// The changes of a round while their result is computed.
+/// The state of a round while the results of its operations are computed.
 pub(super) struct Computing {
     round: OpId,
     left: VecDeque<OpId>,
-    /// The record after the changes computed so far.
+    /// The record that results from the operations computed so far.
     record: Option<Archive>,
     has_changed: bool,
-    /// True when a deletion among them has found nothing to delete.
+    /// True if one of the operations was a deletion that found no record.
     has_deleted_nothing: bool,
-    /// The changes that have replaced the record, in order.
+    /// The operations that have replaced the record, in order.
     writers: SmallVec<[OpId; 2]>,
     seen: Vec<Seen>,
     version: Version,
-    /// Wall time at which all of them judge expiry.
+    /// The wall time at which all operations of the round evaluate expiry.
     wall: WallTime,
 }
 
-/// A read among the changes of a round.
+/// A read that shares a round with other operations.
 struct Seen {
     op: OpId,
     record: Option<Archive>,
-    /// Number of changes before it; `None` when it sees the record of the replicas.
+    /// Number of writes before the read, or `None` if it sees the replicas' record unchanged.
     writer_count: Option<usize>,
 }
 
@@ -84,7 +84,7 @@ impl Coordinator {
         self.queue_change(now, id, common, kind);
     }
 
-    /// Queues a change: it starts a round of its own, or waits behind the present round of its key.
+    /// Starts a round for an operation, or queues the operation behind its key's current round.
     pub(super) fn queue_change(&mut self, now: Now, id: OpId, common: Common, kind: ChangeKind) {
         if !self.has_heard_clocks(now) {
             return self.wait_for_clocks(now, id, common, Waiting::Change(kind));
@@ -102,9 +102,10 @@ impl Coordinator {
         self.start_round(now, key, VecDeque::from([id]));
     }
 
-    /// Begins a round with the changes at the front of `queue`; the rest of the queue waits behind it.
+    /// Starts a round with the read-modify-writes at the front of `queue`. The rest of the queue
+    /// waits for that round.
     fn start_round(&mut self, now: Now, key: Rc<[u8]>, mut queue: VecDeque<OpId>) {
-        // The number of a round comes from the sequence of the operations.
+        // Rounds and operations take their IDs from the same sequence.
         let round_id = self.ops.add();
         self.ops.put(round_id, Entry::Round);
         let mut round: Option<Round> = None;
@@ -129,7 +130,7 @@ impl Coordinator {
         self.try_round(now, round_id);
     }
 
-    /// Starts the operations that waited behind a round that has ended.
+    /// Starts the operations that were queued behind a completed round.
     fn advance_key(&mut self, now: Now, key: &Rc<[u8]>) {
         let Some((_, mut queue)) = self.keys.remove(key) else { return };
         while let Some(id) = queue.front().copied() {
@@ -147,7 +148,7 @@ impl Coordinator {
         }
     }
 
-    /// Begins the first phase of a try.
+    /// Starts the prepare phase of a new attempt.
     fn try_round(&mut self, now: Now, id: OpId) {
         let rule = self.rule();
         let round = self.rounds.get_mut(&id).expect("the round is open");
@@ -172,7 +173,7 @@ impl Coordinator {
         self.send_round(now, id, key);
     }
 
-    /// Sends the present phase to the replicas that were not asked yet.
+    /// Sends the request of the current phase to the replicas that have not been sent it yet.
     pub(super) fn send_round(&mut self, now: Now, id: OpId, mutation: Archive) {
         let Some(round) = self.rounds.get_mut(&id) else { return };
         let request = request_of(id, round.attempt);
@@ -191,7 +192,8 @@ impl Coordinator {
         self.rounds.get_mut(&id).expect("the round is open").targets = targets;
     }
 
-    /// The request of a round in a form that spares the bytes of a large hash.
+    /// Returns a variant of the request that avoids transferring a large hash in full, if one
+    /// applies.
     fn brief_form(
         &self,
         id: OpId,
@@ -283,7 +285,7 @@ impl Coordinator {
             RoundProgress::Pending => {}
             RoundProgress::Compute(record, version) => self.compute(now, id, record, version),
             RoundProgress::ValueMissing => {
-                // This node's own replica mostly has it, and is about to answer.
+                // The local replica usually has the value, so wait if its reply is still pending.
                 let own = self.view.as_ref().and_then(|view| view.own);
                 if own.and_then(|own| self.rounds[&id].targets.status(own)) == Some(Status::Asked) {
                     self.retries.add(now.at + RETRY_DELAY, id);
@@ -298,7 +300,7 @@ impl Coordinator {
             RoundProgress::Done => self.end_round(now, id),
             RoundProgress::Preempted => {
                 let round = self.rounds.get_mut(&id).expect("the round is open");
-                // The pause doubles and is random, so that two proposers do not collide again and again.
+                // Use randomized exponential backoff, so that two proposers do not keep colliding.
                 let bound = 1_u64 << round.tries.min(6);
                 let pause = Duration::from_micros(self.rng.u64(100..=1_000 * bound));
                 self.retries.add(now.at + pause.min(PAUSE_MAX), id);
@@ -343,8 +345,8 @@ impl Coordinator {
         }
     }
 
-    /// Restarts a round whose key has other replicas. While the driver computes a new value, the
-    /// restart waits for it.
+    /// Restarts a round after its key's replica set has changed. If the driver is computing a new
+    /// value, the restart is deferred until it has finished.
     pub(super) fn move_round(&mut self, now: Now, id: OpId) {
         let round = self.rounds.get_mut(&id).expect("the round is open");
         probe!(round.phase != Phase::Pausing, "epoch change inside a round");
@@ -359,7 +361,7 @@ impl Coordinator {
         }
     }
 
-    /// Computes the new value from the old one, change by change.
+    /// Computes the new value by applying the round's operations to `record`, in order.
     fn compute(&mut self, now: Now, id: OpId, record: Option<Archive>, version: Version) {
         let (wall, writers, seen) = (now.wall, SmallVec::new(), Vec::new());
         let is_over = match self.is_over(now, record.as_ref()) {
@@ -369,7 +371,7 @@ impl Coordinator {
         let round = &self.rounds[&id];
         assert_eq!(round.phase, Phase::Computing);
         let left = round.ops.iter().copied().collect();
-        // A reader that sees an expired record must see a tombstone that was chosen.
+        // A read may report a record as expired only once a tombstone for it has been chosen.
         let record =
             if is_over { Some(expiry::tombstone(&round.common.key, round.ballot)) } else { record };
         let has_changed = is_over;
@@ -417,11 +419,11 @@ impl Coordinator {
         self.conclude(now, computing);
     }
 
-    /// Takes the result of [`CoordinatorOutput::Compute`] from the driver.
+    /// Handles the driver's result for [`CoordinatorOutput::Compute`].
     pub fn computed(&mut self, now: Now, op: OpId, computed: Computed) {
         self.assert_drained();
         let mut computing = self.computing.remove(&op).expect("the driver was asked");
-        // All changes of the round may have timed out in the meantime.
+        // All operations of the round may have timed out in the meantime.
         let Some(round) = self.rounds.get(&computing.round) else { return };
         let ballot = round.ballot;
         computing.has_deleted_nothing |= matches!(computed, Computed::KeepDeleted);
@@ -433,7 +435,8 @@ impl Coordinator {
         self.end_event();
     }
 
-    /// Ends the computation: proposes the result, unless all replicas that promised already have it.
+    /// Completes the computation and proposes the result, unless all replicas that promised already
+    /// have it.
     fn conclude(&mut self, now: Now, computing: Computing) {
         assert!(computing.left.is_empty(), "every change is made");
         let Computing {
@@ -452,7 +455,7 @@ impl Coordinator {
                 let version = round.version_before(writers.len() - count);
                 record = record.map(|record| Draft::from(record).stamp(version));
             }
-            // The read is answered when the round has ended.
+            // The read is answered when the round completes.
             self.reads.insert(op, record);
         }
         round.superseded.clear();
@@ -478,11 +481,11 @@ impl Coordinator {
             return self.end_round(now, id);
         }
         let record = record.expect("a round that proposes has a record");
-        // A record that was changed has the ballot already.
+        // A modified record already has the ballot as its version.
         self.propose(now, id, Draft::from(record).stamp(ballot));
     }
 
-    /// Begins the second phase.
+    /// Starts the accept phase.
     fn propose(&mut self, now: Now, id: OpId, proposed: Archive) {
         let Some(view) = &self.view else { return };
         let round = self.rounds.get_mut(&id).expect("the round is open");
@@ -491,7 +494,7 @@ impl Coordinator {
         self.send_round(now, id, proposed);
     }
 
-    /// Ends a successful round, and with it all of its changes.
+    /// Completes a successful round and all of its operations.
     fn end_round(&mut self, now: Now, id: OpId) {
         let round = self.rounds.remove(&id).expect("a round ends once");
         assert_eq!(round.phase, Phase::Ended);
@@ -499,7 +502,7 @@ impl Coordinator {
         self.stats.changes += round.ops.len() as u64;
         self.ops.take(id);
         if let Some(proposed) = &round.proposed {
-            // Not before the end of the round: the log must not spread a value that was not accepted.
+            // Append only now, because the sync log must not spread a value that was not chosen.
             let sequence = self.log(Rc::clone(proposed));
             let until = now.at + self.config.request_timeout;
             self.settle(now, &round.targets, request_of(id, round.attempt), sequence, until);
@@ -521,7 +524,7 @@ impl Coordinator {
         self.advance_key(now, &round.common.key);
     }
 
-    /// Ends a round that cannot succeed.
+    /// Fails a round and all of its operations.
     fn fail_round(&mut self, now: Now, id: OpId, why: Why) {
         let round = self.rounds.remove(&id).expect("a round ends once");
         self.ops.take(id);
@@ -540,7 +543,7 @@ impl Coordinator {
         self.advance_key(now, &round.common.key);
     }
 
-    /// Ends a change whose deadline has passed; its round goes on for the other changes.
+    /// Times out one operation. Its round continues for the other operations.
     pub(super) fn expire_change(&mut self, now: Now, op: OpId) {
         let Some(Entry::Change(common, kind)) = self.ops.take(op) else {
             unreachable!("the operation is a change")
@@ -550,7 +553,7 @@ impl Coordinator {
         let id = *id;
         let round = self.rounds.get_mut(&id).expect("the round is open");
         round.ops.retain(|it| *it != op);
-        // The proposal of the round includes this change, and may be tried again.
+        // The round's proposal includes this operation, and may be retried.
         let goes_on = !round.ops.is_empty()
             && matches!(round.phase, Phase::Computing | Phase::Confirming | Phase::Accepting);
         let may_be_done = (round.may_be_done() || goes_on) && !matches!(kind, ChangeKind::Read);

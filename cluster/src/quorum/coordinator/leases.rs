@@ -24,10 +24,10 @@ use crate::quorum::thresholds::Quorum;
 use crate::time::{Instant, Now};
 use crate::wire::message::{Lease, PeerRequest, PeerRequestKind, Reply, ReplyKind, RequestId};
 
-/// The number of the try in the repair of a holder; other repairs have 0.
+/// The attempt number of a repair that is sent to a lease holder. Other repairs use 0.
 const REPAIR_ATTEMPT: u8 = 1;
 
-/// An answer that waits for the holder of a lease.
+/// A reply that waits for the lease holder's reply.
 #[derive(Debug)]
 struct Parked {
     from: NodeId,
@@ -36,17 +36,17 @@ struct Parked {
     _charge: Option<Rc<Charge>>,
     holder: NodeId,
     until: Instant,
-    /// The request with which the holder was sent the record as a repair.
+    /// The repair request that sent the record to the holder, if any.
     repair: Option<RequestId>,
 }
 
-/// The leases of this core, and the answers that wait for leases.
+/// The leases that this core holds, and the replies that are parked because of a lease.
 #[derive(Debug, Default)]
 pub(super) struct Leases {
     held: Holdings,
     parked: BTreeMap<RequestId, SmallVec<[Parked; 2]>>,
     ends: BTreeSet<(Instant, RequestId, NodeId)>,
-    /// For each repair of a holder, the request whose answer waits for it.
+    /// Maps each repair of a holder to the request whose parked reply waits for it.
     repairs: BTreeMap<RequestId, RequestId>,
 }
 
@@ -60,14 +60,15 @@ impl Leases {
         self.ends.first().map(|(at, ..)| *at)
     }
 
-    /// Drops all parked answers, whose operations have ended.
+    /// Drops all parked replies. Their operations must have completed.
     pub(super) fn clear(&mut self) {
         self.parked.clear();
         self.ends.clear();
         self.repairs.clear();
     }
 
-    /// Drops the parked answers of a node that is lost: they may tell of a store that is gone.
+    /// Drops the parked replies of an unreachable node, because they may describe a store that no
+    /// longer exists.
     pub(super) fn lose(&mut self, node: NodeId) {
         let requests: Vec<RequestId> = self.parked.keys().copied().collect();
         for request in requests {
@@ -77,13 +78,13 @@ impl Leases {
 
     fn park(&mut self, parked: Parked) {
         let (request, from) = (parked.reply.request, parked.from);
-        // A replica that was asked twice may answer twice.
+        // A replica replies twice if the request was retransmitted.
         self.take(request, |before| before.from == from);
         self.ends.insert((parked.until, request, from));
         self.parked.entry(request).or_default().push(parked);
     }
 
-    /// Removes one answer to a request.
+    /// Removes the first parked reply to `request` that matches `is_it`.
     fn take(&mut self, request: RequestId, is_it: impl Fn(&Parked) -> bool) -> Option<Parked> {
         let all = self.parked.get_mut(&request)?;
         let parked = all.remove(all.iter().position(is_it)?);
@@ -99,7 +100,8 @@ impl Leases {
 }
 
 impl Coordinator {
-    /// Turns a linearizable read into one of the own copy under a lease, or into one that asks for a lease.
+    /// Makes a linearizable read local if this core holds a lease for its key. Otherwise the read
+    /// requests a lease, if this node may hold one.
     pub(super) fn use_lease(&mut self, now: Now, read: &mut QuorumRead) {
         let view = self.view.as_ref().expect("the view is set");
         let Common { token, key, .. } = &read.common;
@@ -115,14 +117,16 @@ impl Coordinator {
     }
 
     fn ask_for_lease(&mut self, now: Now, read: &mut QuorumRead) {
-        // After a restart the own answers are parked, and all who wait for this node would wait with them.
+        // Request no lease just after a restart: the local replica's replies are then parked, which
+        // would also delay every coordinator that waits for this node as the holder.
         if read.quorum.present > 1 && self.is_past_quiet(now) && self.leases.held.make_room(now.at)
         {
             read.leasing = Leasing::Requesting { sent: now, term: self.config.drift_max };
         }
     }
 
-    /// Takes the answer of the own copy to a read under a lease; a majority is asked unless it has that version.
+    /// Handles the local replica's reply to a lease read. Falls back to a majority read unless the
+    /// replica still has the version `leased`.
     pub(super) fn on_own_copy(
         &mut self,
         now: Now,
@@ -143,7 +147,7 @@ impl Coordinator {
         }
     }
 
-    /// Begins a read under a lease anew, as one of a majority.
+    /// Restarts a lease read as a majority read.
     pub(super) fn read_majority(&mut self, now: Now, id: OpId) {
         let Some(Entry::Read(own)) = self.ops.take(id) else {
             unreachable!("the operation is a read")
@@ -157,7 +161,7 @@ impl Coordinator {
         self.send_read(now, id, read);
     }
 
-    /// Keeps the lease of a read on which a majority has agreed.
+    /// Stores the lease that a read requested, after a majority has agreed on `record`.
     pub(super) fn keep_lease(&mut self, id: OpId, record: Option<&Archive>) {
         let Some(Entry::Read(read)) = self.ops.get(id) else { return };
         let Leasing::Requesting { sent, term } = read.leasing else { return };
@@ -167,7 +171,7 @@ impl Coordinator {
         self.leases.held.hold(key, read.targets.since(), version, sent, term);
     }
 
-    /// Takes an answer that names a lease, or that parked answers may wait for.
+    /// Handles a reply that names a lease, or that parked replies may be waiting for.
     pub(super) fn on_answer_with_leases(
         &mut self,
         now: Now,
@@ -187,7 +191,7 @@ impl Coordinator {
         if let Some(lease) = reply.lease.filter(|it| self.waits_for(request, it.holder)) {
             let record = mutation.map(|it| Rc::new(mutation::encode(it)));
             let _charge = charge_for(&self.account, record.as_ref());
-            // Its operation has ended by then, whatever a peer says.
+            // The operation times out by then, however long the peer claims that the lease lasts.
             let until = now.at + left(lease).min(self.config.request_timeout);
             let holder = lease.holder;
             self.leases.park(Parked { from, reply, record, _charge, holder, until, repair: None });
@@ -197,7 +201,7 @@ impl Coordinator {
         self.release(now, request);
     }
 
-    /// Passes on the answers whose leases have ended.
+    /// Delivers the parked replies whose leases have expired.
     pub(super) fn end_leases(&mut self, now: Now) {
         while let Some((_, request, from)) =
             self.leases.ends.first().copied().filter(|(at, ..)| *at <= now.at)
@@ -209,7 +213,7 @@ impl Coordinator {
         }
     }
 
-    /// Passes on the answers to a request that need not wait any more.
+    /// Delivers the parked replies to `request` that no longer need to wait.
     fn release(&mut self, now: Now, request: RequestId) {
         let mut at = 0;
         while let Some(parked) = self.leases.parked.get(&request).and_then(|all| all.get(at)) {
@@ -218,7 +222,7 @@ impl Coordinator {
                 matches!(kind, ReplyKind::Promised { .. } | ReplyKind::PromisedBrief { .. });
             let kind = match self.status_of(request, holder) {
                 None | Some(Some(Status::Yes)) => kind,
-                // Another try is faster than the end of the lease.
+                // A new attempt is faster than waiting for the lease to expire.
                 Some(Some(Status::Preempted)) if is_promise => {
                     ReplyKind::Preempted { by: Version::ZERO.into() }
                 }
@@ -236,8 +240,8 @@ impl Coordinator {
         }
     }
 
-    /// Sends a record that another replica has taken to a holder that has promised a larger version: it reads under its
-    /// lease no more once its copy has changed, in whichever way.
+    /// Sends a record that another replica has accepted to a holder that has promised a higher
+    /// ballot. Any change to the holder's record stops it from serving reads under its lease.
     fn repair_holder(&mut self, request: RequestId, at: usize) {
         let parked = &mut self.leases.parked.get_mut(&request).expect("it is parked")[at];
         if parked.repair.is_some() {
@@ -251,7 +255,8 @@ impl Coordinator {
         };
         let Some(mutation) = mutation else { return };
         probe!(true, "the holder of a lease is repaired");
-        // A number of its own: the holder merges the record and does not accept it, so its answer counts for no quorum.
+        // Use a separate request ID: the holder merges the record without accepting it, so its
+        // reply must not count towards a quorum.
         let repair = request_of(self.ops.add(), REPAIR_ATTEMPT);
         parked.repair = Some(repair);
         self.leases.repairs.insert(repair, request);
@@ -269,8 +274,9 @@ impl Coordinator {
         self.status_of(request, holder).is_some_and(|it| it != Some(Status::Yes))
     }
 
-    /// The status of a node in a request, if it is a replica. `None` when the request does not respect leases: it is
-    /// decided, or promises nothing to linearizable reads.
+    /// Returns the status of `node` in a request, or `Some(None)` if it is not a replica. Returns
+    /// `None` if the request ignores leases, because it is already decided or gives no guarantee to
+    /// linearizable reads.
     fn status_of(&self, request: RequestId, node: NodeId) -> Option<Option<Status>> {
         let (id, attempt) = op_of(request);
         let (targets, present, respects) = match (self.rounds.get(&id), self.ops.get_ref(id)) {
@@ -287,13 +293,13 @@ impl Coordinator {
             }
             _ => return None,
         };
-        // A holder with a newer record does not read the older one under its lease either.
+        // A holder that has a newer record cannot serve the older one under its lease either.
         let as_yes = |status| if status == Status::Superseded { Status::Yes } else { status };
         (respects && present == attempt).then(|| targets.status(node).map(as_yes))
     }
 }
 
-/// The time until a lease ends.
+/// Returns the time until a lease expires.
 pub(super) fn left(lease: Lease) -> Duration {
     Duration::from_millis(lease.left_ms.into())
 }

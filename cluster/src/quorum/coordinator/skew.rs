@@ -194,7 +194,7 @@ mod tests {
     #[test]
     fn majority_decides_that_clock_is_ahead() {
         let mut skew = Skew::default();
-        assert!(!skew.is_ahead(now(0, 1_000), DRIFT_MAX), "nobody has said anything");
+        assert!(!skew.is_ahead(now(0, 1_000), DRIFT_MAX), "no peer has reported its clock");
         ask(&mut skew, 2, 1, 0, 1, 1_000);
         assert!(skew.is_ahead(now(10, 1_000), DRIFT_MAX));
         assert!(!skew.is_ahead(now(10, 400), DRIFT_MAX), "it was set");
@@ -224,7 +224,7 @@ mod tests {
         let mut skew = Skew::default();
         let is_behind =
             |skew: &Skew, time_ms| skew.is_behind(now(100, 0), DRIFT_MAX, now(100, time_ms).wall);
-        assert!(!is_behind(&skew, 0), "nobody has said anything");
+        assert!(!is_behind(&skew, 0), "no peer has reported its clock");
         for (peer, ahead_ms) in [(2, 9_000), (3, 7_000), (4, 0)] {
             skew.note(now(5, 0), NodeId(peer), now(5, ahead_ms).wall);
         }
@@ -253,7 +253,7 @@ mod tests {
         assert_eq!(
             skew.confirming_peer_count(now(3_200, 0), DRIFT_MAX),
             0,
-            "nobody says that it is right, either"
+            "no peer confirms the clock either"
         );
         skew.note(now(3_201, 0), NodeId(2), now(3_200, 0).wall);
         skew.note(now(3_300, 0), NodeId(2), now(1_000, 0).wall);

@@ -87,7 +87,7 @@ fn merge_below_a_promise_is_reported_unsure() {
     assert_eq!(
         acceptor.ask(PeerRequestKind::Prepare, 11),
         promised(false),
-        "the first may still go on"
+        "the first may still proceed"
     );
     assert_eq!(acceptor.ask(PeerRequestKind::Accept, 11), ACCEPTED);
     assert_eq!(acceptor.ask(PeerRequestKind::Read, 0), found(true));

@@ -89,7 +89,7 @@ fn unrelated_topology_change_leaves_the_round_alone() {
     script.view(readdressed());
     assert_eq!(script.last().1.request, request);
     script.run_until_asked(PeerRequestKind::Prepare);
-    assert_eq!(script.last().1.request, request, "it goes on");
+    assert_eq!(script.last().1.request, request, "the request continues");
     script.reply(3, promised(), None);
     script.reply(1, ReplyKind::Accepted, None);
     script.reply(3, ReplyKind::Accepted, None);

@@ -176,7 +176,7 @@ fn expired_values_are_freed_after_clocks_agree() {
         coordinator.expired_until(cluster.now(NodeId(at)))
     };
     cluster.now = cluster.now + Duration::from_secs(60);
-    assert_eq!(ended(&cluster, 1), None, "it has heard of nobody for long");
+    assert_eq!(ended(&cluster, 1), None, "no peer has been reachable for a long time");
     cluster.ahead_ms.insert(NodeId(3), 3_600_000);
     assert_eq!(read(&mut cluster, 1, Level::All), End::Value(None));
     assert_eq!(read(&mut cluster, 3, Level::All), End::Value(None));

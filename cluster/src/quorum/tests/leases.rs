@@ -24,14 +24,14 @@ fn view_of(topology: Topology) -> View {
     View::new(Arc::new(topology), placement, Some(NodeId(1)))
 }
 
-/// A key whose first replica is this node of three.
+/// Returns a key whose first replica, in a cluster of three, is this node.
 fn key_of(first: u16) -> Vec<u8> {
     let placement = Placement::new(&topology(3, 3));
     let is_its = |key: &Vec<u8>| placement.replicas(Slot::of(key).first())[0] == NodeId(first);
     (0..).map(|number| format!("k{number}").into_bytes()).find(is_its).unwrap()
 }
 
-/// Answers the latest request with a lease of `holder`.
+/// Replies to the latest request, naming a lease of `holder`.
 fn leased(script: &mut Script, from: u16, holder: u16, kind: ReplyKind, it: Option<&Mutation<'_>>) {
     let lease = Some(Lease { holder: NodeId(holder), left_ms: 500 });
     let reply = Reply { request: script.last().1.request, kind, lease };
@@ -39,7 +39,7 @@ fn leased(script: &mut Script, from: u16, holder: u16, kind: ReplyKind, it: Opti
     script.drain();
 }
 
-/// Node 1, whose read has got a lease 100 ms after it was sent.
+/// Returns node 1 after its read has obtained a lease, 100 ms after it was sent.
 fn holder(key: &[u8]) -> Script {
     let mut script = Script::with(LEASING);
     script.view(topology(3, 3));
@@ -51,7 +51,7 @@ fn holder(key: &[u8]) -> Script {
     script
 }
 
-/// Begins a read, and returns the number of replicas that it asks.
+/// Starts a read, and returns the number of replicas that it is sent to.
 fn asked_count(script: &mut Script, key: &[u8]) -> usize {
     script.begin(key, Level::Linearizable, Work::Read);
     script.last().0.len()
@@ -82,7 +82,7 @@ fn changed_or_refused_copy_takes_a_majority() {
     }
 }
 
-/// It counts from when the read was sent, and a fifth is left for clocks that run faster.
+/// A lease counts from when the read was sent, minus a fifth as a margin for faster clocks.
 #[test]
 fn holder_gives_up_before_the_lease_ends() {
     let key = key_of(1);
@@ -112,7 +112,7 @@ fn lease_ends_by_either_clock() {
     }
 }
 
-/// Only its wall clock shows that the answer has waited for long.
+/// Only the holder's wall clock shows that the reply was delayed.
 #[test]
 fn suspended_holder_takes_no_old_grant() {
     let key = key_of(1);
@@ -168,7 +168,7 @@ fn answer_without_a_grant_gives_no_lease() {
     assert_eq!(asked_count(&mut script, &key), 3);
 }
 
-/// Node 1 has begun an operation that it and node 2 have answered, the latter with a lease of node 3.
+/// Starts an operation on node 1, to which nodes 1 and 2 reply. Node 2 names a lease of node 3.
 fn waiting(level: Level, work: Work, kind: ReplyKind) -> (Script, OpId) {
     let mut script = Script::new(3);
     let op = script.begin(b"k", level, work);
@@ -194,7 +194,7 @@ fn operation_waits_for_holder_or_lease_end() {
         let (mut script, op) = waiting(level, work, kind);
         script.lose(3);
         script.run_for(ms(499));
-        assert!(!script.ends.contains_key(&op), "it may be cut off, and go on reading");
+        assert!(!script.ends.contains_key(&op), "it may be partitioned and keep reading");
         script.run_for(ms(1));
         assert!(script.ends.contains_key(&op));
     }
@@ -227,7 +227,7 @@ fn holder_that_preempts_a_write_is_repaired() {
     assert!(matches!(script.ends[&op], End::Done(Outcome::Acknowledged { .. })));
 }
 
-/// Found by the simulator: the answer came when the one that had waited for it was gone.
+/// Found by the simulator: the reply arrived after the parked reply that waited for it was gone.
 #[test]
 fn repaired_holder_counts_for_no_quorum() {
     let (mut script, op) = waiting(Level::Quorum, write(), WRITTEN);

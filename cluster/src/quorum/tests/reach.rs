@@ -141,7 +141,7 @@ fn catch_up_pauses_only_for_its_peer() {
     script.reach(&[1, 2, 3]);
     script.lose(3);
     script.reply(3, WRITTEN, None);
-    assert_eq!(lag(&script), Some(1), "it was given up");
+    assert_eq!(lag(&script), Some(1), "it was abandoned");
     script.run_until_asked(PeerRequestKind::Repair);
     script.reply(2, WRITTEN, None);
     assert_eq!(lag(&script), Some(1), "that was another");

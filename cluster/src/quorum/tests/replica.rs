@@ -73,7 +73,7 @@ impl One {
     /// Returns the reply to a request and the data that must be durable before it is sent.
     fn ask(&mut self, kind: PeerRequestKind, mutation: &Mutation<'_>) -> (ReplyKind, Hold) {
         let answer = self.answer(kind, mutation);
-        let Reply { request, kind, .. } = answer.reply.expect("somebody has asked");
+        let Reply { request, kind, .. } = answer.reply.expect("a request has a reply");
         assert_eq!(request, REQUEST);
         (kind, answer.hold)
     }
@@ -195,7 +195,7 @@ fn promise_bound_is_durable_before_first_promise() {
     one.say(PeerRequestKind::Prepare, &ballot(5));
     let bound = one.store.promised;
     assert_eq!(bound.timestamp, Timestamp::last_of(WALL + PROMISE_BOUND_MARGIN));
-    assert_eq!(bound.node, NodeId(u16::MAX), "whoever else asks in that time");
+    assert_eq!(bound.node, NodeId(u16::MAX), "applies to any other node in that time");
     assert_eq!(one.store.promise_count, 1);
     one.say(PeerRequestKind::Prepare, &ballot(6));
     one.say(PeerRequestKind::Prepare, &Mutation { version: bound, ..ballot(0) });

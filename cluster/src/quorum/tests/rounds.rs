@@ -67,7 +67,7 @@ fn possibly_accepted_round_keeps_all_its_changes() {
     script.reply(1, ReplyKind::Accepted, None);
     script.reply(3, ReplyKind::Accepted, None);
     assert!(is_acknowledged(&script.ends[&late]));
-    assert_eq!(letters(&script), both, "what its client is told is what there is");
+    assert_eq!(letters(&script), both, "the reply matches the stored state");
     let stats = script.coordinator.stats();
     assert_eq!((stats.long_reads, stats.rounds, stats.changes, stats.retries), (1, 2, 2, 2));
 }

@@ -19,8 +19,8 @@ use crate::topology::slots::{FILLED_COUNT_MAX, Filled};
 /// Time for which backfill reports are batched before they are proposed.
 pub(super) const BATCH_DELAY: Duration = Duration::from_millis(100);
 
-/// A member that has forwarded its report waits [`BATCH_DELAY`] times the number of backfilling members,
-/// up to this factor, before proposing it itself.
+/// A member that has forwarded its report waits [`BATCH_DELAY`] times the number of backfilling
+/// members, up to this factor, before proposing it itself.
 const BATCH_DELAY_FACTOR_MAX: usize = 16;
 
 impl Consensus {

@@ -1,7 +1,8 @@
-//! The state of all databases while a log is replayed.
+//! The state of all databases while an append-only file is replayed.
 //!
-//! Values live in one shard under numeric identifiers, and each database maps its keys to those. Renaming a key or
-//! swapping databases therefore moves no value, and keys longer than GridKV allows can still be followed.
+//! Values are stored in one shard under numeric IDs, and each database maps its keys to these IDs.
+//! Renaming a key or swapping databases therefore moves no value, and keys longer than GridKV
+//! allows can still be tracked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -32,16 +33,16 @@ pub struct OutOfMemory;
 
 type Result<T = ()> = std::result::Result<T, OutOfMemory>;
 
-/// A key as it is after the last command. Its expiry may have passed.
+/// The state of a key after the last command. Its expiry may have passed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecoveredKey {
     /// The number of its database.
     pub database: u64,
     /// The key.
     pub key: Vec<u8>,
-    /// Its value, or the reason why that cannot be reproduced.
+    /// The value, or the reason why it cannot be reproduced.
     pub value: std::result::Result<Value, String>,
-    /// In milliseconds since 1970; `None` if it does not expire or the time is unknown.
+    /// The expiry as a Unix time in milliseconds, or `None` if the key has none or it is unknown.
     pub expires_at: Option<u64>,
 }
 
@@ -94,8 +95,9 @@ struct Database {
 
 /// Replays the commands of a log on the keys of its dump.
 ///
-/// Call [`Replay::load`] for each key of the dump that is among the [`TouchedKeys`](super::TouchedKeys), then
-/// [`Replay::apply`] for each command, then [`Replay::finish`].
+/// Call [`Replay::load`] for each key of the dump that is among the
+/// [`TouchedKeys`](super::TouchedKeys), then [`Replay::apply`] for each command, then
+/// [`Replay::finish`].
 #[derive(Debug)]
 pub struct Replay {
     shard: Shard,
@@ -111,9 +113,9 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// `store` must be an empty in-memory store for all tokens of `token_key`, without eviction. A key whose value
-    /// grows beyond `value_bytes_max` is skipped. Relative expiries count from `now`. `libraries` are the names of the
-    /// function libraries in the dump.
+    /// Creates a replay. `store` must be an empty in-memory store for all tokens of `token_key`,
+    /// without eviction. A key whose value grows beyond `value_bytes_max` is skipped. Relative
+    /// expiries count from `now`. `libraries` are the names of the function libraries in the dump.
     #[must_use]
     pub fn new(
         store: Box<dyn Storage>,
@@ -171,11 +173,12 @@ impl Replay {
         self.selected = 0;
     }
 
-    /// Applies a logged command. It costs as much as on a node with in-memory storage, plus `O(log n)` for each key.
+    /// Applies a logged command. The cost is that of the command on an in-memory node, plus `O(log
+    /// n)` per key.
     ///
     /// # Errors
     ///
-    /// [`OutOfMemory`]. A command that fails for another reason makes its keys skipped.
+    /// [`OutOfMemory`]. If a command fails for another reason, its keys are marked as skipped.
     pub fn apply(&mut self, mut words: Vec<Vec<u8>>) -> Result {
         canonicalize(&mut words, self.now);
         match Operation::of(&words) {
@@ -198,7 +201,7 @@ impl Replay {
                 *self.database(one) = std::mem::replace(self.database(other), first);
             }
             Operation::Transfer(transfer) => self.transfer(&transfer, &words)?,
-            // Atomicity is of no concern here, and one oversized value must not affect the other keys.
+            // Run each key separately, so that an oversized value does not affect the other keys.
             Operation::Execute(command, keys) if matches!(command.run, Run::Each(_)) => {
                 for at in keys {
                     let part = words[at..].iter().take(command.keys.step);
@@ -300,8 +303,8 @@ impl Replay {
         self.put(self.selected, key, state);
     }
 
-    /// Skips a key after a command that sets no expiry. An existing expiry becomes unknown, because the command may
-    /// have deleted or replaced the key.
+    /// Skips a key after a command that sets no expiry. An existing expiry becomes unknown, because
+    /// the command may have deleted or replaced the key.
     fn skip_modified(&mut self, key: &[u8], reason: Reason) {
         let may_expire = match self.state(key).cloned() {
             Some(State::Exact(id)) => self.record(&id).is_some_and(|(.., at)| at.is_some()),
@@ -379,8 +382,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Updates the skipped keys of a command: those that it replaces, deletes or proves absent are forgotten. Returns
-    /// whether the command remains to be executed.
+    /// Updates the skipped keys of a command: those that it replaces, deletes or proves absent are
+    /// forgotten. Returns whether the command remains to be executed.
     fn resolve_skipped(&mut self, command: &Command, words: &Words) -> bool {
         let request: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
         let uses: Vec<_> = command.uses_of(&request).collect();
@@ -451,7 +454,7 @@ fn expiry_set_by(words: &Words) -> Expiry {
 #[derive(Debug)]
 pub struct Recovered {
     replay: Replay,
-    /// For each database of the dump that a command has used and not flushed, its number at the end.
+    /// Maps each database of the dump that was used and not flushed to its final number.
     destinations: BTreeMap<u64, u64>,
 }
 

@@ -10,9 +10,9 @@
 //! A deletion reports whether the key existed. Only one of two concurrent deletions may report that
 //! it did, which requires consensus.
 //!
-//! A `ReplicatedRequest` wraps a client request or an embedded API call. It is held by a `QueuedRequest` until it
-//! starts, and then by either a `PendingRequest` (coordinated by this core) or a `ForwardedRequest` (run by another
-//! node).
+//! A `ReplicatedRequest` wraps a client request or an embedded API call. It is held by a
+//! `QueuedRequest` until it starts, and then by either a `PendingRequest` (coordinated by this
+//! core) or a `ForwardedRequest` (run by another node).
 //!
 //! The reply is held until the operation completes, and is replaced by an error if the operation
 //! fails.
@@ -443,7 +443,8 @@ impl Replication {
         self.send_reply(reply_to, ReplyPart::Failed, end, text, Version::ZERO);
     }
 
-    /// Delivers a reply: to a peer as a `CommandReply`, or to a local client through `CompletedRequest`.
+    /// Delivers a reply: to a peer as a `CommandReply`, or to a local client through
+    /// `CompletedRequest`.
     pub(super) fn send_reply(
         &mut self,
         reply_to: ReplyTo,

@@ -247,7 +247,7 @@ impl Replication {
         self.queued.is_empty() && self.pending.is_empty() && self.forwarder.is_empty()
     }
 
-    /// Returns when to call [`Replication::turn`] if no event arrives first.
+    /// Returns when to call [`Replication::run_iteration`] if no event arrives first.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         let has_work = !self.queued.is_empty() || self.is_collecting();
         let now = has_work.then_some(Instant::ZERO);
@@ -320,7 +320,7 @@ impl Replication {
 
     /// Starts queued requests and does the work that is due. Returns true if a request started or
     /// timed out.
-    pub fn turn(&mut self, now: Now, shards: &mut Shards) -> bool {
+    pub fn run_iteration(&mut self, now: Now, shards: &mut Shards) -> bool {
         self.assert_drained();
         let has_begun = !self.queued.is_empty();
         let has_expired = self.expire(now, shards);

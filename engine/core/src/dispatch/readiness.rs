@@ -22,7 +22,7 @@ pub enum Unready {
     Empty,
     /// The local replicas may be missing acknowledged writes. Holds the number of affected ranges
     /// and the total number.
-    Behind(usize, usize),
+    Recovering(usize, usize),
     /// A cluster-wide flush has not been applied to this core yet.
     Clearing,
     /// The core issues no versions because of clock skew against other nodes.
@@ -40,7 +40,7 @@ impl Replication {
         let mut reasons = Vec::new();
         if self.is_behind() {
             let (whole_count, count) = self.whole_count();
-            reasons.push(Unready::Behind(count - whole_count, count));
+            reasons.push(Unready::Recovering(count - whole_count, count));
         }
         match self.watermarks.effective_state(state.replica_state) {
             ReplicaState::Serving | ReplicaState::Behind => {}

@@ -80,7 +80,7 @@ pub struct QueueLengths {
 ///
 /// 1. Pass in the inputs that have arrived: requests ([`Core::run`], [`Core::transact`],
 ///    [`Core::start`]), [`Mail`] from other cores, and messages from peers ([`Core::replicate`]).
-/// 2. Call [`Core::turn`] and execute the outputs of [`Core::poll_output`].
+/// 2. Call [`Core::run_iteration`] and execute the outputs of [`Core::poll_output`].
 /// 3. Send mail ([`Core::post`]), then sleep until [`Core::poll_timeout`] or the next event.
 ///
 /// # Invariants
@@ -136,7 +136,7 @@ impl Core {
 
     /// Runs one event loop iteration: advances the stores, retries the work that was waiting for
     /// them, and releases replies that have become durable. Returns true if any such work was done.
-    pub fn turn(&mut self, now: Now) -> bool {
+    pub fn run_iteration(&mut self, now: Now) -> bool {
         self.effort().renew();
         self.shards.turn(now.at);
         let mut has_run = false;
@@ -261,7 +261,7 @@ impl Core {
         self.links.post(post)
     }
 
-    /// Returns when to call [`Core::turn`] if no event arrives first. The completion of a disk
+    /// Returns when to call [`Core::run_iteration`] if no event arrives first. The completion of a disk
     /// operation is an event.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {

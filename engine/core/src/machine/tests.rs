@@ -143,8 +143,8 @@ impl Pair {
 
     /// Runs one iteration of a core and delivers its mail to the other core. Returns the number of
     /// batches.
-    fn turn(&mut self, id: usize) -> usize {
-        self.cores[id].turn(NOW);
+    fn run_iteration(&mut self, id: usize) -> usize {
+        self.cores[id].run_iteration(NOW);
         let mut batches = Vec::new();
         self.cores[id].post(|_, mail| {
             batches.push(mail);
@@ -167,7 +167,7 @@ impl Pair {
     }
 
     fn settle(&mut self) -> usize {
-        let count = (0..400).map(|turn| self.turn(turn % 2)).sum();
+        let count = (0..400).map(|index| self.run_iteration(index % 2)).sum();
         assert!(self.cores.iter().all(Core::is_settled));
         count
     }

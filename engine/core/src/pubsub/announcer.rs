@@ -62,7 +62,7 @@ impl Announcer {
         Self { peers: BTreeMap::new(), last_series: seed, version: 0 }
     }
 
-    /// Returns true if [`Announcer::turn`] has changes to send.
+    /// Returns true if [`Announcer::run_iteration`] has changes to send.
     #[inline]
     pub fn has_changes(&self, directory: &Directory) -> bool {
         directory.interest_version() != self.version
@@ -74,7 +74,7 @@ impl Announcer {
     /// `send` returns false if a message cannot be sent. Call this after changes and
     /// acknowledgements, and every 100 ms. Returns true if the directory's confirmed version has
     /// increased.
-    pub fn turn(
+    pub fn run_iteration(
         &mut self,
         now: Instant,
         directory: &Directory,

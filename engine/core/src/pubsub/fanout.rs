@@ -1,8 +1,9 @@
 //! Fan-out: queues each message that reaches a core on the connections of its subscribers.
 //!
-//! The fan-out never waits for a reader. Each connection has its own queue, which drains at the speed of its socket.
-//! A long message, or one for a subscriber that lags, is encoded once and queued by reference ([`SharedFrame`]), so
-//! neither CPU time nor memory grows with the product of message size and subscriber count.
+//! The fan-out never waits for a reader. Each connection has its own queue, which drains at the
+//! speed of its socket. A long message, or one for a subscriber that lags, is encoded once and
+//! queued by reference ([`SharedFrame`]), so neither CPU time nor memory grows with the product of
+//! message size and subscriber count.
 //!
 //! # Invariants
 //!
@@ -24,8 +25,8 @@ use crate::account::WorkBudget;
 use crate::replies::shared::{Frames, REFERENCE_BYTES, SharedBacklog, SharedFrame};
 use crate::resp::{Protocol, Reply};
 
-/// Consecutive messages of one channel form a *run*, which is encoded and matched once. A run has at most this many
-/// bytes and messages, unless it is a single longer message.
+/// Consecutive messages of one channel form a *run*, which is encoded and matched once. A run has
+/// at most this many bytes and messages, unless it is a single longer message.
 const RUN_BYTES_MAX: usize = COPY_BYTES_MAX;
 const RUN_COUNT_MAX: usize = 128;
 /// A frame this short is always copied, because a reference costs as much.
@@ -37,8 +38,9 @@ const PIECE_BYTES_MAX: usize = 1 << 20;
 /// Why a subscriber is disconnected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disconnect {
-    /// Its backlog would exceed [`Limits::backlog_bytes`], or is the most costly one while the core exceeds
-    /// [`Limits::shared_bytes`]. The driver must close the connection and release its shared frames at once.
+    /// Its backlog would exceed [`Limits::backlog_bytes`], or is the most costly one while the core
+    /// exceeds [`Limits::shared_bytes`]. The driver must close the connection and release its
+    /// shared frames at once.
     Backlog,
     /// A message that it subscribes to was dropped before it reached the core.
     MissedMessages,
@@ -85,7 +87,8 @@ pub struct Outlet {
     pub backlog_bytes: usize,
 }
 
-/// The output queues of a core's connections, which the driver owns. No method performs I/O or blocks.
+/// The output queues of a core's connections, which the driver owns. No method performs I/O or
+/// blocks.
 pub trait Connections<C> {
     /// Returns `None` once the connection is closing or was passed to [`Connections::disconnect`].
     fn outlet(&mut self, connection: C) -> Option<Outlet>;
@@ -131,8 +134,8 @@ struct Encoder {
 
 /// The fan-out of one core. `C` identifies a connection to the driver.
 ///
-/// The driver passes batches to [`Fanout::on_delivery`], and calls [`Fanout::deliver`] in every event loop iteration in
-/// which [`Fanout::has_work`].
+/// The driver passes batches to [`Fanout::on_delivery`], and calls [`Fanout::deliver`] in every
+/// event loop iteration in which [`Fanout::has_work`].
 #[derive(Debug)]
 pub struct Fanout<C> {
     /// The subscriptions of the core's clients.
@@ -141,7 +144,8 @@ pub struct Fanout<C> {
     batches: VecDeque<Delivery>,
     /// The start of the first undelivered run in the first batch.
     offset: usize,
-    /// Channels that have lost a message. They are handled before any further run, so no subscriber sees a gap.
+    /// Channels that have lost a message. They are handled before any further run, so no subscriber
+    /// sees a gap.
     lost: BTreeSet<Topic>,
     task: Option<Task>,
     encoder: Encoder,
@@ -446,7 +450,8 @@ impl<C: Copy> Fanout<C> {
         Some(Task::Loss { next: next?, topic })
     }
 
-    /// Disconnects the subscribers with the most costly backlogs until the shared frames are within their limit.
+    /// Disconnects the subscribers with the most costly backlogs until the shared frames are within
+    /// their limit.
     fn enforce_limit(&self, limits: Limits, connections: &mut impl Connections<C>) {
         let frames = &self.encoder.frames;
         if frames.live_bytes() <= limits.shared_bytes {
@@ -461,8 +466,8 @@ impl<C: Copy> Fanout<C> {
         }
     }
 
-    /// Queues the keyspace event `name` (such as `set`) of `key` for the subscribers that may read the key. It takes time
-    /// linear in the number of event subscribers.
+    /// Queues the keyspace event `name` (such as `set`) of `key` for the subscribers that may read
+    /// the key. It takes time linear in the number of event subscribers.
     pub fn on_event(
         &mut self,
         now: Instant,

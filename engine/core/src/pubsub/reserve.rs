@@ -1,7 +1,8 @@
 //! Admission to a congested queue: a reserve of space for channels with little traffic.
 //!
-//! Dropping whatever arrives at a full queue would punish the channels that did not fill it. So during congestion each
-//! channel may still add a small quota, and only its messages beyond that are dropped.
+//! Dropping every message that arrives at a full queue would penalize the channels that did not
+//! fill it. During congestion, each channel may therefore still add a small quota, and only its
+//! messages beyond that are dropped.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,8 @@
 //! The subscriptions of one core's clients, and the cost of matching their patterns.
 //!
-//! Every message is compared with every pattern. So that no client can slow the core down that way, comparisons are
-//! counted per client and per user, and a subscriber that exceeds its budget is disconnected.
+//! Every message is compared with every pattern. So that no client can slow the core down that way,
+//! comparisons are counted per client and per user, and a subscriber that exceeds its budget is
+//! disconnected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,7 +39,8 @@ const WORK_MAX: u64 = 100_000_000;
 const USER_WORK_MAX: u64 = 2 * WORK_MAX;
 /// Budget of matching steps per message and client.
 const MESSAGE_WORK_MAX: u64 = 200_000;
-/// The publisher chooses the channel name, so this many passes over it are not charged to a subscriber.
+/// The publisher chooses the channel name, so this many passes over it are not charged to a
+/// subscriber.
 const FREE_PASS_COUNT: u64 = 32;
 
 /// The client that subscribes. `C` identifies a connection to the driver.
@@ -54,7 +56,8 @@ pub struct SubscribingClient<'a, C> {
     pub owner: Owner,
 }
 
-/// The subscriptions of one core, by client and by topic. It keeps the node's [`Directory`] up to date.
+/// The subscriptions of one core, by client and by topic. It keeps the node's [`Directory`] up to
+/// date.
 #[derive(Debug)]
 pub struct Subscriptions<C> {
     core: usize,
@@ -89,7 +92,8 @@ struct Subscriber<C> {
     work: u64,
 }
 
-/// The subscriptions of one client that a message matches: `None` for the channel itself, or a pattern.
+/// The subscriptions of one client that a message matches: `None` for the channel itself, or a
+/// pattern.
 pub(super) type Matches<'a> = SmallVec<[Option<&'a [u8]>; 2]>;
 
 /// A client that may be a recipient of a message.
@@ -170,11 +174,13 @@ impl<C: Copy> Subscriptions<C> {
         user.and_then(|user| self.users.get(user)).map_or(Ok(()), UserTotals::check)
     }
 
-    /// Adds a subscription, unless the client already has it. `kind` must not be [`TopicKind::Changes`]. `O(log n)`.
+    /// Adds a subscription, unless the client already has it. `kind` must not be
+    /// [`TopicKind::Changes`]. `O(log n)`.
     ///
     /// # Errors
     ///
-    /// When the name is too long, or the client or its user would exceed a limit. Nothing has changed.
+    /// When the name is too long, or the client or its user would exceed a limit. Nothing has
+    /// changed.
     pub fn subscribe(
         &mut self,
         now: Instant,
@@ -375,7 +381,8 @@ impl<C: Copy> Subscriptions<C> {
 }
 
 impl<C: Copy> Subscriber<C> {
-    /// Adds the patterns that match `channel`, and charges the comparisons beyond `free_steps` to the client and its user.
+    /// Adds the patterns that match `channel`, and charges the comparisons beyond `free_steps` to
+    /// the client and its user.
     fn add_patterns<'a>(
         &'a mut self,
         mut matches: Matches<'a>,

@@ -87,7 +87,7 @@ fn interests_arrive_despite_losses_and_restarts() {
                     2..20 => node.toggle(rng.u8(..8)),
                     _ => {}
                 }
-                node.announcer.turn(now, &node.directory, Some(&alive), |_, message| {
+                node.announcer.run_iteration(now, &node.directory, Some(&alive), |_, message| {
                     flying.push((1 - at, message.clone()));
                     true
                 });
@@ -108,9 +108,9 @@ fn interests_arrive_despite_losses_and_restarts() {
 fn subscription_waits_only_for_reachable_peers() {
     let (mut node, alive) = (Node::new(1), BTreeSet::from([NodeId(2)]));
     node.toggle(0);
-    assert!(!node.announcer.turn(Instant::ZERO, &node.directory, Some(&alive), |_, _| true));
+    assert!(!node.announcer.run_iteration(Instant::ZERO, &node.directory, Some(&alive), |_, _| true));
     let later = Instant::ZERO + Duration::from_secs(1);
-    assert!(node.announcer.turn(later, &node.directory, Some(&alive), |_, _| false));
+    assert!(node.announcer.run_iteration(later, &node.directory, Some(&alive), |_, _| false));
 }
 
 /// The peer has more topics than fit into one update.
@@ -132,11 +132,11 @@ fn unknown_peer_gets_every_message() {
         Vec::new(),
     );
     assert_eq!(early, None, "a node confirms nothing to a peer that it does not send to");
-    node.announcer.turn(now, &node.directory, Some(&members(2)), |_, _| true);
+    node.announcer.run_iteration(now, &node.directory, Some(&members(2)), |_, _| true);
     for _ in 0..2 {
         assert_eq!(node.wanted_by_peer().len(), 8);
         let mut answer = None;
-        peer.announcer.turn(now, &peer.directory, Some(&members(1)), |_, message| {
+        peer.announcer.run_iteration(now, &peer.directory, Some(&members(1)), |_, message| {
             let PeerMessage::Interest(position, topics) = message.clone() else {
                 panic!("{message:?}")
             };
@@ -157,7 +157,7 @@ fn messages_wait_until_the_node_joins() {
     let mut router = Router::new(0, &[Arc::default()], changed, effort, 1);
     router.publish(&mut Publisher::default(), TopicKind::Channel, b"c", b"1");
     assert_eq!(router.poll_peer(), None);
-    Announcer::new(1).turn(
+    Announcer::new(1).run_iteration(
         Instant::ZERO,
         &directory,
         Some(&BTreeSet::from([NodeId(2)])),

@@ -35,8 +35,8 @@ pub(crate) struct UploadMetrics {
     /// The cut of the newest undamaged uploaded snapshot as a Unix time in milliseconds, or 0 if
     /// there is none.
     pub(crate) newest_ms: u64,
-    /// The operation that failed in the last round. The cause is only logged, because it is the
-    /// store's text and health output is public.
+    /// The operation that failed in the last round. The cause is only logged, because it comes from
+    /// the remote store and the health output is public.
     failure: Option<String>,
     /// The cut and name of the newest damaged uploaded snapshot.
     damaged: Option<(u64, String)>,
@@ -67,6 +67,7 @@ impl Shared {
     }
 }
 
+/// A handle to the upload thread. Dropping it signals the thread to stop.
 pub(crate) struct Uploader {
     shared: Arc<Shared>,
     quit: Arc<AtomicBool>,

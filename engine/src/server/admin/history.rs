@@ -1,7 +1,7 @@
 //! The last few minutes of a node's metrics, for the status page.
 //!
-//! A thread takes a sample every [`SAMPLE_INTERVAL`] even while no page is open, so an operator who opens the
-//! page during an incident can see when it started.
+//! A thread takes a sample every [`SAMPLE_INTERVAL`] even while no page is open, so an operator who
+//! opens the page during an incident can see when it started.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -111,6 +111,7 @@ impl History {
         (!kept.is_stopped).then(|| new.cloned().collect())
     }
 
+    /// Stops recording, and wakes all threads that wait for a sample.
     pub(super) fn end(&self) {
         self.kept().is_stopped = true;
         self.0.1.notify_all();

@@ -165,7 +165,7 @@
     if (all.free_bytes !== null) rows.push(["Free disk", bytes(all.free_bytes), "fullest member"]);
     boxes("all", rows);
   };
-  const figures = (overview, last) => {
+  const showStats = (overview, last) => {
     find("own").textContent = overview.node ? `This node: ${overview.node}` : "This node";
     const slowest = (family) => (last && last.latencies[family] ? time(last.latencies[family][1]) : "–");
     const rows = [
@@ -178,7 +178,7 @@
       ["Busy cores", digits(overview.busy_cores), `of ${overview.cores}`],
     ];
     if (overview.disk_bytes !== null) rows.push(["Disk", bytes(overview.disk_bytes), `${bytes(overview.disk_live_bytes)} in use`]);
-    boxes("figures", rows);
+    boxes("stats", rows);
   };
 
   const past = (name, samples) => {
@@ -239,7 +239,7 @@
     find("node").textContent = `${overview.node || "standalone node"}${overview.cluster ? ` of ${overview.cluster}` : ""} · GridKV ${overview.version} · up ${span(overview.uptime_seconds)}`;
     document.title = `${SIGNS[overview.verdict]} ${overview.node || "GridKV"}`;
     together(overview.together);
-    figures(overview, samples[samples.length - 1]);
+    showStats(overview, samples[samples.length - 1]);
     charts.forEach((draw) => draw(samples));
     cluster(overview, samples);
     table("events", ["Time", "Event"], overview.events.slice(0, 15).map((it) => [new Date(it.at).toLocaleString(), element("span", it.text, { class: it.is_alarming ? "alarming" : "" })]), "No events since startup.");

@@ -23,7 +23,7 @@ pub(super) fn background_save(call: TaskCall) -> Task {
     Box::pin(async move {
         match &call.arguments[1..] {
             [] => {}
-            // No other background job exists that it would have to wait for.
+            // `SCHEDULE` has no effect, because a snapshot never waits for another kind of job.
             [word] if is_word(word, "SCHEDULE") => {}
             _ => return Err(Failure::Syntax),
         }

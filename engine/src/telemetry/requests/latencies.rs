@@ -9,7 +9,7 @@
 //! command and iteration. A request whose reply comes later (from another core, the disk, other
 //! nodes, a task, or after a WAL sync) is timed individually.
 //!
-//! The time that a request spends in a socket while the core is busy is not included; [`turns`](crate::telemetry::loop_timings) has it.
+//! The time that a request spends in a socket while the core is busy is not included; [`loop_timings`](crate::telemetry::loop_timings) has it.
 
 use std::time::{Duration, Instant};
 

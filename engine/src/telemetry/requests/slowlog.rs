@@ -60,6 +60,7 @@ struct Log {
 }
 
 impl Slowlog {
+    /// Adds an entry with truncated arguments, and keeps the newest `entry_count_max` entries.
     pub(crate) fn note(
         &mut self,
         kind: LogKind,

@@ -35,9 +35,9 @@ const RECEIVE_COUNT_MAX: usize = 4;
 /// The number of bytes that a bridge copies at once.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// Maximum number of connections. `HANDSHAKE_COUNT_MAX` bounds those that are still in their
-/// handshake.
+/// Maximum number of connections.
 const PEER_COUNT_MAX: usize = 4_096;
+/// Maximum number of connections that are still in their handshake.
 const HANDSHAKE_COUNT_MAX: usize = 128;
 
 /// The log message for a peer that uses TCP or plain UDP.
@@ -62,10 +62,12 @@ pub(super) struct Driver {
     pub(super) peers: BTreeMap<ConnectionHandle, Peer>,
     /// The connection that new streams and datagrams to an address use.
     by_address: BTreeMap<SocketAddr, ConnectionHandle>,
+    /// The bridges between streams and local sockets, by epoll token.
     bridges: BTreeMap<u64, (ConnectionHandle, Bridge)>,
     next_number: u64,
-    /// The connections that need processing. `ready` holds the bridges that do.
+    /// The connections that need processing.
     due: BTreeSet<ConnectionHandle>,
+    /// The bridges that need processing.
     ready: BTreeSet<u64>,
     /// Bridges that have more work, which resumes in the next iteration.
     unfinished: BTreeSet<u64>,
@@ -166,6 +168,7 @@ impl Driver {
         }
     }
 
+    /// Copies data between a bridge's socket and its stream.
     fn pump(&mut self, number: u64) {
         let Some((handle, bridge)) = self.bridges.get_mut(&number) else { return };
         let peer = self.peers.get_mut(handle).expect("a bridge is removed with its connection");
@@ -296,7 +299,7 @@ impl Driver {
             Some(handle) => *handle,
             None => {
                 let (now, to) = (Instant::now(), self.packets.form_of(address));
-                // The name is not sent.
+                // The server name is a placeholder that is never sent.
                 let begun = self.endpoint.connect(now, self.client.clone(), to, "node");
                 let (handle, connection) = begun.map_err(|error| error.to_string())?;
                 let number = self.next_number();

@@ -66,6 +66,6 @@ fn unvalidated_peer_gets_no_state_or_amplification() {
         driver.on_packet(Origin { from, to: None, mark: None }, BytesMut::from(&packet[..]));
         driver.work();
         assert!(driver.out.len() <= 3 * packet.len(), "an answer makes floods larger");
-        assert!(driver.peers.is_empty(), "somebody who has not shown an address has a connection");
+        assert!(driver.peers.is_empty(), "a peer with an unvalidated address has a connection");
     }
 }

@@ -90,16 +90,19 @@ impl DiskState {
         self.in_flight.len()
     }
 
+    /// Returns true if no operation is in flight or waiting to be polled.
     pub(super) fn is_quiet(&self) -> bool {
         self.in_flight.is_empty() && self.completed.is_empty()
     }
 
+    /// Returns true if a completion is ready, or is due at the next poll.
     pub(super) fn is_ending(&self) -> bool {
         let next = self.in_flight.first_key_value();
         !self.completed.is_empty()
             || next.is_some_and(|((ends_at, ..), _)| *ends_at <= self.now + 1)
     }
 
+    /// Submits an operation, and picks the poll at which it completes.
     pub(super) fn start(&mut self, op: Op) -> OpId {
         let id = self.new_id();
         self.assert_order(&op);
@@ -228,6 +231,7 @@ impl DiskState {
         self.powerless_from.is_some_and(|from| self.now >= from)
     }
 
+    /// Advances time by one poll, and completes the operations that are due.
     pub(super) fn pass(&mut self) {
         if self.is_powerless() {
             return;

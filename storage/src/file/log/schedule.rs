@@ -53,6 +53,7 @@ impl<D: Disk> Log<D> {
         }
     }
 
+    /// Returns true if the deadline from `overdue_at` has passed.
     pub(super) fn is_overdue(&self) -> bool {
         self.overdue_at().is_some_and(|at| at <= self.now)
     }
@@ -64,6 +65,7 @@ impl<D: Disk> Log<D> {
         self.undurable_since().is_some_and(|since| since + interval <= self.now)
     }
 
+    /// Returns true if a commit should be written as soon as the disk is free.
     pub(super) fn wants_commit(&self) -> bool {
         if !self.queue.is_empty() {
             return true;

@@ -108,7 +108,7 @@ fn full_disk_reserves_space_for_deletions_and_compaction() {
     let capacity_bytes = Some(4 * SEGMENT_BYTES as u64);
     rig.disk.set_faults(Faults { capacity_bytes, ..Faults::NONE });
     assert_eq!(rig.fill(Priority::Ordinary), (28, Refusal::Full));
-    assert!(rig.log.accepts_writes(), "who waits is told that there is no room");
+    assert!(rig.log.accepts_writes(), "waiters are notified that the disk is full");
     assert_eq!(rig.fill(Priority::Deletion), (32, Refusal::Full));
     assert_eq!(rig.log.last_segment_space(), None, "there is a file after this one");
     assert!(rig.log.is_starving());
@@ -232,7 +232,7 @@ fn file_sizes_double_up_to_the_limit() {
     };
     assert_eq!(sizes(&rig), [4]);
     assert_eq!(rig.append(9 << 20, Priority::Ordinary), Err(Refusal::Busy));
-    assert!(!rig.log.is_starving(), "there will be room");
+    assert!(!rig.log.is_starving(), "space will be freed");
     rig.run_until(|log| log.may_roll(Priority::Ordinary));
     assert_eq!(sizes(&rig), [4, 16, 32]);
     rig.append(9 << 20, Priority::Ordinary).unwrap();
@@ -392,7 +392,7 @@ fn closed_segment_is_durable_with_durability_none() {
     let start = rig.now;
     rig.append(200 << 10, Priority::Ordinary).unwrap();
     rig.run_until(|log| log.written == log.position && log.spare.is_some() && !log.is_busy());
-    assert!(rig.now < start + LAZY_INTERVAL, "much is written at once");
+    assert!(rig.now < start + LAZY_INTERVAL, "a large batch is written immediately");
     rig.append(500, Priority::Ordinary).unwrap();
     assert_eq!(rig.log.due_at(), Some(rig.now + LAZY_INTERVAL));
     rig.turn(LAZY_INTERVAL);

@@ -52,14 +52,14 @@ fn lowered_bound_is_reached_without_writes() {
     assert_eq!(store.reclaim_due_at(), None);
     let bound = 3 << 20;
     store.set_memory_limit(Some(bound), Eviction::Lfu);
-    assert_eq!(store.cache.stats().key_count, 30_000, "nothing was let go of yet");
+    assert_eq!(store.cache.stats().key_count, 30_000, "nothing was evicted yet");
     assert!(store.turn_due_at().is_some());
     set(&mut store, b"new", &VALUE, 50_000);
     let cached = store.cache.stats().key_count;
     assert!((27_000..30_000).contains(&cached), "{cached} keys are left after one write");
-    assert!(store.memory_bytes() > bound, "a write is not refused while the cache gives way");
+    assert!(store.memory_bytes() > bound, "a write is not rejected while the cache shrinks");
     let count = turns(&mut store, 1_000);
-    assert!((5..1_000).contains(&count), "{count} turns");
+    assert!((5..1_000).contains(&count), "{count} ticks");
     assert!(store.memory_bytes() <= bound);
     assert_eq!(store.reclaim_due_at(), None);
     assert_eq!(store.stats().key_count, 30_001);
@@ -95,7 +95,7 @@ fn cleared_store_is_freed_during_new_writes() {
     assert_eq!(store.stats().key_count, 1);
     assert!(store.memory_bytes() > full / 2, "a write frees a little");
     let count = turns(&mut store, 10_000);
-    assert!((5..10_000).contains(&count), "{count} turns");
+    assert!((5..10_000).contains(&count), "{count} ticks");
     assert!(store.memory_bytes() < 1 << 18, "{} bytes are left", store.memory_bytes());
 }
 

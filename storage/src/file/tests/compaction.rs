@@ -104,7 +104,7 @@ fn compaction_yields_to_readers_under_light_writes() {
         others.map(|(has_readers, is_full)| light_load_bytes_per_second(has_readers, is_full));
     println!("{:.0} MB/s, and {others:.0?} B/s", with_readers / 1e6);
     assert!(with_readers < 64e6);
-    assert!(others.into_iter().all(|it| it > 100e6), "without readers, or without room");
+    assert!(others.into_iter().all(|it| it > 100e6), "without readers, or without free space");
 }
 
 #[test]

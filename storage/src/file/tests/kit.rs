@@ -89,7 +89,7 @@ impl<D: Disk> Rig<D> {
             match self.write(key, value, expires_at) {
                 Ok(_) => return,
                 Err(Error::Busy(ticket)) => {
-                    self.wait_for(ticket).expect("there is room in the end");
+                    self.wait_for(ticket).expect("space is eventually freed");
                 }
                 Err(error) => panic!("{error}"),
             }

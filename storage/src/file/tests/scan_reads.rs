@@ -37,7 +37,7 @@ impl Scanner {
         self.waits_for = None;
         match step {
             Step::Done(next) => {
-                assert!(next.is_none_or(|next| next > from), "a walk makes progress");
+                assert!(next.is_none_or(|next| next > from), "a scan makes progress");
                 self.from = next;
                 self.found.append(&mut found);
             }
@@ -70,7 +70,7 @@ fn run(
         ready.extend(rig.turn_for_tickets());
         between(rig);
     }
-    panic!("walks never end");
+    panic!("the scan does not terminate");
 }
 
 fn keys(count: u32) -> Vec<Vec<u8>> {

@@ -72,7 +72,7 @@ fn damaged_record_is_missing_until_repaired() {
     let (mut rig, _, model) = scrubbing(2, 0, flip_value);
     let before = versions(&rig);
     pass(&mut rig, 2 * INTERVAL);
-    assert!(rig.stats().damaged_count > 0, "nobody has read it");
+    assert!(rig.stats().damaged_count > 0, "the damage is found without a read");
     let after = versions(&rig);
     let lost: Vec<_> = before.difference(&after).copied().collect();
     let [(token, version)] = lost[..] else { panic!("one is missing: {lost:?}") };

@@ -10,7 +10,7 @@ fn copy_on_write(capacity_bytes: Option<u64>) -> Faults {
 }
 
 fn get(rig: &mut Rig<SimulatedDisk>, key: &[u8]) -> Option<Vec<u8>> {
-    rig.read(key).expect("reads need no room")
+    rig.read(key).expect("reads need no free space")
 }
 
 #[test]

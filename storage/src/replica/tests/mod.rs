@@ -179,7 +179,7 @@ fn write_is_answered_only_when_durable() {
     let mut world = World::new(Durability::Commit);
     world.write(1, b"key", b"value", 1);
     world.read(2, b"key");
-    assert!(world.replies.is_empty(), "nobody is told what is not durable");
+    assert!(world.replies.is_empty(), "no reply is sent before the write is durable");
     assert_eq!((world.shard.held_count(), world.shard.waiting_count()), (2, 0));
     let wanted = world.shard.store().appended();
     let replies = world.settled();
@@ -376,7 +376,7 @@ fn followers_see_changes_at_their_durability() {
         let mut world = World::new(durability);
         let (log, reader) = change_log(0);
         let mut next = reader.next();
-        assert!(!world.shard.publish_changes(), "nobody follows");
+        assert!(!world.shard.publish_changes(), "there are no followers");
         world.shard.set_changes(log);
         let set = |key, number| {
             let (value, version) = (Some(&b"value"[..]), version(number));

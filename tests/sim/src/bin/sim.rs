@@ -47,7 +47,7 @@ fn main() -> ExitCode {
     let seconds = start.elapsed().as_secs_f64();
     print_line(&format!("{report}"));
     print_line(&format!(
-        "{} seeds in {seconds:.1} s: {:.1} a second",
+        "{} seeds in {seconds:.1} s: {:.1} per second",
         count,
         count as f64 / seconds
     ));

@@ -51,7 +51,7 @@ pub(super) fn backups_contain_acknowledged_writes(world: &mut World) {
                 || cleared(world) >= newest || operations.iter().any(may_end),
                 |(version, _)| *version >= newest,
             );
-            assert!(is_there, "the backup of key-{key} lacks {newest:?}, and has {found:?}");
+            assert!(is_there, "the backup of key-{key} is missing {newest:?}, and has {found:?}");
         }
     }
     world.report.add("checked: keys of backups", checked);

@@ -30,7 +30,7 @@ pub(super) fn migrations_keep_zones_distinct(watch: &Watch, topology: &Topology)
         {
             assert!(
                 zone_count(&run.next) == count,
-                "a move puts two copies into one zone: {run:?}"
+                "a migration puts two replicas into one zone: {run:?}"
             );
         }
     }

@@ -16,6 +16,6 @@ pub(super) fn rejected_repairs_are_retried(world: &mut World, coordinator: usize
         let mut lagging = process.lags().filter_map(|(node, _)| topology.by_node(node));
         let lags = lagging.any(|member| node_of(member.id()) == copy.replica);
         assert!(lags, "a refused copy counts as delivered: {copy:?}");
-        world.report.count("checked: refused copies");
+        world.report.count("checked: rejected repairs");
     }
 }

@@ -12,6 +12,6 @@ pub(super) fn removals_preserve_a_majority(watch: &Watch, topology: &Topology) {
     };
     for run in before.slots.iter().filter(|run| run.present.contains(removed)) {
         let gone_count = run.present.iter().filter(|node| topology.gone.contains(node)).count();
-        assert!(gone_count * 2 <= run.present.len(), "most copies are given up: {run:?}");
+        assert!(gone_count * 2 <= run.present.len(), "most replicas are lost: {run:?}");
     }
 }

@@ -21,7 +21,7 @@ pub(super) fn scans_return_every_stable_key(world: &mut World) {
             checked += u64::from(is_stable);
         }
     }
-    world.report.add("checked: keys of walks", checked);
+    world.report.add("checked: keys of scans", checked);
 }
 
 fn is_stable(world: &World, operations: &[&Operation], walk: &Walk) -> bool {

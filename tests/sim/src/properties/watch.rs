@@ -157,7 +157,7 @@ impl World {
             let moment = self.options.mail.delay_max + Duration::from_millis(1);
             removals.push(Removal {
                 epoch: *epoch,
-                begun: begun.expect("somebody has asked for it"),
+                begun: begun.expect("the operation was requested"),
                 replied: done.filter_map(|it| Some(it.done()?.0)).min(),
                 known: self.known_to_all(*epoch).map(|at| at + moment),
             });

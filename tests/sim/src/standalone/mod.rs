@@ -97,7 +97,7 @@ pub fn assert_coverage(report: &Report, seed_count: u64) {
         "aborts by WATCH",
         "evictions",
         "shared reads",
-        "walks over ranges",
+        "range scans",
         "pub/sub: throttled publishers",
         "pub/sub: subscribers complete",
         "pub/sub: subscribers Backlog",
@@ -108,7 +108,7 @@ pub fn assert_coverage(report: &Report, seed_count: u64) {
         "checked: isolation",
         "checked: order",
         "checked: renames",
-        "checked: walks",
+        "checked: scans",
         "checked: snapshots",
     ];
     for what in [&events[..], &errors, &checks].concat() {

@@ -277,8 +277,8 @@ impl Node {
         if self.options.has_expiry && self.rng.u8(..16) == 0 {
             self.core(id).collect_expired(now, 16);
         }
-        self.shared_reads[id].step(self.cores[id].as_mut().expect("the core has its turn"));
-        self.core(id).turn(now);
+        self.shared_reads[id].step(self.cores[id].as_mut().expect("the core is not running an iteration"));
+        self.core(id).run_iteration(now);
         while let Some(output) = self.core(id).poll_output() {
             match output {
                 CoreOutput::ReplyPart(slot, part, bytes) => {
@@ -295,7 +295,7 @@ impl Node {
                 CoreOutput::Cluster(_) => unreachable!("the node is in no cluster"),
             }
         }
-        self.cores[id].as_mut().expect("the core has its turn").post(|to, mail| {
+        self.cores[id].as_mut().expect("the core is not running an iteration").post(|to, mail| {
             if self.mailboxes[to][id].len() >= self.options.mail_count_max {
                 return Some(mail);
             }

@@ -376,8 +376,8 @@ impl Connection {
             let Some(next) = next else { break };
             range.first = next;
         }
-        assert!(all.is_sorted(), "a walk over a range is out of order");
-        self.node().report.count("walks over ranges");
+        assert!(all.is_sorted(), "a range scan is out of order");
+        self.node().report.count("range scans");
         Ok(all)
     }
 

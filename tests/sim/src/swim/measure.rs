@@ -36,13 +36,13 @@ pub fn detections(options: Options, count: usize, kill_count: usize) -> Detectio
         let is_known =
             |it: &Simulation| it.running().all(|node| it.sees(node, killed) == Some(State::Dead));
         let known = simulation.run_until(LIMIT, is_known);
-        assert!(known.is_some(), "seed {:#x}: {id} stays alive for somebody", options.seed);
+        assert!(known.is_some(), "seed {:#x}: {id} is still alive in the view of some node", options.seed);
         let is_death = |it: &&Observation| matches!(it.output, SwimOutput::Changed(member) if member.id == id && member.state == State::Dead);
         let observations = simulation.take_observations();
         let times =
             observations.iter().filter(is_death).map(|it| it.at.saturating_since(killed_at));
-        found.first.push(times.clone().min().expect("somebody noticed"));
-        found.last.push(times.max().expect("somebody noticed"));
+        found.first.push(times.clone().min().expect("a node detected the failure"));
+        found.last.push(times.max().expect("a node detected the failure"));
         simulation.start(killed, Simulation::address(killed));
         simulation.input(killed, Input::Join(&[Simulation::address((killed + 1) % count)]));
         let is_back =
@@ -142,6 +142,6 @@ pub fn join(options: Options, count: usize) -> Join {
         agreed_after: agreed.expect("all find together"),
         datagram_count: stats.datagram_out_count,
         exchange_count: stats.exchange_out_count,
-        late_join_after: joined.expect("the newcomer is known to all"),
+        late_join_after: joined.expect("all nodes know the joining node"),
     }
 }

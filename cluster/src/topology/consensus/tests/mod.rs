@@ -356,7 +356,7 @@ fn live_cluster_is_joined_instead_of_formed() {
     let end = now + Duration::from_secs(3_600);
     let (seen, had_at) = run(&mut consensus, now, end);
     assert_eq!(had_at, None);
-    assert!(!seen.contains(&received), "it is told once");
+    assert!(!seen.contains(&received), "it is reported once");
     // The node asks to join the cluster in which a member has its address.
     let topology = Topology::first(5, [5; 16], 3, lost);
     let topology = topology.after(&Change::Join(member(2))).unwrap().unwrap();
@@ -627,7 +627,7 @@ fn joining_node_with_keys_reports_refusal() {
 fn asked(consensus: &mut Consensus, count: usize) -> Vec<(SocketAddr, Request)> {
     let (mut asked, mut now) = (Vec::new(), Instant::ZERO);
     while asked.len() < count {
-        now = consensus.poll_timeout().expect("it goes on asking").max(now);
+        now = consensus.poll_timeout().expect("it keeps retrying").max(now);
         consensus.handle(now, WallTime::EPOCH, Input::Timeout);
         for output in outputs(consensus) {
             match output {

@@ -177,7 +177,7 @@ fn proposer_backs_off_until_value_is_chosen() {
             consensus.handle(now, wall, Input::Request(ReplyTo(3), Request::Learn(update)));
         }
         while !is_begun(&mut consensus) {
-            now = consensus.poll_timeout().expect("somebody waits for it").max(now);
+            now = consensus.poll_timeout().expect("a request is pending").max(now);
             consensus.handle(now, wall, Input::Timeout);
         }
         let waited = now.saturating_since(Instant::ZERO);

@@ -26,7 +26,7 @@ pub(super) struct Target {
     stream: Box<dyn Wire>,
     /// The node's maximum value size, or `usize::MAX` if unknown.
     pub(super) value_bytes_max: usize,
-    /// The encoded outstanding requests. `due` records where each ends.
+    /// The encoded outstanding requests. `due` records the offset at which each one ends.
     requests: Vec<u8>,
     due: Vec<Outstanding>,
     replies: Vec<u8>,
@@ -47,7 +47,7 @@ pub(super) struct Refused {
     pub(super) reason: String,
 }
 
-/// The reason for a value that exceeds the node's limit.
+/// The rejection reason for a value that exceeds the node's limit.
 pub(super) const TOO_LARGE: &str = "larger than the node's --max-value";
 
 impl Target {
@@ -62,7 +62,7 @@ impl Target {
             refused: Vec::new(),
             written_count: 0,
         };
-        // Without permission for `CONFIG GET`, the limit shows only when a value exceeds it.
+        // Without permission for `CONFIG GET`, the limit stays unknown until a value exceeds it.
         if let Value::Array(pair) = target.ask(&[b"CONFIG", b"GET", b"proto-max-bulk-len"])?
             && let Some(Value::Bulk(text)) = pair.get(1)
             && let Some(bytes) = std::str::from_utf8(text).ok().and_then(|it| it.parse().ok())

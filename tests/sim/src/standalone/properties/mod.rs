@@ -28,7 +28,7 @@ pub(super) fn check(history: &History, report: &mut Report) {
         report.add("checked: renames", renamed_key_has_one_name::check(history, entry).into());
         report.add("checked: reads", reads_see_acknowledged_writes::check(history, entry).into());
         report.add("checked: order", replies_leave_in_order::check(history, entry).into());
-        report.add("checked: walks", scan_returns_every_stable_key::check(history, entry).into());
+        report.add("checked: scans", scan_returns_every_stable_key::check(history, entry).into());
         report.add("checked: snapshots", snapshot_ends_at_its_cut::check(history, entry).into());
     }
 }

@@ -28,7 +28,7 @@ fn costs(node: &Node) -> [u64; 4] {
 /// and checks the cost.
 pub(in crate::standalone) fn work_is_bounded(node: &SharedNode) {
     let (options, before) = (node.borrow().options, costs(&node.borrow()));
-    let kind = ["MULTI", "scripts", "MGET", "walk"][node.borrow_mut().rng.usize(..4)];
+    let kind = ["MULTI", "scripts", "MGET", "scan"][node.borrow_mut().rng.usize(..4)];
     let client_count = node.borrow_mut().rng.usize(1..=2);
     let keys = || (0..options.filler_count).map(filler);
     serve(node, client_count, async |client: Connection| {
@@ -49,11 +49,11 @@ pub(in crate::standalone) fn work_is_bounded(node: &SharedNode) {
     let node = &mut *node.borrow_mut();
     let (key_count, core_count) = (options.filler_count as u64, options.layout.core_count as u64);
     // Reading records sequentially would take several iterations each and exceed this bound.
-    let turn_count = if kind == "walk" { 400 + 4 * key_count } else { 200 + key_count };
+    let turn_count = if kind == "scan" { 400 + 4 * key_count } else { 200 + key_count };
     let bounds = [
         ("reads", 30 + 2 * key_count),
         ("lookups", 3 * key_count),
-        ("turns", core_count * turn_count),
+        ("iterations", core_count * turn_count),
         ("batches", 3 * core_count),
     ];
     for (((what, bound), before), after) in bounds.into_iter().zip(before).zip(costs(node)) {

@@ -107,12 +107,12 @@ fn check_recovery_from_faults(seed: u64) {
     trouble.end();
     let simulation = &mut trouble.simulation;
     let agreed = simulation.run_until(SECOND * 120, Simulation::has_converged);
-    assert!(agreed.is_some(), "seed {seed}: no agreement after the faults stopped");
+    assert!(agreed.is_some(), "seed {seed}: no convergence after the faults stopped");
     simulation.run_for(SECOND * 20);
     simulation.take_observations();
     let before = simulation.stats();
     simulation.run_for(SECOND * 20);
-    assert!(simulation.has_converged(), "seed {seed}: agreement does not last");
+    assert!(simulation.has_converged(), "seed {seed}: convergence does not last");
     assert_eq!(simulation.take_observations(), [], "seed {seed}");
     let after = simulation.stats();
     let probes = after.probe_count - before.probe_count;
